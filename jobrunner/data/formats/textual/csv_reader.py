@@ -458,14 +458,18 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
         data = self._valid(data)
-        table = self._by_arrow(data, self.names())
+        # Arrow is slower if it looks for nulls, so it does that only where quotes make a difference.
+        minds_quotes = self._empty_is_null and self.options.quote.encode() in data
+        table = self._by_arrow(data, self.names(), minds_quotes=minds_quotes)
         if table is None:
             fields, rows = self._text_fields(data.decode("utf-8", "surrogatepass"))
             texts = {name: arrow.text_column(column) for name, column in fields.items()}
         else:
             rows = len(table)
             texts = {name: _one_array(table[name]) for name in table.column_names}
-            if self._empty_is_null and self.options.null_values and self.options.quote.encode() in data:
+            if self._empty_is_null and not minds_quotes:
+                texts = {name: value_texts.blank_as_null(one) for name, one in texts.items()}
+            elif minds_quotes and self.options.null_values:
                 spellings = arrow.text_column(self.options.null_values)  # Arrow has kept the quoted ones.
                 nulls = pa.nulls(rows, pa.string())
                 texts = {name: pc.if_else(pc.is_in(one, spellings), nulls, one) for name, one in texts.items()}
@@ -479,7 +483,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
                 columns[name] = pa.nulls(rows, value_texts.named_type(kind))
         yield pa.RecordBatch.from_struct_array(arrow.struct_of(columns, rows))
 
-    def _by_arrow(self, data: bytes, names: Sequence[str]) -> pa.Table | None:
+    def _by_arrow(self, data: bytes, names: Sequence[str], *, minds_quotes: bool) -> pa.Table | None:
         """Parse the wanted columns with Arrow, as text. Return None if Arrow might disagree with `csv`."""
         options = self.options
         progress = self._progress
@@ -489,14 +493,14 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             return None
         pa.enable_signal_handlers(False)  # Otherwise Arrow intercepts Ctrl-C while reading CSV.
         null_values = list(options.null_values)
-        if self._empty_is_null:
+        if minds_quotes:
             null_values.append("")
         convert = pa_csv.ConvertOptions(
             column_types=dict.fromkeys(names, pa.string()),
             include_columns=[name for name in names if name in self._wanted] or names[:1],  # Empty would mean all.
             null_values=null_values,
             strings_can_be_null=bool(null_values),
-            quoted_strings_can_be_null=not self._empty_is_null,
+            quoted_strings_can_be_null=not minds_quotes,
             check_utf8=False,
         )
         read = pa_csv.ReadOptions(

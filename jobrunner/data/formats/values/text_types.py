@@ -67,7 +67,7 @@ def infer_type(texts: pa.Array) -> pa.DataType:
 
     Nulls and empty texts fit every type. A column that has nothing else is a string column.
     """
-    present = _blank_as_null(pc.ascii_trim_whitespace(texts)).drop_null()
+    present = blank_as_null(pc.ascii_trim_whitespace(texts)).drop_null()
     if not len(present):
         return pa.string()
     for kind in _INFERRED:
@@ -147,10 +147,10 @@ def _parse(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool) -> pa.Array
     if kind in (pa.binary(), pa.large_binary(), pa.binary_view()):
         return conform(texts.view(pa.binary()), kind)
     if pa.types.is_fixed_size_binary(kind):
-        return _blank_as_null(texts).view(pa.binary()).cast(kind)
+        return blank_as_null(texts).view(pa.binary()).cast(kind)
     if (_characters(texts) <= ord(" ")).any():
         texts = pc.ascii_trim_whitespace(texts)
-    texts = _blank_as_null(texts)
+    texts = blank_as_null(texts)
     if texts.null_count == len(texts):
         return pa.nulls(len(texts), kind)
     column = _parse_values(texts, kind)
@@ -262,7 +262,7 @@ def _any_match(texts: pa.Array, pattern: str) -> bool:
     return bool(pc.match_substring_regex(texts.view(pa.binary()), pattern).true_count)
 
 
-def _blank_as_null(texts: pa.Array) -> pa.Array:
+def blank_as_null(texts: pa.Array) -> pa.Array:
     offsets = _offsets(texts)
     is_present = offsets[1:] > offsets[:-1]
     if is_present.all():
