@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from jobrunner.data.formats.textual.jsonl import JsonLines
     from jobrunner.data.formats.textual.text import Text
     from jobrunner.dataset.dataset import Dataset, GroupedDataset
-    from jobrunner.dataset.expressions.tree import Expression, apply, coalesce, col, lit, when
+    from jobrunner.dataset.expressions.tree import Expression, apply, coalesce, col, lit, struct, when
     from jobrunner.dataset.sources import (
         from_arrow,
         from_items,
@@ -115,7 +115,7 @@ __all__ = [
     "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "Warc", "apply", "batch",
     "coalesce", "col", "counter", "from_arrow", "from_items", "lit", "named_output", "open_output",
     "param", "read", "read_csv", "read_database", "read_delta", "read_files", "read_iceberg", "read_json",
-    "read_parquet", "read_text", "task", "when", "whole_split",
+    "read_parquet", "read_text", "struct", "task", "when", "whole_split",
 ]  # fmt: skip
 
 _HOMES = {
@@ -136,7 +136,7 @@ _HOMES = {
         "Compacted", "CorruptData", "Fatal", "JobKilled", "JobrunnerError", "LockBusy", "LockInDoubt", "LockLost",
         "OutputBusy", "Refused", "SpecError", "TaskError", "Unavailable", "Unknown", "UnknownJob",
     ),
-    "jobrunner.dataset.expressions.tree": ("Expression", "apply", "coalesce", "col", "lit", "when"),
+    "jobrunner.dataset.expressions.tree": ("Expression", "apply", "coalesce", "col", "lit", "struct", "when"),
     "jobrunner.engine.functions.decorators": ("batch", "whole_split"),
     "jobrunner.engine.functions.reducers": (
         "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Quantile", "Sum", "TopK",

@@ -14,6 +14,7 @@ from jobrunner.data.formats.lakehouse.formats import Delta, Iceberg
 from jobrunner.data.formats.lakehouse.table import Mode, SchemaMode
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.schemas import SchemaLike, declared_schema
 from jobrunner.data.formats.tabular.parquet import Compression, Parquet
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
@@ -137,7 +138,7 @@ class Dataset(Generic[T]):
         self,
         fn: Callable[[T], Awaitable[U]],
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -149,7 +150,7 @@ class Dataset(Generic[T]):
         self,
         fn: Callable[[], Callable[[T], Awaitable[U]]],
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -161,7 +162,7 @@ class Dataset(Generic[T]):
         self,
         fn: Callable[[T], U],
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -173,7 +174,7 @@ class Dataset(Generic[T]):
         self,
         fn: Callable[[], Callable[[T], U]],
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -184,7 +185,7 @@ class Dataset(Generic[T]):
         self,
         fn: Callable[..., Any],
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -195,7 +196,7 @@ class Dataset(Generic[T]):
 
         Here and in `flat_map`, `filter` and `map_batches`, `fn` may be async, and it may be a callable object or a
         class, with the methods `setup_slot`, `setup` and `close`. See `Step` for these, and for `concurrency` and
-        `rate_limit`. With `schema`, the results are rows of that `pyarrow.Schema`, and one that does not fit fails the
+        `rate_limit`. With `schema`, the results are rows of that schema, and one that does not fit fails the
         job. Later operations then run on columns, and are checked before the job starts.
 
         `on_error`, `retries` and `retry_delay` handle the exceptions of `fn`, here and in `flat_map` and `filter`: see
@@ -211,7 +212,7 @@ class Dataset(Generic[T]):
         self,
         fn: Callable[[T], AsyncIterable[U] | Awaitable[Iterable[U] | None] | Iterable[U] | None],
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -223,7 +224,7 @@ class Dataset(Generic[T]):
         self,
         fn: Callable[[], Callable[[T], AsyncIterable[U] | Awaitable[Iterable[U] | None] | Iterable[U] | None]],
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -234,7 +235,7 @@ class Dataset(Generic[T]):
         self,
         fn: Callable[..., Any],
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
@@ -299,7 +300,7 @@ class Dataset(Generic[T]):
         batch_size: int | None = None,
         *,
         batch_format: BatchFormat = "arrow",
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
     ) -> "Dataset[Row]":
@@ -329,12 +330,12 @@ class Dataset(Generic[T]):
         concurrency: int | None,
         rate_limit: float | None,
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         retry_delay_s: float = RETRY_DELAY_S,
         **options: Any,
     ) -> "Dataset[Any]":
         _check_function(method, fn)
-        _check_schema(method, schema)
+        schema = declared_schema(method, schema)
         check_call_limits(concurrency, rate_limit, [fn])
         limits = CallLimits(
             concurrency=concurrency or 0,
@@ -597,7 +598,7 @@ class Dataset(Generic[T]):
         url: Url,
         *,
         partition_by: Sequence[str] = (),
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         compression: Compression = "snappy",
         max_file_bytes: int | None = None,
         **options: Unpack[WriteOptions],
@@ -619,7 +620,7 @@ class Dataset(Generic[T]):
         delete_if: str | None = None,
         schema_mode: SchemaMode | None = None,
         partition_by: Sequence[str] = (),
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
         """Run the job and commit the rows to a Delta table, in one transaction. See `Delta` for the options."""
@@ -646,7 +647,7 @@ class Dataset(Generic[T]):
         delete_if: str | None = None,
         schema_mode: SchemaMode | None = None,
         partition_by: Sequence[str] = (),
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
         """Run the job and commit the rows to an Iceberg table, in one transaction. See `Iceberg` for the options."""
@@ -745,7 +746,7 @@ class GroupedDataset(Generic[T]):
         sort_by: KeyOf[T] | None = None,
         descending: bool | Sequence[bool] = False,
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
     ) -> Dataset[Row]: ...
     @overload
     def map_groups(
@@ -754,7 +755,7 @@ class GroupedDataset(Generic[T]):
         sort_by: KeyOf[T] | None = None,
         descending: bool | Sequence[bool] = False,
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
     ) -> Dataset[U]: ...
     @overload
     def map_groups(
@@ -763,7 +764,7 @@ class GroupedDataset(Generic[T]):
         sort_by: KeyOf[T] | None = None,
         descending: bool | Sequence[bool] = False,
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
     ) -> Dataset[U]: ...
     @overload
     def map_groups(
@@ -772,7 +773,7 @@ class GroupedDataset(Generic[T]):
         sort_by: KeyOf[T] | None = None,
         descending: bool | Sequence[bool] = False,
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
     ) -> Dataset[U]: ...
     def map_groups(
         self,
@@ -780,7 +781,7 @@ class GroupedDataset(Generic[T]):
         sort_by: KeyOf[T] | None = None,
         descending: bool | Sequence[bool] = False,
         *,
-        schema: "pa.Schema | None" = None,
+        schema: SchemaLike = None,
     ) -> Dataset[Any]:
         """Replace each group by the records that `fn(key, records)` yields or returns. It may return a single row.
 
@@ -788,7 +789,7 @@ class GroupedDataset(Generic[T]):
         in the order of `Dataset.sort`. The key of a list of fields is a tuple. For `schema`, see `Dataset.map`.
         """
         _check_function("map_groups", fn)
-        _check_schema("map_groups", schema)
+        schema = declared_schema("map_groups", schema)
         order = None
         if sort_by is not None:
             order = parse_key("map_groups", sort_by)
@@ -858,14 +859,6 @@ def _refuse_uncalled(method: str, fn: object) -> None:
     """Catch `col("day").dt.month`, which is a property in pandas."""
     if inspect.ismethod(fn) and is_method_of_expression(fn):
         raise SpecError(f"{method}: found {fn.__name__}() without its parentheses, allowed: an expression")
-
-
-def _check_schema(method: str, schema: object) -> None:
-    if schema is None:
-        return
-    if not isinstance(schema, pa.Schema) or len(set(schema.names)) < len(schema):
-        allowed = 'a pyarrow.Schema with different names, such as pyarrow.schema({"id": "int64", "name": "string"})'
-        raise SpecError(f"{method}: found schema={schema!r:.200}, allowed: {allowed}")
 
 
 def _check_pandas(method: str) -> None:

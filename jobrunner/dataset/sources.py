@@ -19,6 +19,7 @@ from jobrunner.data.formats.binary.whole_files import File, Files
 from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.schemas import SchemaLike
 from jobrunner.data.formats.tabular.parquet import Parquet
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
@@ -106,7 +107,7 @@ def read_csv(
 def read_json(
     urls: Urls,
     *,
-    schema: "pa.Schema | None" = None,
+    schema: SchemaLike = None,
     columns: Sequence[str] = (),
     types: "Mapping[str, str | pa.DataType] | None" = None,
     include_file_paths: str | None = None,

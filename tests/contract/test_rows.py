@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -165,7 +165,6 @@ def test_empty_dicts_are_null_in_parquet(tmp_path: Path) -> None:
         ([{"a": {1, 2}}], "field 'a'.*set"),
         ([{"a": "\udcff"}], "field 'a'.*undecodable"),
         ([{1: 2}], "names must be strings"),
-        ([{"a": timedelta(1)}], "field 'a'.*total_seconds"),
         ([{}], "no fields"),
         ([{"a": {str(number): 1 for number in range(4_001)}}], "field 'a': more than 4000 different names"),
         ([{"a": 1}, ("a", 1)], "either rows or"),

@@ -1,6 +1,6 @@
 """The conversion of arrays to a declared or wider type. A value that does not fit is an error that names its field."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from uuid import UUID
 
@@ -15,12 +15,16 @@ from jobrunner.data.columns.types import (
     ColumnTypeError,
     Family,
     children,
+    contains_type,
     family,
     is_list,
+    is_nested,
     misfit,
     path_below,
     plain_type,
 )
+
+CONVERSION_ERRORS = (ValueError, ArithmeticError, RecursionError, pa.ArrowException)
 
 _ENCODINGS = (pa.DictionaryType, pa.RunEndEncodedType, pa.BaseExtensionType)
 
@@ -63,8 +67,7 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored:
             return _recode(column, target, path, is_stored=is_stored)
         if pa.types.is_union(target) and not pa.types.is_union(kind):
             return _as_union(column, target, path)
-        is_alike = kind.id == target.id and (pa.types.is_struct(kind) or pa.types.is_map(kind))
-        if is_alike or (is_list(kind) and is_list(target)):
+        if is_nested(kind) and is_nested(target) and family(kind) is family(target):
             return _conform_nested(column, target, path, is_stored=is_stored)
         return _conform_scalars(column, target, path, is_stored=is_stored)
     except pa.ArrowException as error:
@@ -101,6 +104,23 @@ def _recode(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool
 
 def in_plain_layout(column: pa.Array) -> pa.Array:
     return conform(column, plain_type(column.type), is_stored=True)
+
+
+def without_unused_categories(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """Remove the values of other rows from dictionaries. An ordered one stays whole, or parts would lose the order."""
+    return batch_of(list(map(_trimmed, batch.columns)), len(batch), batch.schema)
+
+
+def _trimmed(column: pa.Array) -> pa.Array:
+    kind = column.type
+    if pa.types.is_dictionary(kind) and not kind.ordered:
+        used = column.indices.unique().drop_null().sort()
+        if len(used) < len(column.dictionary):
+            indices = pc.index_in(column.indices, used).cast(kind.index_type)
+            return pa.DictionaryArray.from_arrays(indices, column.dictionary.take(used))
+    if is_nested(kind) and contains_type(kind, pa.types.is_dictionary):
+        return with_child_arrays(column, kind, list(map(_trimmed, child_arrays(column))))
+    return column
 
 
 def _uuid_bytes(texts: pa.Array, path: str) -> pa.Array:
@@ -263,3 +283,17 @@ def _are_one_family(one: pa.DataType, other: pa.DataType) -> bool:
 
 def _wrong_family(column: pa.Array, target: pa.DataType, path: str) -> ColumnTypeError:
     return misfit(path, f"found {column.type}{_example(column)}, but the schema has {target}")
+
+
+def first_failure(count: int, convert: Callable[[int, int], object]) -> int:
+    """Return the first of `count` values that cannot be converted. `convert(start, end)` tries a range of them."""
+    start = 0
+    end = count
+    while end - start > 1:
+        middle = (start + end) // 2
+        try:
+            convert(start, middle)
+            start = middle
+        except CONVERSION_ERRORS:
+            end = middle
+    return start

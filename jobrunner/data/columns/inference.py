@@ -187,8 +187,8 @@ def plain_value(value: Any) -> Any:
     """Convert a subclass instance or a third-party scalar or array to a built-in type. Raises ColumnTypeError."""
     if type(value) in PLAIN:
         return value
-    if getattr(value, "nanosecond", 0):
-        raise ColumnTypeError(f"{value!r} has nanoseconds; datetimes have microseconds")
+    if getattr(value, "nanosecond", 0) or (isinstance(value, timedelta) and getattr(value, "nanoseconds", 0)):
+        raise ColumnTypeError(f"{value!r} has nanoseconds; datetimes have microseconds, so round it")
     for kind, plain in _BASES:
         if isinstance(value, kind):
             return plain(value)
@@ -229,4 +229,5 @@ def _datetime(value: datetime) -> datetime:
 _BASES: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (str, str.__str__), (int, int), (float, float), (bytes, bytes), (bytearray, bytes), (Decimal, Decimal),
     (datetime, _datetime), (tuple, tuple), (list, list), (dict, dict),
+    (timedelta, lambda value: timedelta(value.days, value.seconds, value.microseconds)),
 )  # fmt: skip

@@ -352,6 +352,12 @@ def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | Non
         return _numbers(np.array(values, kind))
     if kind in _BUILDERS and (column := _BUILDERS[kind](values)) is not None:
         return column
+    is_pandas_time = kind.__name__ in ("Timestamp", "Timedelta") and kind.__module__.startswith("pandas")
+    if is_pandas_time and getattr(target, "unit", "") == "ns":
+        own = pa.duration("ns")
+        if issubclass(kind, datetime):
+            own = pa.timestamp("ns", column_of([value.replace(nanosecond=0) for value in values], None, path).type.tz)
+        return _numbers(np.array([value.value for value in values], np.int64), own)
     if kind is Decimal and target is not None and pa.types.is_decimal(target):
         return decimal_column(values, target)
     if kind is Decimal:

@@ -9,6 +9,10 @@ import pyarrow as pa
 
 DIGITS_MAX = 38  # Of a decimal128, the widest decimal that all readers support.
 WIDE_DIGITS_MAX = 76  # Of a decimal256.
+NO_CATEGORY_ORDER = (
+    "an ordered categorical cannot be compared or sorted by its categories; use is_in(), number them with jr.when(), "
+    'or .cast("string") for the order of text'
+)
 UNITS = ("s", "ms", "us", "ns")
 _WITHOUT_VIEWS = {pa.string_view(): pa.string(), pa.binary_view(): pa.binary()}
 
@@ -95,6 +99,10 @@ def is_list(kind: pa.DataType) -> bool:
     return family(kind) is Family.LIST
 
 
+def is_nested(kind: pa.DataType) -> bool:
+    return bool(is_list(kind) or pa.types.is_struct(kind) or pa.types.is_map(kind))
+
+
 def is_ordered_categorical(kind: pa.DataType) -> bool:
     return bool(pa.types.is_dictionary(kind) and kind.ordered)
 
@@ -171,6 +179,8 @@ def plain_type(kind: pa.DataType) -> pa.DataType:
     if pa.types.is_run_end_encoded(kind):
         return plain_type(kind.value_type)
     if pa.types.is_dictionary(kind):
+        if isinstance(kind.value_type, pa.BaseExtensionType):  # Arrow's IPC format cannot describe it.
+            return plain_type(kind.value_type)
         index = kind.index_type
         if index.bit_width < 32:  # The dictionaries of several batches together might not fit.
             index = pa.int32()

@@ -20,7 +20,15 @@ from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast
 import msgspec
 
 from jobrunner.data.formats.inputs import FileInputFormat, read_whole, rows_of
-from jobrunner.data.formats.lazy_imports import compression, object_reuse, pa, row_values, value_types
+from jobrunner.data.formats.lazy_imports import (
+    arrow_types,
+    compression,
+    conversion,
+    object_reuse,
+    pa,
+    row_values,
+    value_types,
+)
 from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.data.storage.partition_columns import check_partition_names
 from jobrunner.data.storage.urls import compression_of, shown_url
@@ -331,12 +339,8 @@ def _read_with(reader: FileInputFormat, part: StoredPart) -> Iterator[Any]:
 def refuse_durations(schema: pa.Schema, format_name: str) -> None:
     """Raise BadOutput if a field has a duration at any depth."""
     for field in schema:
-        if _has_duration(field.type):
+        if arrow_types.contains_type(field.type, pa.types.is_duration):
             raise BadOutput(f"field {field.name!r}: {format_name} has no type for a timedelta: {DURATION_FIX}")
-
-
-def _has_duration(kind: pa.DataType) -> bool:
-    return pa.types.is_duration(kind) or any(_has_duration(kind.field(at).type) for at in range(kind.num_fields))
 
 
 def refuse_input_options(format: Any, *allowed: str) -> None:
@@ -386,6 +390,8 @@ class PartWriter:
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
         """Write rows. Raises BadOutput, OSError."""
+        if not getattr(self._writer, "keeps_categories", False):
+            batch = conversion.without_unused_categories(batch)
         self._writer.write_batch(batch)
         self.records += len(batch)
 

@@ -1,14 +1,93 @@
-"""The option `schema` of a format, which is a pyarrow.Schema or None, and its form in plans and manifests."""
+"""The option `schema` of formats and datasets: as users give it, and as plans and manifests hold it."""
 
 from __future__ import annotations
 
-from typing import Any
+import dataclasses
+from collections.abc import Mapping, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import EnumType
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, TypeAlias, Union, get_args, get_origin, get_type_hints
+from uuid import UUID
 
-from jobrunner.data.formats.lazy_imports import pa, row_values
+from jobrunner.data.formats.lazy_imports import pa, row_values, value_texts
+from jobrunner.support.error_text import AMBIGUOUS_FLOAT
+from jobrunner.support.errors import SpecError
+
+SchemaLike: TypeAlias = "pa.Schema | Mapping[str, object] | type | None"
+
+_SERIALIZED = "/////"  # The start of any Arrow message in base64, and of no alias.
+_EXAMPLES = {  # A class has the type of its values.
+    bool: True, int: 0, float: 0.0, str: "", bytes: b"", Decimal: Decimal(0), UUID: "", date: date.min, time: time.min,
+    datetime: datetime.min, timedelta: timedelta(0),
+}  # fmt: skip
+_PYDANTIC_TYPES = {"AwareDatetime": "timestamp[us, tz=UTC]", "NaiveDatetime": "timestamp[us]"}
+
+
+def declared_schema(owner: str, schema: SchemaLike) -> pa.Schema | None:
+    """Convert a pyarrow schema, a dict of types, a dataclass or a pydantic model. Raises SpecError."""
+    if schema is None or (isinstance(schema, pa.Schema) and len(set(schema.names)) == len(schema)):
+        return schema
+    try:
+        fields = _declared_fields(schema, ())
+    except (ValueError, TypeError, NameError) as error:
+        raise SpecError(f"{owner}: schema: {error}") from None
+    if not fields:
+        allowed = 'a pyarrow.Schema with different names, a dict like {"id": "int64"}, a dataclass or a pydantic model'
+        raise SpecError(f"{owner}: found schema={schema!r:.200}, allowed: {allowed}")
+    return pa.schema(fields)
+
+
+def _declared_fields(row: Any, parents: tuple[object, ...]) -> list[pa.Field]:
+    """Return the fields of a dict of types or of a class of rows, and none for anything else."""
+    if any(row is parent for parent in parents):
+        raise ValueError("a type cannot contain itself")
+    hints: Mapping[str, object] = {}
+    if isinstance(row, Mapping):
+        hints = row
+    elif isinstance(row, type) and dataclasses.is_dataclass(row):
+        resolved = get_type_hints(row)
+        hints = {field.name: resolved[field.name] for field in dataclasses.fields(row)}
+    elif isinstance(row, type) and hasattr(row, "model_fields") and hasattr(row, "model_computed_fields"):
+        stored = {name: field.annotation for name, field in row.model_fields.items() if not field.exclude}
+        hints = stored | {name: field.return_type for name, field in row.model_computed_fields.items()}
+    fields = []
+    for name, hint in hints.items():
+        try:
+            fields.append(pa.field(name, _declared_type(hint, (*parents, row))))
+        except (ValueError, TypeError) as error:
+            raise ValueError(f"field {name!r}: {error}") from None
+    return fields
+
+
+def _declared_type(hint: Any, parents: tuple[object, ...]) -> pa.DataType:
+    hint = _PYDANTIC_TYPES.get(getattr(hint, "__name__", ""), getattr(hint, "__supertype__", hint))
+    if isinstance(hint, pa.DataType):
+        return hint
+    if isinstance(hint, str):
+        if hint.lower() == "float":
+            raise ValueError(AMBIGUOUS_FLOAT)
+        return value_texts.named_type(hint)
+    if fields := _declared_fields(hint, parents):
+        return pa.struct(fields)
+    if isinstance(hint, type) and hint in _EXAMPLES:
+        return row_values.column_of([_EXAMPLES[hint]]).type
+    origin = get_origin(hint)
+    arguments = [argument for argument in get_args(hint) if argument not in (NoneType, ...)]
+    if origin is Literal or isinstance(hint, EnumType):
+        return row_values.column_of(arguments or list(hint)).type
+    if origin is Annotated or (origin in (Union, UnionType) and len(arguments) == 1):
+        return _declared_type(arguments[0], parents)
+    if origin in (list, tuple, Sequence) and len(set(arguments)) == 1:
+        return pa.list_(_declared_type(arguments[0], parents))
+    if origin in (dict, Mapping) and arguments:
+        return pa.map_(*(_declared_type(argument, parents) for argument in arguments))
+    raise ValueError(f'found {hint!r:.200}, allowed: one type, such as "int32", str or list[float]')
 
 
 def is_described_schema(schema: object) -> bool:
-    return type(schema) is dict and list(schema) == ["arrow"] and type(schema["arrow"]) is str
+    return type(schema) is dict and list(schema) == ["arrow"] and str(schema["arrow"]).startswith(_SERIALIZED)
 
 
 def describe_schema(schema: Any) -> object:

@@ -26,6 +26,7 @@ from jobrunner.dataset.expressions.exact_numbers import (
     fitted,
     floats_of,
     measured,
+    scale_of,
 )
 from jobrunner.dataset.expressions.times import DAY_NS, common_unit, tick_ns, ticks_of
 
@@ -42,6 +43,7 @@ _DIVISIONS = ("/", "//", "%")
 _BY_ZERO = "division by zero; protect it with jr.when() or an earlier filter()"
 _COUNTABLE = NUMBERS | {Family.BOOL}
 _EXPONENT_MAX = 128  # With a greater one, no base but -1, 0 and 1 has a power that fits 38 digits.
+_PRODUCT_SCALE_MAX = 20  # It leaves 18 digits before the point.
 _PLACES_MAX = 400  # Beyond the digits of any float or decimal.
 
 
@@ -59,10 +61,13 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
             return _calculate_floats(symbol, left, right)
         if symbol == "/":
             return _quotient(exact_of(left), exact_of(right))
-        if symbol in _ARROW and (_wide_bound(left) or _wide_bound(right)):
+        scales = [scale_of(left.type), scale_of(right.type)]
+        scale_max = max(_PRODUCT_SCALE_MAX, *scales)
+        drops_places = symbol == "*" and sum(scales) > scale_max
+        if symbol in _ARROW and not drops_places and (_wide_bound(left) or _wide_bound(right)):
             with suppress(pa.ArrowInvalid):  # Some result might need more than 38 digits.
                 return _calculate_wide(symbol, left, right)
-        return _typed(_calculate_exactly(symbol, exact_of(left), exact_of(right)), families)
+        return _typed(_calculate_exactly(symbol, exact_of(left), exact_of(right)), families, scale_max)
     if families == {Family.TEXT} and symbol == "+":
         return _concatenate(as_array(left), as_array(right))
     if Family.TEXT in families:
@@ -70,9 +75,9 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
     return _calculate_times(symbol, left, right)
 
 
-def _typed(numbers: ScaledIntegers, families: set[Family]) -> DeferredArray:
+def _typed(numbers: ScaledIntegers, families: set[Family], scale_max: int = DIGITS_MAX) -> DeferredArray:
     if Family.DECIMAL in families:
-        return fitted(numbers, pa.decimal128(DIGITS_MAX, min(numbers.scale, DIGITS_MAX)))
+        return fitted(numbers, pa.decimal128(DIGITS_MAX, min(numbers.scale, scale_max, DIGITS_MAX)))
     return fitted(numbers, pa.int64())
 
 
@@ -183,7 +188,8 @@ def decimal_power(base: Operand, exponent: int) -> Operand:
         raise Mismatch(f"the exponent of a decimal must be at most {_EXPONENT_MAX}; cast() the base to a float")
     bases = exact_of(base)
     exponents = measured(np.array([exponent][: len(bases)], np.int64), 0, None)
-    return _typed(_exact_power(bases, exponents, bases.scale * exponent), {Family.DECIMAL})
+    powers = _exact_power(bases, exponents, bases.scale * exponent)
+    return _typed(powers, {Family.DECIMAL}, max(_PRODUCT_SCALE_MAX, bases.scale))
 
 
 def _exact_power(bases: ScaledIntegers, exponents: ScaledIntegers, scale: int) -> ScaledIntegers:

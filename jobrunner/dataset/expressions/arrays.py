@@ -6,6 +6,7 @@ An operand has one value for each row, or a single value that stands for all row
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
+from uuid import UUID
 
 import numpy as np
 import numpy.typing as npt
@@ -23,7 +24,7 @@ from jobrunner.data.columns.arrow import (
     text_column,
     validity,
 )
-from jobrunner.data.columns.conversion import in_plain_layout
+from jobrunner.data.columns.conversion import first_failure, in_plain_layout
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 
@@ -43,7 +44,7 @@ def plain(array: pa.Array) -> pa.Array:
     kind = array.type
     if isinstance(kind, pa.BaseExtensionType):
         if kind.extension_name == "arrow.uuid":
-            return text_column([_uuid_text(value) for value in array.storage.to_pylist()])
+            return text_column([value and str(UUID(bytes=value)) for value in array.storage.to_pylist()])
         if kind.extension_name == "arrow.bool8":
             return array.storage.cast(pa.bool_())
         return plain(array.storage)
@@ -61,13 +62,6 @@ def plain(array: pa.Array) -> pa.Array:
     if pa.types.is_fixed_size_binary(kind):
         return array.cast(pa.binary())
     return in_plain_layout(array)
-
-
-def _uuid_text(value: bytes | None) -> str | None:
-    if value is None:
-        return None
-    digits = value.hex()
-    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 
 def take_rows(array: pa.Array, rows: Numbers) -> pa.Array:
@@ -139,17 +133,12 @@ def locating(convert: Callable[[Any], Any], values: pa.Array | list[object]) -> 
         convert(values[:0])
     except _CONVERSION_ERRORS as error:
         raise Mismatch(str(error)) from None
-    good = 0
-    bad = len(values)  # The lengths of a prefix that converts, and of one that does not.
-    while bad - good > 1:
-        middle = (good + bad) // 2
-        try:
-            convert(values[:middle])
-            good = middle
-        except _CONVERSION_ERRORS as error:
-            reason = str(error)
-            bad = middle
-    raise NoResult(good, reason)
+    row = first_failure(len(values), lambda start, end: convert(values[start:end]))
+    try:
+        convert(values[row : row + 1])
+    except _CONVERSION_ERRORS as error:
+        reason = str(error)
+    raise NoResult(row, reason)
 
 
 def map_distinct(array: pa.Array, convert: Callable[[Any], object], dtype: npt.DTypeLike) -> Numbers:

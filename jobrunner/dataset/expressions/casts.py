@@ -5,6 +5,7 @@ A result never depends on the size or unit of the value's type, which a Python r
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import time
 from decimal import Decimal
 from fractions import Fraction
@@ -15,7 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import array_of, cast_bytes, python_values, text_column, validity
-from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.conversion import conform, with_child_arrays
 from jobrunner.data.columns.types import (
     DIGITS_MAX,
     EXACT,
@@ -25,6 +26,7 @@ from jobrunner.data.columns.types import (
     Family,
     NoCommonType,
     family,
+    is_list,
     wider_type,
 )
 from jobrunner.dataset.expressions.arrays import Numbers, fail_where, locating, map_distinct, plain
@@ -47,11 +49,18 @@ from jobrunner.dataset.expressions.zones import zone_named
 
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
 _SURE_DIGITS = {16: 3, 32: 6, 64: 15}  # A float of this many bits keeps any number with this many digits.
+_PLAUSIBLE = {  # Every text that can be cast matches.
+    **dict.fromkeys(NUMBERS, r"[+-]?([\d.]+(e[+-]?\d+)?|nan.*|inf.*)"),
+    **dict.fromkeys(MOMENTS, r"\d{4}.*"),
+    Family.BOOL: "true|false|0|1",
+}
 _NESTED = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
 
 
-def cast(array: pa.Array, *, type: pa.DataType) -> pa.Array:
-    """Convert a plain array."""
+def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array:
+    """Convert a plain array. Unless `strict`, a value that cannot be converted becomes null."""
+    if not strict:
+        return _cast_or_null(array, type)
     found = family(array.type)
     wanted = family(type)
     if array.type == type:
@@ -72,6 +81,38 @@ def cast(array: pa.Array, *, type: pa.DataType) -> pa.Array:
         return _convert_times(array, type)
     converted: pa.Array = locating(partial(conform, target=type), array)
     return converted
+
+
+def _cast_or_null(array: pa.Array, kind: pa.DataType) -> pa.Array:
+    """Each failure is slow, so rule out hopeless texts at once, and try each other value only once."""
+    with suppress(NoResult):
+        return cast(array, type=kind)
+    if is_list(array.type) and is_list(kind):
+        items = _cast_or_null(plain(array.flatten()), kind.value_type)
+        array = with_child_arrays(array, pa.large_list(items.type), [items])
+    if array.type.num_fields:
+        return _cast_in_pieces(array, kind)
+    if family(array.type) is Family.TEXT and family(kind) in _PLAUSIBLE:
+        is_plausible = pc.match_substring_regex(array, f"(?i)^({_PLAUSIBLE[family(kind)]})$")
+        array = pc.if_else(is_plausible, array, pa.nulls(len(array), array.type))
+    encoded = array.dictionary_encode()
+    return _cast_in_pieces(encoded.dictionary, kind).take(encoded.indices)
+
+
+def _cast_in_pieces(array: pa.Array, kind: pa.DataType) -> pa.Array:
+    pieces = [pa.nulls(0, kind)]
+    size = 1
+    while len(array):
+        try:
+            pieces.append(cast(array[:size], type=kind))
+            size *= 2
+        except NoResult as failure:
+            size = max(1, failure.row)
+            if failure.row:
+                continue
+            pieces.append(pa.nulls(1, kind))
+        array = array[len(pieces[-1]) :]
+    return pa.concat_arrays(pieces)
 
 
 # --- numbers ---------------------------------------------------------------------------------------------------------

@@ -5,26 +5,36 @@ second set of rules can disagree with the first.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from difflib import get_close_matches
 from functools import partial
+from typing import Any, TypeVar
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import NoPythonValue, number_column, python_values
+from jobrunner.data.columns.arrow import NoPythonValue, array_of, number_column, python_values
 from jobrunner.data.columns.conversion import as_list
-from jobrunner.data.columns.types import Family, family
+from jobrunner.data.columns.types import NO_CATEGORY_ORDER, Family, family, is_list, is_ordered_categorical
 from jobrunner.dataset.expressions import arithmetic, casts, comparisons, parsing, text, times
 from jobrunner.dataset.expressions.arguments import shown_value
 from jobrunner.dataset.expressions.arrays import Numbers, is_true, plain, repeated, take_rows
 from jobrunner.dataset.expressions.calls import call_for_rows
 from jobrunner.dataset.expressions.casts import to_float64
-from jobrunner.dataset.expressions.constants import constant_array, meaning_beside
+from jobrunner.dataset.expressions.constants import compared_with, constant_array, meaning_beside
 from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch, NoResult, RowError
-from jobrunner.dataset.expressions.exact_numbers import DeferredArray, Operand, as_array
-from jobrunner.dataset.expressions.tree import ARITHMETIC, COMPARISONS, Call, Column, Expression, FunctionCall, Literal
+from jobrunner.dataset.expressions.exact_numbers import DeferredArray, Operand, as_array, exact_of
+from jobrunner.dataset.expressions.tree import (
+    ARITHMETIC,
+    COMPARISONS,
+    Call,
+    Column,
+    Expression,
+    FunctionCall,
+    Literal,
+    walk,
+)
 from jobrunner.engine.functions.context import OutsideTask, refute, suspect
 from jobrunner.engine.functions.user_function import UserFunction, prepare_callable
 
@@ -33,13 +43,27 @@ __all__ = ["Evaluator", "ExpressionError", "RowError", "result_type", "to_float6
 _SHOWN_NAMES = 20
 
 
-def _list_length(array: pa.Array) -> pa.Array:
+def _lists(array: pa.Array) -> pa.Array:
     if family(array.type) is Family.NULL:
-        return pa.nulls(len(array), pa.int64())
+        return pa.nulls(len(array), pa.list_(pa.null()))
     array = as_list(array)  # A map is a list of pairs in Python.
-    if family(array.type) is not Family.LIST:
-        raise Mismatch("the method needs a list; for text there is .str.len_chars()")
-    return pc.list_value_length(array).cast(pa.int64())
+    if not is_list(array.type):
+        raise Mismatch("the method needs a list; for text there are .str.len_chars() and .str.slice()")
+    return array
+
+
+def _list_length(array: pa.Array) -> pa.Array:
+    return pc.list_value_length(_lists(array)).cast(pa.int64())
+
+
+def _list_item(array: pa.Array, *, index: int) -> pa.Array:
+    items = _lists(array).flatten()
+    lengths = exact_of(_list_length(array)).units
+    ends = np.cumsum(lengths)
+    starts = ends - lengths
+    index = max(-len(items) - 1, min(index, len(items)))
+    positions = index + (ends if index < 0 else starts)
+    return items.take(array_of(positions, pa.int64(), (starts <= positions) & (positions < ends)))
 
 
 # Each takes plain operands, and a call's options as keywords.
@@ -66,15 +90,19 @@ _ON_ARRAYS: dict[str, Callable[..., pa.Array]] = {
     "str.len_chars": text.len_chars,
     "str.slice": text.slice_chars,
     "str.replace_all": text.replace_all,
+    "str.extract": text.extract,
     "str.split": text.split,
     "str.to_date": parsing.to_date,
     "str.to_datetime": parsing.to_datetime,
     "dt.year": times.year,
     "dt.month": times.month,
     "dt.day": times.day,
-    "dt.hour": times.hour,
+    "dt.hour": partial(times.clock_field, unit="h", count=24),
     "dt.date": times.date,
     "dt.truncate": times.truncate,
+    "dt.minute": partial(times.clock_field, unit="m", count=60),
+    "dt.weekday": times.weekday,
+    "list.get": _list_item,
     "list.len": _list_length,
 }
 
@@ -92,39 +120,50 @@ def result_type(expression: Expression, schema: pa.Schema) -> pa.DataType:
 
 
 class _RowSelection:
-    """The rows that reach an expression: a whole batch, or those at `positions` in a `parent`."""
+    """The rows that reach an expression: a whole batch, or some of the rows of a `parent`."""
 
     def __init__(
-        self, batch: pa.RecordBatch, parent: "_RowSelection | None" = None, positions: Numbers | None = None
+        self, batch: pa.RecordBatch, parent: "_RowSelection | None" = None, in_batch: Numbers | None = None
     ) -> None:
         self.batch = batch
-        self.length = len(batch if positions is None else positions)
+        self.length = len(batch if in_batch is None else in_batch)
         self.results: dict[int, Operand] = {}  # Of the nodes that are needed again, by their number.
         self._parent = parent
-        self._positions = positions
+        self._in_batch = in_batch  # The ascending positions of the rows.
 
     def subset(self, positions: Numbers) -> "_RowSelection":
         if len(positions) == self.length:
             return self
+        if self._in_batch is not None:
+            positions = self._in_batch[positions]
         return _RowSelection(self.batch, self, positions)
 
     def known(self, number: int) -> Operand | None:
         """Return a node's values if they have been computed for these rows, or for more."""
-        if number not in self.results and self._parent is not None and self._positions is not None:
-            values = self._parent.known(number)
-            if values is not None:
-                self.results[number] = take_rows(as_array(values), self._positions)
-        return self.results.get(number)
+        owner = self
+        while number not in owner.results:
+            if owner._parent is None:
+                return None
+            owner = owner._parent
+        positions = self._in_batch
+        if owner is not self and positions is not None:
+            if owner._in_batch is not None:
+                positions = np.searchsorted(owner._in_batch, positions)
+            self.results[number] = take_rows(as_array(owner.results[number]), positions)
+        return self.results[number]
 
     def column(self, index: int) -> pa.Array:
-        if self._parent is None or self._positions is None:
+        if self._in_batch is None:
             return self.batch.column(index)
-        return take_rows(self._parent.column(index), self._positions)
+        return take_rows(self.batch.column(index), self._in_batch)
 
     def row_in_batch(self, row: int) -> int:
-        if self._parent is None or self._positions is None:
-            return row
-        return self._parent.row_in_batch(int(self._positions[row]))
+        return row if self._in_batch is None else int(self._in_batch[row])
+
+
+_Result = TypeVar("_Result")
+# Instead of recursing, a computation yields each node that it needs with its rows, and is sent the values.
+_Steps = Generator[tuple[Expression, _RowSelection], Operand, _Result]
 
 
 class Evaluator:
@@ -138,15 +177,16 @@ class Evaluator:
         self._constants: dict[str, pa.Array] = {}
         self._members: dict[tuple[int, pa.DataType], comparisons.ValueSet] = {}
         self._functions: dict[int, UserFunction] = {}
-        self._uses.update([self._number(expression) for expression in self._expressions])
+        for expression in self._expressions:
+            for node in walk(expression):
+                self._numbers[id(node)] = self._number(node)
+            self._uses[self._numbers[id(expression)]] += 1
 
     def _number(self, node: Expression) -> int:
-        if id(node) in self._numbers:
-            return self._numbers[id(node)]
         operands: tuple[int, ...] = ()
         signature: object
         if isinstance(node, Call):
-            operands = tuple(map(self._number, node.operands))
+            operands = tuple(self._numbers[id(operand)] for operand in node.operands)
             signature = (node.name, operands, repr(node.options))
         elif isinstance(node, Literal):
             signature = ("lit", repr(node.value))
@@ -157,8 +197,7 @@ class Evaluator:
         if signature not in self._signatures:
             self._signatures[signature] = len(self._signatures)
             self._uses.update(operands)
-        self._numbers[id(node)] = self._signatures[signature]
-        return self._numbers[id(node)]
+        return self._signatures[signature]
 
     def evaluate(self, batch: pa.RecordBatch) -> list[pa.Array]:
         """Return an array of len(batch) and of the `result_type` for each expression. Schemas may differ by batch.
@@ -182,22 +221,42 @@ class Evaluator:
     def _evaluate_all(self, rows: _RowSelection) -> list[pa.Array]:
         return [repeated(as_array(self._values(expression, rows)), rows.length) for expression in self._expressions]
 
-    def _values(self, node: Expression, rows: _RowSelection) -> Operand:
+    def _values(self, expression: Expression, rows: _RowSelection) -> Operand:
+        running = [self._steps(expression, rows)]
+        values: Any = None
+        while running:
+            try:
+                needed = running[-1].send(values)
+            except StopIteration as finished:
+                running.pop()
+                values = finished.value
+            else:
+                running.append(self._steps(*needed))
+                values = None
+        return values
+
+    def _steps(self, node: Expression, rows: _RowSelection) -> _Steps[Operand]:
         if isinstance(node, Literal):
             return self._constant(node.value, rows)
-        number = self._numbers[id(node)]
-        values = rows.known(number)
-        if values is not None:
-            return values
         if isinstance(node, Column):
-            values = rows.column(_index_of(node.name, rows.batch.schema))
+            return rows.column(_index_of(node.name, rows.batch.schema))
+        assert isinstance(node, Call), node
+        number = self._numbers[id(node)]
+        is_kept = self._uses[number] > 1 or isinstance(node, FunctionCall)
+        if is_kept and (values := rows.known(number)) is not None:
+            return values
+        if node.name == "when":
+            branches = yield from self._branches_of_when(node, rows)
+            values = self._choose(node, branches, rows)
+        elif node.name in ("coalesce", "fill_null"):
+            branches = yield from self._branches_of_coalesce(node, rows)
+            values = self._choose(node, branches, rows)
         else:
-            assert isinstance(node, Call), node
-            if node.name in ("when", "coalesce", "fill_null"):
-                values = self._choose(node, rows)
-            else:
-                values = self._call(node, self._operands(node, rows), rows)
-        if self._uses[number] > 1 or isinstance(node, FunctionCall):
+            operands = []
+            for operand in node.operands:
+                operands.append((yield operand, rows))
+            values = self._call(node, operands, rows)
+        if is_kept:
             rows.results[number] = values
         return values
 
@@ -210,20 +269,29 @@ class Evaluator:
                 raise ExpressionError(str(error)) from None
         return self._constants[key].slice(0, min(1, rows.length))
 
-    def _operands(self, call: Call, rows: _RowSelection) -> list[Operand]:
-        operands = [self._values(operand, rows) for operand in call.operands]
-        if isinstance(call, FunctionCall):
-            return operands
-        operands = [operand if isinstance(operand, DeferredArray) else plain(operand) for operand in operands]
+    def _plain_operands(self, call: Call, given: list[Operand], rows: _RowSelection) -> list[Operand]:
+        if call.name in ("<", "<=", ">", ">=") and any(is_ordered_categorical(operand.type) for operand in given):
+            raise Mismatch(NO_CATEGORY_ORDER)
+        operands = [operand if isinstance(operand, DeferredArray) else plain(operand) for operand in given]
         if len(operands) == 2:
             for position, node in enumerate(call.operands):
                 if isinstance(node, Literal) and isinstance(node.value, float):
                     value = meaning_beside(node.value, [operands[1 - position].type])
+                    if call.name in COMPARISONS:
+                        value = compared_with(value, given[1 - position].type)
                     operands[position] = self._constant(value, rows)
         return operands
 
     def _call(self, call: Call, operands: list[Operand], rows: _RowSelection) -> Operand:
         try:
+            if isinstance(call, FunctionCall):
+                return self._apply(call, list(map(as_array, operands)), rows)
+            if call.name == "is_in":
+                return self._is_in(call, as_array(operands[0]))
+            if call.name == "struct":
+                fields = [repeated(as_array(operand), rows.length) for operand in operands]
+                return pa.StructArray.from_arrays(fields, call.options["names"])
+            operands = self._plain_operands(call, operands, rows)
             if call.name == "**" and family(operands[0].type) is Family.DECIMAL:
                 exponent = call.operands[1]
                 if isinstance(exponent, Literal) and type(exponent.value) is int and exponent.value >= 0:
@@ -231,10 +299,6 @@ class Evaluator:
             if call.name in _ON_NUMBERS:
                 return _ON_NUMBERS[call.name](*operands, **call.options)
             arrays = list(map(as_array, operands))
-            if isinstance(call, FunctionCall):
-                return self._apply(call, arrays, rows)
-            if call.name == "is_in":
-                return self._is_in(call, arrays[0])
             if call.name == "struct.field":
                 return _struct_field(call, arrays[0])
             return _ON_ARRAYS[call.name](*arrays, **call.options)
@@ -252,18 +316,31 @@ class Evaluator:
 
     def _is_in(self, call: Call, array: pa.Array) -> pa.Array:
         key = (id(call), array.type)
+        values = plain(array)
         if key not in self._members:
-            self._members[key] = comparisons.members_of(call.options["other"], array.type)
-        return self._members[key].test(array)
+            constants = [compared_with(value, array.type) for value in call.options["other"]]
+            self._members[key] = comparisons.members_of(constants, values.type)
+        return self._members[key].test(values)
 
     # --- when, coalesce and fill_null --------------------------------------------------------------------------------
 
-    def _choose(self, call: Call, rows: _RowSelection) -> pa.Array:
-        """Compute each branch for its own rows only, and merge the results."""
-        if call.name == "when":
-            branches = self._branches_of_when(call, rows)
-        else:
-            branches = self._branches_of_coalesce(call, rows)
+    def _choose(self, call: Call, branches: list["_Branch"], rows: _RowSelection) -> pa.Array:
+        """Merge the branches. Keep the types that comparisons treat specially: ordered categoricals, and float32."""
+        merged = self._merge(call, branches, rows)
+        columns = [array for node, _, array in branches if not isinstance(node, Literal)]
+        if categories := [array.dictionary for array in columns if is_ordered_categorical(array.type)]:
+            known = pa.concat_arrays([casts.to_branch_type(some, merged.type) for some in categories])
+            encoded = pa.concat_arrays([known, merged]).dictionary_encode()
+            return pa.DictionaryArray.from_arrays(encoded.indices[len(known) :], encoded.dictionary, ordered=True)
+        kinds = [array.type for array in columns if family(array.type) is not Family.NULL]
+        if kinds and all(map(pa.types.is_float32, kinds)):
+            constants: list[Any] = [node.value for node, _, _ in branches if isinstance(node, Literal)]
+            with np.errstate(over="ignore"):
+                if all(float(np.float32(value)) == value for value in filter(None, constants)):
+                    return merged.cast(pa.float32())
+        return merged
+
+    def _merge(self, call: Call, branches: list["_Branch"], rows: _RowSelection) -> pa.Array:
         arrays = self._adapt_constants(branches, rows)
         try:
             kind = casts.branch_type(arrays)
@@ -286,33 +363,32 @@ class Evaluator:
             parts.append(part)
         return pa.concat_arrays(parts).take(number_column(sources))
 
-    def _branches_of_when(self, call: Call, rows: _RowSelection) -> list["_Branch"]:
+    def _branches_of_when(self, call: Call, rows: _RowSelection) -> _Steps[list["_Branch"]]:
         branches = []
         remaining = np.arange(rows.length)
         for condition, value in zip(call.operands[::2], call.operands[1::2], strict=False):
-            answers = plain(as_array(self._values(condition, rows.subset(remaining))))
+            answers = plain(as_array((yield condition, rows.subset(remaining))))
             try:
                 holds = np.broadcast_to(is_true(comparisons.as_condition(answers)), len(remaining))
             except Mismatch as error:
                 raise _type_error(call, [answers], error) from None
             chosen = np.compress(holds, remaining)
             remaining = np.compress(~holds, remaining)
-            branches.append((value, chosen, as_array(self._values(value, rows.subset(chosen)))))
+            branches.append((value, chosen, as_array((yield value, rows.subset(chosen)))))
         otherwise: Expression = Literal(None)
         if len(call.operands) % 2:
             otherwise = call.operands[-1]
-        branches.append((otherwise, remaining, as_array(self._values(otherwise, rows.subset(remaining)))))
+        branches.append((otherwise, remaining, as_array((yield otherwise, rows.subset(remaining)))))
         return branches
 
-    def _branches_of_coalesce(self, call: Call, rows: _RowSelection) -> list["_Branch"]:
+    def _branches_of_coalesce(self, call: Call, rows: _RowSelection) -> _Steps[list["_Branch"]]:
         branches = []
         remaining = np.arange(rows.length)
         for value in call.operands[:-1]:
-            array = as_array(self._values(value, rows.subset(remaining)))
-            if not isinstance(array.type, pa.BaseExtensionType):
-                array = plain(array)  # A dictionary may hold nulls too.
-            if array.null_count:
-                is_present = np.broadcast_to(is_true(array.is_valid()), len(remaining))
+            array = as_array((yield value, rows.subset(remaining)))
+            decoded = array if isinstance(array.type, pa.BaseExtensionType) else plain(array)
+            if decoded.null_count:  # A dictionary may hold nulls too.
+                is_present = np.broadcast_to(is_true(decoded.is_valid()), len(remaining))
                 branches.append(
                     (value, np.compress(is_present, remaining), take_rows(array, np.flatnonzero(is_present)))
                 )
@@ -321,7 +397,7 @@ class Evaluator:
                 branches.append((value, remaining, array))
                 remaining = remaining[:0]
         last = call.operands[-1]
-        branches.append((last, remaining, as_array(self._values(last, rows.subset(remaining)))))
+        branches.append((last, remaining, as_array((yield last, rows.subset(remaining)))))
         return branches
 
     def _adapt_constants(self, branches: list["_Branch"], rows: _RowSelection) -> list[pa.Array]:

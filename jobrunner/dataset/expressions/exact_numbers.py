@@ -63,7 +63,7 @@ class ScaledIntegers(msgspec.Struct, frozen=True, eq=False):
         if scale >= self.scale:
             scaled = self.times(10 ** (scale - self.scale))
         else:
-            reason = f"the value has more than {scale} decimal places; round() it first"
+            reason = f"the value has more than {scale} decimal places; round() it first, or the factors of a product"
             scaled = self.divided(10 ** (self.scale - scale), reason)
         return msgspec.structs.replace(scaled, scale=scale)
 
@@ -161,6 +161,8 @@ def fitted(numbers: ScaledIntegers, kind: pa.DataType) -> DeferredArray:
         reason = f"the result does not fit {kind}"
         if kind == pa.int64():
             reason += "; cast() an operand to a decimal or a float"
+        elif scale_of(kind) > 0:
+            reason += "; round() an operand to fewer places, or cast() it to a float"
         fail_where((units < least) | (units > greatest), numbers.valid, reason)
     return DeferredArray(numbers, kind)
 

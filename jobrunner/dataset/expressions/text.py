@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import number_column, python_values, text_column
+from jobrunner.data.columns.arrow import array_of, number_column, python_values, text_column, text_scalar
 from jobrunner.data.columns.types import Family, family
 from jobrunner.dataset.expressions.arrays import is_true, locating
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
@@ -21,6 +21,9 @@ _WHITE_SPACE = (
 _POSITION_MAX = 2**31 - 1
 _REFERENCE = re.compile(r"\\\d?|\$\$|\$\{(\w+)\}|\$(\d+|[A-Za-z_]\w*)")
 _GROUP_MAX = 9
+# Quoted text, an escape, a class of characters, the start of a group, or any other character.
+_TOKEN = re.compile(r"\\Q.*?\\E|\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^\]])*\]|\((?:\?P?<\w+>|\?)?|.", re.DOTALL)
+_NOTHING = r"[^\s\S]"
 
 
 def as_text(array: pa.Array) -> pa.Array:
@@ -55,6 +58,40 @@ def contains(array: pa.Array, *, pattern: str, literal: bool) -> pa.Array:
         pattern = _escaped(pattern)  # RE2 is faster than Arrow's own search.
     _check_pattern(pattern)
     return pc.match_substring_regex(as_text(array), pattern)
+
+
+def extract(array: pa.Array, *, pattern: str, group_index: int) -> pa.Array:
+    _check_pattern(pattern)
+    texts = as_text(array)
+    before, group, after = _around_group(pattern, group_index)
+    found = _captured(texts, f"{before}(?P<group>{group}){after}")
+    is_empty = is_true(pc.equal(found, text_scalar("")))
+    if not is_empty.any():
+        return found
+    # Arrow gives empty text for a group that takes no part in the match. Then the match is the same without the group.
+    whole = _captured(texts, f"(?P<whole>{before}(?:{group}){after})")
+    without = _captured(texts, f"(?P<whole>{before}{_NOTHING}{after})")
+    is_absent = is_empty & is_true(pc.equal(whole, without))
+    return found.take(array_of(np.arange(len(found)), pa.int64(), ~is_absent))
+
+
+def _captured(texts: pa.Array, pattern: str) -> pa.Array:
+    _check_pattern(pattern)
+    return pc.extract_regex(texts, pattern).flatten()[0]
+
+
+def _around_group(pattern: str, index: int) -> tuple[str, str, str]:
+    """Return a pattern before, in and after a group. No group captures there, since Arrow would need their names."""
+    tokens = _TOKEN.findall(f"({pattern})")
+    starts = [position for position, token in enumerate(tokens) if token[0] == "(" and token != "(?"]
+    if not 0 <= index < len(starts):
+        raise Mismatch(f"the pattern has no group {index}; put a part in parentheses, or pass 0 for the whole match")
+    for position in starts:
+        tokens[position] = "(?:"
+    start = starts[index]
+    depths = np.cumsum([(token[0] == "(") - (token == ")") for token in tokens[start:]])
+    end = start + int(np.argmax(depths == 0))
+    return "".join(tokens[:start]), "".join(tokens[start + 1 : end]), "".join(tokens[end + 1 :])
 
 
 def starts_with(array: pa.Array, *, prefix: str) -> pa.Array:

@@ -128,14 +128,19 @@ def day(array: pa.Array) -> pa.Array:
     return _calendar_field(array, lambda days: days - days_of_months(months_of_days(days)) + 1)
 
 
-def hour(array: pa.Array) -> pa.Array:
+def weekday(array: pa.Array) -> pa.Array:
+    return _calendar_field(array, lambda days: (days - _FIRST_MONDAY_NS // DAY_NS) % 7 + 1)
+
+
+def clock_field(array: pa.Array, *, unit: str, count: int) -> pa.Array:
+    """Return the hour or the minute. `count` of these units make the next larger one."""
     if family(array.type) is Family.DATE:
-        raise Mismatch("a date has no hour")
+        raise Mismatch("a date has no hour or minute")
     if family(array.type) is not Family.TIME:
         array = _moments(array)
     ticks = _local_ticks(array)
-    hours = ticks.units // (_HOUR_NS // tick_ns(array.type)) % 24
-    return array_of(hours.astype(np.int64, copy=False), pa.int64(), ticks.valid)
+    numbers = ticks.units // (_PERIOD_NS[unit] // tick_ns(array.type)) % count
+    return array_of(numbers.astype(np.int64, copy=False), pa.int64(), ticks.valid)
 
 
 def date(array: pa.Array) -> pa.Array:

@@ -2,17 +2,18 @@
 
     (col("price") * 2).is_null()   is   Call("is_null", (Call("*", (Column("price"), Literal(2))),))
 
-As in Polars, a bare string is a column name in `when`, `then`, `otherwise`, `coalesce`, `is_between` and `apply`.
-Everywhere else it is text.
+As in Polars, a bare string is a column name in `when`, `then`, `otherwise`, `coalesce`, `is_between`, `struct` and
+`apply`. Everywhere else it is text.
 
-`==` builds a node, so code must not compare expressions, or containers of them, with `==` or `in`.
+`==` builds a node, so code must not compare expressions, or containers of them, with `==` or `in`. A sum of
+thousands of columns is a tree of that depth, so code must not recurse into operands either.
 """
 
 from __future__ import annotations
 
 import builtins
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import reduce
 from operator import and_
 from types import MethodType
@@ -37,6 +38,7 @@ _PREFIXES = {"~": "~", "negate": "-"}
 _NEVER_FAILING = frozenset({
     *COMPARISONS, "&", "|", "~", "is_null", "is_not_null", "is_in", "str.contains", "str.starts_with", "str.ends_with",
     "str.len_chars", "str.slice", "dt.year", "dt.month", "dt.day", "dt.hour", "struct.field", "list.len",
+    "dt.minute", "dt.weekday", "list.get", "struct",
 })  # fmt: skip
 _BOUNDS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<="), "none": (">", "<")}
 _USE_APPLY = "for anything else, use jr.apply(function, *columns, type=)"
@@ -116,9 +118,15 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
         upper = _compared(below, self, _column_or_value(upper_bound))
         return RangeCheck("&", (lower, upper), {"closed": closed})
 
-    def cast(self, type: pa.DataType | builtins.str) -> Expression:
-        """Convert to a pyarrow type or its alias, such as "int32". A value that would lose digits fails the job."""
-        return Call("cast", (self,), {"type": parse_type("cast", type)})
+    def cast(self, type: pa.DataType | builtins.str, *, strict: bool = True) -> Expression:
+        """Convert to a pyarrow type or its alias, such as "int32".
+
+        A value that is invalid or would lose digits fails the job, or with `strict=False` becomes None.
+        """
+        options = {"type": parse_type("cast", type)}
+        if not checked("cast", strict, bool):
+            options["strict"] = False
+        return Call("cast", (self,), options)
 
     def abs(self) -> Expression:
         """Return the absolute value of a number or a duration."""
@@ -292,34 +300,74 @@ class Call(Expression, frozen=True, eq=False):
     options: dict[str, Any] = {}
 
     def __str__(self) -> str:
+        texts = []
+        waiting: list[_Piece] = [self]
+        while waiting:
+            piece = waiting.pop()
+            if isinstance(piece, Call):
+                waiting += reversed(piece._pieces())
+            elif isinstance(piece, list):
+                waiting += reversed(piece)
+            else:
+                texts.append(str(piece))
+        return "".join(texts)
+
+    def _pieces(self) -> list[_Piece]:
         first = self.operands[0]
         if self.name in _INFIX:
             return _shown_infix(self)
         if self.name in _PREFIXES:
-            return f"{_PREFIXES[self.name]}{_shown_receiver(first)}"
+            return [_PREFIXES[self.name], _shown_receiver(first)]
         if self.name == "coalesce":
-            return f"coalesce({', '.join(map(_shown_column_or_value, self.operands))})"
+            return _shown_call("coalesce", map(_shown_column_or_value, self.operands))
+        if self.name == "struct":
+            fields = zip(self.options["names"], self.operands, strict=True)
+            return _shown_call("struct", ([name, "=", operand] for name, operand in fields))
         arguments = [_shown_value(operand) for operand in self.operands[1:]]
         for position, (name, value) in enumerate(self.options.items()):
-            if value is None or value is False:
+            if value is None or (name == "literal" and not value):
                 continue
-            if position == 0 or name in ("value", "length"):
+            if position == 0 or name in ("value", "length", "group_index"):
                 arguments.append(shown_value(value))
             else:
                 arguments.append(f"{name}={shown_value(value)}")
-        return f"{_shown_receiver(first)}.{self.name}({', '.join(arguments)})"
+        return [_shown_receiver(first), _shown_call(f".{self.name}", arguments)]
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Pickle a flat list. The call of a function stays one object, since expressions that share it call it once."""
+        numbers: dict[int, int] = {}
+        steps: list[object] = []
+        for node in walk(self, leaves=FunctionCall):
+            numbers[id(node)] = len(steps)
+            if isinstance(node, Call) and (node is self or not isinstance(node, FunctionCall)):
+                name, operands, *others = msgspec.structs.astuple(node)
+                steps.append((type(node), name, [numbers[id(operand)] for operand in operands], others))
+            else:
+                steps.append(node)
+        return _unpickled, (steps,)
+
+
+def _unpickled(steps: list[Any]) -> Expression:
+    nodes: list[Expression] = []
+    for step in steps:
+        if isinstance(step, Expression):
+            nodes.append(step)
+        else:
+            kind, name, numbers, others = step
+            nodes.append(kind(name, tuple(nodes[number] for number in numbers), *others))
+    return nodes[-1]
 
 
 class RangeCheck(Call, frozen=True, eq=False):
     """The `&` of two comparisons, which only prints differently."""
 
-    def __str__(self) -> str:
+    def _pieces(self) -> list[_Piece]:
         value, lower = operands_of(self.operands[0])
         _, upper = operands_of(self.operands[1])
         arguments = [_shown_column_or_value(lower), _shown_column_or_value(upper)]
         if self.options["closed"] != "both":
             arguments.append(f"closed={shown_value(self.options['closed'])}")
-        return f"{_shown_receiver(value)}.is_between({', '.join(arguments)})"
+        return [_shown_receiver(value), _shown_call(".is_between", arguments)]
 
 
 class CaseExpression(Call, frozen=True, eq=False):
@@ -341,10 +389,12 @@ class CaseExpression(Call, frozen=True, eq=False):
             raise ExpressionError(f"{self}: {method}() cannot follow otherwise()")
         return self.operands
 
-    def __str__(self) -> str:
+    def _pieces(self) -> list[_Piece]:
         methods = ["when", "then"] * (len(self.operands) // 2) + ["otherwise"]
         arguments = map(_shown_column_or_value, self.operands)
-        return ".".join(f"{method}({argument})" for method, argument in zip(methods, arguments, strict=False))
+        return _joined(
+            ".", ([method, "(", argument, ")"] for method, argument in zip(methods, arguments, strict=False))
+        )
 
 
 class FunctionCall(Call, frozen=True, eq=False):
@@ -352,9 +402,8 @@ class FunctionCall(Call, frozen=True, eq=False):
 
     function: object = None
 
-    def __str__(self) -> str:
-        arguments = [short_name(self.function), *map(str, self.operands)]
-        return f"apply({', '.join(arguments)})"
+    def _pieces(self) -> list[_Piece]:
+        return _shown_call("apply", [short_name(self.function), *self.operands])
 
 
 class WhenClause(msgspec.Struct, frozen=True, eq=False):
@@ -393,6 +442,11 @@ class TextMethods(_Methods, frozen=True, eq=False):
         """Test whether a regular expression, in RE2's syntax, matches anywhere. With `literal`, search for the text."""
         name = "str.contains"
         return self._call(name, pattern=checked(name, pattern, str), literal=checked(name, literal, bool))
+
+    def extract(self, pattern: str, group_index: int = 1) -> Expression:
+        """Return a group of the first match of a regular expression, or None. Group 0 is the whole match."""
+        name = "str.extract"
+        return self._call(name, pattern=checked(name, pattern, str), group_index=checked(name, group_index, int))
 
     def starts_with(self, prefix: str) -> Expression:
         """Test whether the text starts with `prefix`."""
@@ -481,6 +535,14 @@ class TimeMethods(_Methods, frozen=True, eq=False):
         """Return the hour of a timestamp or a time of day, from 0 to 23."""
         return self._call("dt.hour")
 
+    def minute(self) -> Expression:
+        """Return the minute of a timestamp or a time of day, from 0 to 59."""
+        return self._call("dt.minute")
+
+    def weekday(self) -> Expression:
+        """Return the day of the week, from 1 for Monday to 7 for Sunday."""
+        return self._call("dt.weekday")
+
     def date(self) -> Expression:
         """Return the date of a timestamp."""
         return self._call("dt.date")
@@ -503,6 +565,10 @@ class StructMethods(_Methods, frozen=True, eq=False):
 
 class ListMethods(_Methods, frozen=True, eq=False):
     """The methods of `expression.list`."""
+
+    def get(self, index: int) -> Expression:
+        """Return an item, or None beyond the end. A negative index counts from the end."""
+        return self._call("list.get", index=checked("list.get", index, int))
 
     def len(self) -> Expression:
         """Return the number of items, including those that are None."""
@@ -535,6 +601,23 @@ def coalesce(*expressions: object) -> Expression:
     if not expressions:
         raise ExpressionError("coalesce: found no arguments, allowed: column names, expressions and constants")
     return Call("coalesce", tuple(map(_column_or_value, expressions)))
+
+
+def struct(*columns: Expression | str | Sequence[Expression | str], **named: object) -> Expression:
+    """Return a struct of columns, which keep their names, and of named expressions. A string is a column name."""
+    if len(columns) == 1 and isinstance(columns[0], list | tuple):
+        columns = tuple(columns[0])
+    operands = tuple(map(_column_or_value, (*columns, *named.values())))
+    names = (*map(_field_name, operands[: len(columns)]), *named)
+    if not names or len(set(names)) < len(names):
+        raise ExpressionError(f"struct: found the fields {list(names)}, allowed: one or more, with different names")
+    return Call("struct", operands, {"names": names})
+
+
+def _field_name(operand: Expression) -> str:
+    if not isinstance(operand, Column):
+        raise ExpressionError(f"struct: {operand} needs a name, as in struct(name=expression)")
+    return operand.name
 
 
 def when(*predicates: Expression | str) -> WhenClause:
@@ -601,16 +684,19 @@ def operands_of(expression: Expression) -> tuple[Expression, ...]:
     return ()
 
 
-def walk(expression: Expression) -> Iterator[Expression]:
-    """Yield each node once, parents first, from left to right."""
+def walk(expression: Expression, *, leaves: type[Call] | None = None) -> Iterator[Expression]:
+    """Yield each node once, after its operands, from left to right. Inner nodes of the class `leaves` have none."""
     seen: set[int] = set()
-    waiting = [expression]
+    waiting = [(expression, False)]
     while waiting:
-        node = waiting.pop()
-        if id(node) not in seen:
-            seen.add(id(node))
+        node, is_ready = waiting.pop()
+        if is_ready:
             yield node
-            waiting += reversed(operands_of(node))
+        elif id(node) not in seen:
+            seen.add(id(node))
+            waiting.append((node, True))
+            if node is expression or type(node) is not leaves:
+                waiting += [(operand, False) for operand in reversed(operands_of(node))]
 
 
 def is_method_of_expression(method: MethodType) -> bool:
@@ -640,61 +726,66 @@ def _terms(expression: Expression, symbol: str) -> list[Expression]:
 
 
 def substitute(expression: Expression, replacements: Mapping[str, Expression]) -> Expression:
-    """Replace columns by expressions, all at once. A node that occurs twice is still one node in the result."""
-    replaced: dict[int, Expression] = {}
+    """Replace columns by expressions, all at once."""
+    return rewritten(expression, lambda node: replacements.get(node.name, node) if isinstance(node, Column) else node)
 
-    def replace(node: Expression) -> Expression:
-        if isinstance(node, Column):
-            return replacements.get(node.name, node)
-        if not isinstance(node, Call):
-            return node
-        if id(node) not in replaced:
-            replaced[id(node)] = msgspec.structs.replace(node, operands=tuple(map(replace, node.operands)))
-        return replaced[id(node)]
 
-    return replace(expression)
+def rewritten(expression: Expression, change: Callable[[Expression], Expression]) -> Expression:
+    """Change each node, after its operands. A node that occurs twice is still one node in the result."""
+    changed: dict[int, Expression] = {}
+    for node in walk(expression):
+        rebuilt = node
+        if isinstance(node, Call):
+            rebuilt = msgspec.structs.replace(node, operands=tuple(changed[id(operand)] for operand in node.operands))
+        changed[id(node)] = change(rebuilt)
+    return changed[id(expression)]
 
 
 # --- printing --------------------------------------------------------------------------------------------------------
+
+
+_Piece = str | Expression | list["_Piece"]  # Text, or what has yet to be printed in its place.
+
+
+def _joined(separator: str, pieces: Iterable[_Piece]) -> list[_Piece]:
+    return [part for piece in pieces for part in (separator, piece)][1:]
+
+
+def _shown_call(name: str, arguments: Iterable[_Piece]) -> list[_Piece]:
+    return [name, "(", _joined(", ", arguments), ")"]
 
 
 def _is_infix(expression: Expression) -> bool:
     return type(expression) is Call and expression.name in _INFIX
 
 
-def _shown_infix(call: Call) -> str:
+def _shown_infix(call: Call) -> list[_Piece]:
     left, right = call.operands
-    if call.name in ("&", "|"):
-        terms = [right]
-        while type(left) is Call and left.name == call.name:
-            left, term = left.operands
-            terms.append(term)
-        terms.append(left)
-        return f" {call.name} ".join(map(_shown_operand, reversed(terms)))
-    if isinstance(left, Literal) and (isinstance(right, Literal) or call.name in COMPARISONS):
-        return f"{left} {call.name} {_shown_operand(right)}"
-    return f"{_shown_operand(left)} {call.name} {_shown_operand(right)}"
+    is_chain = type(left) is Call and left.name == call.name and call.name in ("&", "|", "+")
+    needs_lit = isinstance(left, Literal) and (isinstance(right, Literal) or call.name in COMPARISONS)
+    first = left if is_chain or needs_lit else _shown_operand(left)
+    return [first, f" {call.name} ", _shown_operand(right)]
 
 
-def _shown_operand(expression: Expression) -> str:
+def _shown_operand(expression: Expression) -> _Piece:
     if _is_infix(expression):
-        return f"({expression})"
+        return ["(", expression, ")"]
     return _shown_value(expression)
 
 
-def _shown_receiver(expression: Expression) -> str:
+def _shown_receiver(expression: Expression) -> _Piece:
     if _is_infix(expression) or (isinstance(expression, Call) and expression.name in _PREFIXES):
-        return f"({expression})"
-    return str(expression)
+        return ["(", expression, ")"]
+    return expression
 
 
-def _shown_value(expression: Expression) -> str:
+def _shown_value(expression: Expression) -> _Piece:
     if isinstance(expression, Literal):
         return shown_value(expression.value)
-    return str(expression)
+    return expression
 
 
-def _shown_column_or_value(expression: Expression) -> str:
+def _shown_column_or_value(expression: Expression) -> _Piece:
     if isinstance(expression, Literal) and isinstance(expression.value, str):
-        return str(expression)
+        return expression
     return _shown_value(expression)

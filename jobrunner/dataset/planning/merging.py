@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
+from jobrunner.data.columns.types import NO_CATEGORY_ORDER, is_ordered_categorical
 from jobrunner.data.formats.lakehouse.table import MergeRule
 from jobrunner.dataset.plan import CallSite
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
@@ -50,6 +51,8 @@ def stored_columns(schema: pa.Schema, rule: MergeRule) -> pa.Schema:
         if option == "delete_if" and not is_condition(kind):
             fix = "compute it with with_columns() and a comparison"
             raise SpecError(f"delete_if: found {name!r} of type {kind}, allowed: a column of booleans; {fix}")
+        if option == "sequence_by" and is_ordered_categorical(kind):
+            raise SpecError(f"sequence_by: found {name!r}: {NO_CATEGORY_ORDER}")
         if kind.num_fields and not is_comparable(kind):
             allowed = "a column that is not a list, a map or a struct"
             raise SpecError(f"{option}: found {name!r} of type {kind}, allowed: {allowed}")

@@ -72,7 +72,8 @@ class RecordPlanner:
             case UnionNode():
                 return [branch for branches in inputs for branch in branches]
             case KeyedNode():
-                return [self._shuffle(node, inputs[0], is_ordered=is_ordered)]
+                checked = [_with_order_check(branch, node) for branch in inputs[0]]
+                return [self._shuffle(node, checked, is_ordered=is_ordered)]
             case LimitNode():
                 return [first_records(self._stages, inputs[0], node)]
             case SampleNode():
@@ -244,6 +245,16 @@ def _shuffle_steps(node: KeyedNode, *, is_ordered: bool) -> tuple[Operator, Shuf
     if node.is_total:
         return before, ShuffleOptions(tasks=1, combine=aggregation), after
     return before, replace(by_key, combine=aggregation), after
+
+
+def _with_order_check(branch: Branch, node: Node) -> Branch:
+    if not branch.gives_batches:
+        return branch
+    from jobrunner.dataset.planning.type_rules import ordered_fields
+    from jobrunner.dataset.tables.columns import OrderCheck
+
+    fields = ordered_fields(node)
+    return branch.then(OrderCheck(fields)) if fields else branch
 
 
 def first_records(stages: Stages, branches: Branches, node: LimitNode) -> Branch:

@@ -18,7 +18,7 @@ from jobrunner.data.columns.types import (
     wider_type,
 )
 from jobrunner.dataset.expressions.evaluation import result_type
-from jobrunner.dataset.expressions.tree import Column
+from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.dataset.plan import (
     AggregateNode,
     DistinctNode,
@@ -37,9 +37,21 @@ from jobrunner.dataset.plan import (
     UnionNode,
     expression_of,
 )
-from jobrunner.dataset.tables.columns import is_condition, no_condition, no_list
+from jobrunner.dataset.tables.columns import check_order, is_condition, no_condition, no_list
 from jobrunner.dataset.tables.keys import is_comparable
-from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum, TopK
+from jobrunner.engine.functions.reducers import (
+    Collect,
+    Count,
+    Distinct,
+    First,
+    Max,
+    Mean,
+    Min,
+    Quantile,
+    Reducer,
+    Sum,
+    TopK,
+)
 from jobrunner.support.errors import SpecError
 
 _EXACT_FLOAT_BITS = 32  # Integers up to this width are exact as float64.
@@ -63,6 +75,7 @@ def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | Non
 
 
 def _after(node: Node, schema: pa.Schema) -> pa.Schema | None:
+    check_order(ordered_fields(node), schema)
     match node:
         case ProjectNode(projection=projection):
             for name in projection.reads:
@@ -90,6 +103,17 @@ def _after(node: Node, schema: pa.Schema) -> pa.Schema | None:
         case MapNode(method="filter") | LimitNode() | SampleNode():
             return schema
     return None
+
+
+def ordered_fields(node: Node) -> tuple[Expression, ...]:
+    """Return the columns and expressions whose order decides a node's result."""
+    fields: Sequence[object] = ()
+    match node:
+        case SortNode(key=key) | MapGroupsNode(order=Key() as key):
+            fields = key.fields
+        case AggregateNode():
+            fields = [one.field for one in node.reducers.values() if isinstance(one, Min | Max | TopK | Quantile)]
+    return tuple(expression_of(field) for field in fields if isinstance(field, str | Expression))
 
 
 def type_of(field: object, schema: pa.Schema) -> pa.DataType:

@@ -2,14 +2,13 @@
 
 from collections.abc import Sequence
 
-import msgspec
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Integers, batch_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
-from jobrunner.dataset.expressions.tree import Call, Column, Expression, walk
+from jobrunner.dataset.expressions.tree import Call, Column, Expression, coalesce, rewritten, walk
 from jobrunner.dataset.fields import FieldReader
 from jobrunner.dataset.records.chunks import Chunk
 from jobrunner.dataset.records.mixed_columns import MixedColumn, alike_rows
@@ -29,7 +28,7 @@ class ChunkEvaluator:
         self._names = list(dict.fromkeys(name for expression in expressions for name in expression.columns))
         self._fields = FieldReader(method, self._names)
         self._nested: dict[tuple[str, str], tuple[str, FieldReader]] = {}  # By the struct's name and its field's.
-        self._expressions = list(map(self._flattened, expressions))
+        self._expressions = [rewritten(expression, self._flattened) for expression in expressions]
         # Expressions of other columns are evaluated apart, because each further column may divide the rows again.
         self._positions: dict[tuple[str, ...], list[int]] = {}
         for position, expression in enumerate(self._expressions):
@@ -40,15 +39,16 @@ class ChunkEvaluator:
             for names, some in self._positions.items()
         }
         calls = [node for one in self._expressions for node in walk(one) if isinstance(node, Call)]
-        self._chosen = {name for call in calls if call.name in _CHOICES for name in call.columns}
+        choices = [call for call in calls if call.name in _CHOICES]
+        self._chosen = set(coalesce(None, *choices).columns)  # One walk, since choices may be nested deeply.
 
     def _flattened(self, expression: Expression) -> Expression:
         """Replace each field of a column by a column of its own, so that the other fields need no Arrow type."""
         if not isinstance(expression, Call):
             return expression
-        operands = tuple(map(self._flattened, expression.operands))
+        operands = expression.operands
         if expression.name != "struct.field" or not isinstance(operands[0], Column):
-            return msgspec.structs.replace(expression, operands=operands)
+            return expression
         parent = operands[0].name
         field = expression.options["field"]
         if (parent, field) not in self._nested:

@@ -17,6 +17,7 @@ from jobrunner.data.formats.inputs import InputSplit, ReadContext, open_split
 from jobrunner.data.formats.projection import NarrowedSplits
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.dataset.expressions import tree
+from jobrunner.dataset.expressions.constants import compared_with
 from jobrunner.dataset.scans.interface import PrunedSource, Scan, UnreadableSourceError
 from jobrunner.support.errors import SpecError
 
@@ -118,7 +119,7 @@ class _Translator:
         return None
 
     def _compared(self, name: str, symbol: str | None, values: Sequence[object]) -> str | None:
-        present = [value for value in values if value is not None]
+        present = [compared_with(value, self._columns[name].kind) for value in values if value is not None]
         if symbol is None or not 0 < len(present) <= _LISTED_VALUES_MAX:
             return None
         return self._source.comparison(self._columns[name], symbol, present)

@@ -5,7 +5,7 @@ comparison is evaluated on the bounds by the evaluator that later sees the rows,
 """
 
 from collections.abc import Callable, Sequence
-from functools import reduce
+from functools import partial, reduce
 from typing import NamedTuple
 
 import numpy as np
@@ -21,6 +21,7 @@ from jobrunner.dataset.expressions.tree import COMPARISONS, Call, Column, Expres
 RangesOf = Callable[[str, pa.DataType], Sequence[ValueRange]]  # Takes the name and the `value_type` of a column.
 
 _LISTED_VALUES_MAX = 200  # A longer list in `is_in` is compared only by its smallest and largest value.
+_DEPTH_MAX = 50  # Of alternating &, | and ~. Deeper parts rule out nothing.
 _RISING = ("dt.year", "dt.date", "dt.truncate")  # A later time never has a smaller result, unless clocks are set back.
 
 
@@ -74,13 +75,16 @@ class _RangeEvaluator:
         self._known: dict[str, _Bounds] = {}
         self._unknown = _Outcomes(true=np.ones(blocks, bool), false=np.ones(blocks, bool))
 
-    def outcomes(self, condition: Expression) -> _Outcomes:
+    def outcomes(self, condition: Expression, depth: int = 0) -> _Outcomes:
+        if depth > _DEPTH_MAX:
+            return self._unknown
+        of_part = partial(self.outcomes, depth=depth + 1)
         if isinstance(condition, Call) and condition.name == "&":
-            return reduce(_Outcomes.both, map(self.outcomes, conjuncts(condition)))
+            return reduce(_Outcomes.both, map(of_part, conjuncts(condition)))
         if isinstance(condition, Call) and condition.name == "|":
-            return reduce(_Outcomes.either, map(self.outcomes, disjuncts(condition)))
+            return reduce(_Outcomes.either, map(of_part, disjuncts(condition)))
         if isinstance(condition, Call) and condition.name == "~":
-            return self.outcomes(condition.operands[0]).negated()
+            return of_part(condition.operands[0]).negated()
         if condition.functions:
             return self._unknown
         is_exact = np.ones(self._blocks, bool)

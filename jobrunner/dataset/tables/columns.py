@@ -15,10 +15,17 @@ import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import NoPythonValue, batch_of, binary_column, numbers_of, python_values
 from jobrunner.data.columns.conversion import conform, conform_batch
-from jobrunner.data.columns.types import ColumnTypeError, is_list, value_type
+from jobrunner.data.columns.types import (
+    NO_CATEGORY_ORDER,
+    ColumnTypeError,
+    contains_type,
+    is_list,
+    is_ordered_categorical,
+    value_type,
+)
 from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
-from jobrunner.dataset.expressions.evaluation import Evaluator
+from jobrunner.dataset.expressions.evaluation import Evaluator, result_type
 from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.keys import frozen, keyed_records, sort_encoder
@@ -183,6 +190,30 @@ class ExplodeRows(OnBatches, frozen=True):
 
 def no_list(name: str, kind: pa.DataType) -> str:
     return f"the column {name!r} has the type {kind}, allowed: a list"
+
+
+def check_order(expressions: Iterable[Expression], schema: pa.Schema) -> None:
+    """Raise ExpressionError if the values of an expression would be ordered otherwise than by their categories."""
+    categorical = {field.name for field in schema if contains_type(field.type, is_ordered_categorical)}
+    for expression in expressions:
+        if categorical.intersection(expression.columns):
+            types = dict.fromkeys(expression.columns, pa.null()) | {field.name: field.type for field in schema}
+            if contains_type(result_type(expression, pa.schema(types)), is_ordered_categorical):
+                raise ExpressionError(f"{expression}: {NO_CATEGORY_ORDER}")
+
+
+class OrderCheck(OnBatches, frozen=True):
+    """The `check_order` of batches whose schema the plan does not know."""
+
+    expressions: tuple[Expression, ...]
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in items:
+            try:
+                check_order(self.expressions, batch.schema)
+            except ExpressionError as error:
+                raise Fatal(error.message) from None
+            yield batch
 
 
 class Widen(OnBatches, frozen=True):

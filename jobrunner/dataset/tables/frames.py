@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -10,7 +11,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import NoPythonValue, batch_of, python_values
 from jobrunner.data.columns.conversion import conform_batch
 from jobrunner.data.columns.rows import column_of
-from jobrunner.data.columns.types import ColumnTypeError, plain_schema
+from jobrunner.data.columns.types import ColumnTypeError, contains_type, plain_schema, value_type
 from jobrunner.data.formats.values.data_frames import table_of_frame
 from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.support.errors import Fatal
@@ -26,7 +27,7 @@ def in_format(batch: pa.RecordBatch, batch_format: str) -> object:
     if batch_format == "numpy":
         try:
             return {name: _to_numpy(column) for name, column in columns_of(batch).items()}
-        except NoPythonValue as error:
+        except (ValueError, OverflowError) as error:
             raise Fatal(f"map_batches: {error}; drop() or cast() that column first") from None
     return batch
 
@@ -37,6 +38,9 @@ def to_frame(table: pa.Table) -> "pd.DataFrame":
 
     try:
         frame = table.to_pandas(integer_object_nulls=True, use_threads=False)
+        for position, column in enumerate(table.columns):
+            if _has_nested_times(column.type):
+                frame.isetitem(position, _objects(column))
     except (ValueError, OverflowError, pa.ArrowNotImplementedError) as error:
         raise Fatal(f"pandas cannot hold a value: {error}; drop() or cast() its column first") from None
     for position, column in enumerate(table.columns):
@@ -55,10 +59,25 @@ def _to_numpy(column: pa.Array) -> np.ndarray:
     if pa.types.is_fixed_size_list(column.type) and not column.null_count:
         items = _to_numpy(column.flatten())
         return items.reshape(len(column), column.type.list_size, *items.shape[1:])
-    if _loses_values(column):
-        return np.fromiter(python_values(column), object, len(column))
+    if _loses_values(column) or _has_nested_times(column.type):
+        return _objects(column)
     array: np.ndarray = column.to_numpy(zero_copy_only=False, writable=True)
     return array
+
+
+def _has_nested_times(kind: pa.DataType) -> bool:
+    """pyarrow makes integers of nanoseconds in structs and maps, and drops the zones in lists."""
+    return bool(kind.num_fields) and contains_type(kind, lambda inner: hasattr(value_type(inner), "unit"))
+
+
+def _objects(column: pa.Array | pa.ChunkedArray) -> np.ndarray:
+    try:
+        values = python_values(column)
+    except NoPythonValue:
+        if not find_spec("pandas") or contains_type(column.type, pa.time64("ns").equals):
+            raise
+        values = column.to_pylist()  # The timestamps and durations of pandas have nanoseconds.
+    return np.fromiter(values, object, len(column))
 
 
 def _loses_values(column: pa.Array) -> bool:

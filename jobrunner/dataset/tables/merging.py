@@ -34,7 +34,7 @@ from jobrunner.data.columns.arrow import (
     struct_of,
 )
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import ColumnTypeError
+from jobrunner.data.columns.types import NO_CATEGORY_ORDER, ColumnTypeError, is_ordered_categorical
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.lakehouse.merging import (
     INTERVALS_MAX,
@@ -172,6 +172,9 @@ class NewBatches(NewRecords, frozen=True):
                 columns = columns_of(pa.RecordBatch.from_struct_array(rows))
                 for name in list(reader.unseen):
                     reader.field(columns, name)
+                sequence = columns.get(self.rule.sequence_by or "")
+                if sequence is not None and is_ordered_categorical(sequence.type):
+                    raise Fatal(f"sequence_by: found {self.rule.sequence_by!r}: {NO_CATEGORY_ORDER}")
                 deletes = pa.nulls(len(batch))
                 if self.rule.delete_if is not None:
                     deletes = columns.pop(self.rule.delete_if, deletes)

@@ -240,7 +240,6 @@ def test_non_text_bytes_error_names_key_and_setting(tmp_path: Path, shape: Any, 
     [
         (Parquet(), [1, "a"], r"incompatible types: 'a' \(str\), 1 \(int\)"),
         (Parquet(), [dt.date(2020, 1, 1), NOON], "incompatible types"),
-        (Parquet(), [dt.timedelta(1)], "Parquet has no type for a timedelta"),
         (Parquet(), [Decimal("NaN")], r"Decimal\('NaN'\) is not a value of type decimal"),
         (Parquet(), [10**38], "is not a value of type bigint"),
         (Parquet(), [2.5, 2**53 + 1], "9007199254740993 is not a value of type float"),

@@ -134,7 +134,7 @@ def test_declared_schema_types_the_results_of_functions() -> None:
         (lambda rows: rows.select(c("cents") * 2), "without a name"),
         (lambda rows: rows.with_columns(n=len), "apply"),
         (lambda rows: rows.sample(10), "from 0 to 1"),
-        (lambda rows: rows.map(dict, schema={"a": "int64"}), "pyarrow.Schema"),
+        (lambda rows: rows.map(dict, schema=["a"]), "pyarrow.Schema"),
     ],
 )
 def test_wrong_name_or_type_is_refused_before_any_work(mistake: Source, message: str, source: Source) -> None:

@@ -89,8 +89,8 @@ def test_csv_takes_the_type_aliases_of_expressions(tmp_path):
 def test_advice_for_a_duration_works(tmp_path):
     waits = jr.from_arrow(pa.table({"wait": [timedelta(milliseconds=1500)]}))
     with pytest.raises(jr.SpecError, match=re.escape("col(name) / timedelta(seconds=1)")):
-        waits.write_parquet(tmp_path / "out", inline=True)
-    waits.with_columns(wait=jr.col("wait") / timedelta(seconds=1)).write_parquet(tmp_path / "out", inline=True)
+        waits.write_csv(tmp_path / "out", inline=True)
+    waits.with_columns(wait=jr.col("wait") / timedelta(seconds=1)).write_csv(tmp_path / "out", inline=True)
     assert list(jr.open_output(tmp_path / "out")) == [{"wait": 1.5}]
 
 

@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Bytes, Integers, number_column, numpy_type
+from jobrunner.data.columns.arrow import Bytes, Integers, Mask, number_column, numpy_type
 from jobrunner.data.formats.database.source import InexactValueError
 from jobrunner.data.formats.values import text_types
 
@@ -38,8 +38,6 @@ _INFINITY = (
     "CASE WHEN isfinite(column) THEN column END or column::text"
 )
 _LONG_INTERVAL = "holds an interval that is too long for Arrow; read it with a query that has column::text"
-
-Mask = npt.NDArray[np.bool_]
 
 
 class Cells(NamedTuple):

@@ -16,6 +16,7 @@ from operator import length_hint
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import text_column
+from jobrunner.data.columns.conversion import first_failure
 from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.types import ColumnTypeError, decimal_with
 from jobrunner.data.formats.database.address import DatabaseAddress, Relation
@@ -209,7 +210,7 @@ def _convert(values: Sequence[object], kind: pa.DataType) -> pa.Array:
     try:
         return _exact_column(values, kind)
     except _ERRORS:
-        row = text_types.first_failure(len(values), lambda start, end: _exact_column(values[start:end], kind))
+        row = first_failure(len(values), lambda start, end: _exact_column(values[start:end], kind))
     raise InexactValueError(
         f"holds {values[row]!r:.100}, which does not fit {kind}; read it with a query that has CAST(column AS TEXT)"
     )

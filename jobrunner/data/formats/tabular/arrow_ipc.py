@@ -105,6 +105,8 @@ class ArrowStream(Arrow, frozen=True):
 
 
 class ArrowRowWriter(RowWriter):
+    keeps_categories = True  # For `to_pandas`. A file of the user's has no dictionaries.
+
     def __init__(self, writer: pa.ipc.RecordBatchStreamWriter | pa.ipc.RecordBatchFileWriter) -> None:
         self._writer = writer
 

@@ -31,7 +31,6 @@ from jobrunner.data.formats.outputs import (
     RecordWriter,
     RowWriter,
     StoredPart,
-    refuse_durations,
     refuse_input_options,
 )
 from jobrunner.data.formats.tabular.columnar import ColumnarReader, ColumnFormat
@@ -150,7 +149,6 @@ class ParquetRowWriter(RowWriter):
     def __init__(
         self, stream: BinaryIO, schema: pa.Schema, compression: Compression = "snappy", *, is_exact: bool = False
     ) -> None:
-        refuse_durations(schema, "Parquet")  # Other programs would read integers without a unit.
         self._has_empty = not is_exact and "struct<>" in str(schema.types)
         if self._has_empty:
             schema = pa.schema([field.with_type(_filled(pa.nulls(0, field.type)).type) for field in schema])

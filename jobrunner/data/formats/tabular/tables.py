@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, BinaryIO
 
+from msgspec.structs import force_setattr
+
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import pa, row_values, value_types
 from jobrunner.data.formats.outputs import (
@@ -18,7 +20,7 @@ from jobrunner.data.formats.outputs import (
     RowWriter,
     StoredPart,
 )
-from jobrunner.data.formats.schemas import is_described_schema, load_schema
+from jobrunner.data.formats.schemas import declared_schema, is_described_schema, load_schema
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field
 from jobrunner.support.errors import SpecError
 
@@ -35,11 +37,9 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
         if self.schema is None or is_described_schema(self.schema):
             return
         word = type(self).__name__
-        if not isinstance(self.schema, pa.Schema):
-            allowed = 'a pyarrow.Schema, such as pyarrow.schema([("id", "int64")])'
-            raise SpecError(f"{word}: found schema {self.schema!r:.200}, allowed: {allowed}")
+        force_setattr(self, "schema", declared_schema(word, self.schema))
         names = self.schema.names
-        if len(set(names)) < len(names) or not set(names) > set(self.partition_by):
+        if not set(names) > set(self.partition_by):
             allowed = "different names, which include those of partition_by and at least one more"
             raise SpecError(f"{word}: found a schema with the fields {names}, allowed: {allowed}")
         if reason := describe_hidden_field(self.partition_by, names):

@@ -14,6 +14,7 @@ from itertools import repeat
 from typing import Any, BinaryIO, TypedDict, TypeVar, cast
 
 import msgspec
+from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.detection import ENDLESS, recognise
@@ -29,6 +30,7 @@ from jobrunner.data.formats.inputs import (
 from jobrunner.data.formats.lazy_imports import (
     arrow,
     arrow_types,
+    conversion,
     inference,
     json_columns,
     np,
@@ -48,7 +50,7 @@ from jobrunner.data.formats.outputs import (
     refuse_durations,
     refuse_input_options,
 )
-from jobrunner.data.formats.schemas import is_described_schema, load_schema
+from jobrunner.data.formats.schemas import declared_schema, is_described_schema, load_schema
 from jobrunner.data.formats.textual.json_documents import DocumentLines, is_document
 from jobrunner.data.formats.textual.lines import BLOCK_BYTES, BatchReader, LineFormat, LineReader, split_lines
 from jobrunner.data.formats.textual.sizes import text_table_size
@@ -107,9 +109,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         self.check_column_options()
         if self.schema is None or is_described_schema(self.schema):
             return
-        if not isinstance(self.schema, pa.Schema) or len(set(self.schema.names)) < len(self.schema):
-            allowed = 'a pyarrow.Schema with different names, such as pyarrow.schema([("id", "int64")])'
-            raise SpecError(f"JsonLines: found schema {self.schema!r:.200}, allowed: {allowed}")
+        force_setattr(self, "schema", declared_schema("JsonLines", self.schema))
         if self.types:
             raise SpecError("JsonLines: found both schema and types, allowed: one of them")
 
@@ -278,7 +278,7 @@ class JsonReader(LineReader):
         """Convert the records with these numbers. `convert(start, end)` tries a range of them. Raises BadInput."""
         with suppress(arrow_types.ColumnTypeError):
             return convert(0, len(numbers))
-        first = value_texts.first_failure(len(numbers), convert)
+        first = conversion.first_failure(len(numbers), convert)
         try:
             convert(first, first + 1)
         except arrow_types.ColumnTypeError as error:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -38,11 +38,12 @@ class ArrowData(InputFormat):
             if repeated := repeated_name(list(reader.schema)):
                 raise SpecError(f"from_arrow: found two columns named {repeated}, allowed: different names")
             schema = plain_schema(reader.schema)
-            batches = [conform_batch(batch, schema) for batch in reader]
+            # The caller may change the memory before the job runs, and a stream may reuse it for its next batch.
+            copy = _encode((conform_batch(batch, schema) for batch in reader), schema)
         except (pa.ArrowException, ColumnTypeError, ValueError, TypeError, OverflowError, OSError) as error:
             reason = " ".join(str(error).split())
             raise SpecError(f"from_arrow: cannot read the {type(data).__name__} as a table: {reason}") from error
-        return cls(pa.Table.from_batches(batches, schema))
+        return cls(pa.ipc.open_stream(copy).read_all())
 
     def __reduce__(self) -> tuple[object, ...]:
         return ArrowData, ()  # Tasks get the rows through their splits.
@@ -71,7 +72,8 @@ class ArrowData(InputFormat):
         if not tasks:
             return
         for first, end in pairwise(rows * number // tasks for number in range(tasks + 1)):
-            yield InputSplit(f"rows[{first}:{end}]", _encode(self.table.slice(first, end - first)))
+            batches = self.table.slice(first, end - first).to_batches(_BATCH_ROWS)
+            yield InputSplit(f"rows[{first}:{end}]", bytes(_encode(batches, self.table.schema)))
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
         yield from pa.ipc.open_stream(split.data)
@@ -83,11 +85,12 @@ def _without_pandas(data: Any) -> Any:
 
     if type(data).__module__.partition(".")[0] != "pandas" or not hasattr(data, "columns"):
         return data
-    return table_of_frame(data.copy(), {})  # The caller may change the frame before the job runs.
+    return table_of_frame(data, {})
 
 
-def _encode(table: pa.Table) -> bytes:
+def _encode(batches: Iterable[pa.RecordBatch], schema: pa.Schema) -> pa.Buffer:
     sink = pa.BufferOutputStream()
-    with pa.ipc.new_stream(sink, table.schema) as writer:
-        writer.write_table(table, _BATCH_ROWS)
-    return bytes(sink.getvalue())
+    with pa.ipc.new_stream(sink, schema) as writer:
+        for batch in batches:
+            writer.write_batch(batch)
+    return sink.getvalue()

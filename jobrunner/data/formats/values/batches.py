@@ -5,7 +5,6 @@ split size. Here, a new batch starts whenever the current type cannot represent 
 batches of mixed numbers, users declare a type (`JsonLines(types=...)`).
 """
 
-from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
@@ -18,6 +17,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import batch_of, binary_column, text_column
+from jobrunner.data.columns.conversion import first_failure
 from jobrunner.data.columns.inference import datetime_types, type_of
 from jobrunner.data.columns.object_reuse import is_pair, is_row
 from jobrunner.data.columns.rows import as_dict, column_of, plain_copy
@@ -45,20 +45,19 @@ def batch_of_rows(rows: Sequence[object], schema: pa.Schema) -> pa.RecordBatch:
     """
     row_type = pa.struct(list(schema))
 
-    def error_in_first(count: int) -> ColumnTypeError | None:
+    def convert(start: int, end: int) -> pa.Array:
         try:
-            column_of(list(map(as_dict, rows[:count])), row_type)
+            return column_of(list(map(as_dict, rows[start:end])), row_type)
         except ColumnTypeError as error:
-            return error
-        return None
+            error.row = start
+            raise
 
     try:
-        column = column_of(list(map(as_dict, rows)), row_type)
-    except ColumnTypeError as error:
-        row = bisect_left(range(len(rows)), True, key=lambda last: error_in_first(last + 1) is not None)
-        first_error = error_in_first(row + 1) or error
-        first_error.row = row
-        raise first_error from None
+        column = convert(0, len(rows))
+    except ColumnTypeError:
+        row = first_failure(len(rows), convert)
+        convert(row, row + 1)  # Raises the error of that row, unless only all rows together are too many.
+        raise
     return pa.RecordBatch.from_struct_array(column).replace_schema_metadata(schema.metadata)
 
 

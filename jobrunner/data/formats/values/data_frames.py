@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from jobrunner.data.columns.rows import column_of
-from jobrunner.data.columns.types import MOMENTS, contains_type, family
+from jobrunner.data.columns.types import TEMPORAL, contains_type, family
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -30,6 +30,8 @@ def table_of_frame(frame: pd.DataFrame, types: Mapping[str, pa.DataType]) -> pa.
 
 
 def _column(series: pd.Series, name: str, target: pa.DataType | None) -> pa.Array | pa.ChunkedArray:
+    if series.dtype == "category" and series.cat.categories.inferred_type in ("interval", "period"):
+        series = series.cat.rename_categories(str)  # As text, the bands of `pandas.cut` can be keys and be written.
     if series.dtype != object:
         return pa.array(series)
     if target is None:
@@ -41,5 +43,5 @@ def _column(series: pd.Series, name: str, target: pa.DataType | None) -> pa.Arra
 
 
 def _has_times(kind: pa.DataType) -> bool:
-    """pyarrow gives all times the type of the first, and silently drops the others' time of day or zone."""
-    return contains_type(kind, lambda inner: family(inner) in MOMENTS)
+    """pyarrow gives all times the type of the first, and drops the others' time of day, zone or nanoseconds."""
+    return contains_type(kind, lambda inner: family(inner) in TEMPORAL)

@@ -11,7 +11,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.rows import column_of
-from jobrunner.data.columns.types import ColumnTypeError
+from jobrunner.data.columns.types import ColumnTypeError, map_children
 from jobrunner.data.formats.values.text_types import TextParseError, parse_texts
 
 
@@ -46,8 +46,4 @@ def _written_type(kind: pa.DataType) -> pa.DataType:
     """Return the type with text in place of dates and times."""
     if pa.types.is_date(kind) or pa.types.is_timestamp(kind) or pa.types.is_time(kind):
         return pa.string()
-    if pa.types.is_struct(kind):
-        return pa.struct([field.with_type(_written_type(field.type)) for field in kind])
-    if pa.types.is_list(kind):
-        return pa.list_(kind.value_field.with_type(_written_type(kind.value_type)))
-    return kind
+    return map_children(kind, _written_type)

@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 from jobrunner.data.columns import rows as row_values
 from jobrunner.data.columns.arrow import python_values, struct_of
 from jobrunner.data.columns.conversion import UnknownField, conform
-from jobrunner.data.columns.types import ColumnTypeError, is_list, path_below
+from jobrunner.data.columns.types import ColumnTypeError, Family, family, is_list, path_below
 
 NEW_COLUMN_FIX = 'schema_mode="merge" adds it to the table'
 _MAP_FIX = "schema_mode cannot add fields to the values of a map"
@@ -37,7 +37,7 @@ class KnownColumns:
             self._fix = _MAP_FIX
         self.type = pa.struct(list(schema))
         self._is_open = is_open
-        self._not_text = {field.name for field in schema if not _is_text(field.type)}
+        self._not_text = {field.name for field in schema if family(field.type) is not Family.TEXT}
 
     def all_optional(self) -> "KnownColumns":
         """Return the same columns, of which a row may lack any."""
@@ -119,17 +119,13 @@ def _new_fields(values: Sequence[Any], known: pa.DataType, path: str) -> pa.Data
     return pa.struct(fields)
 
 
-def _is_text(kind: pa.DataType) -> bool:
-    return kind in (pa.string(), pa.large_string())
-
-
 def _is_blank(value: object) -> bool:
     return isinstance(value, str) and not value.strip()
 
 
 def _are_blank(rows: pa.StructArray, field: pa.Field) -> bool:
     """Return False without rows, so that a check of the types alone refuses text."""
-    if not len(rows) or not _is_text(field.type):
+    if not len(rows) or family(field.type) is not Family.TEXT:
         return False
     texts = pc.unique(rows.field(field.name).drop_null())
     return all(map(_is_blank, python_values(texts)))

@@ -9,7 +9,6 @@ accepts the first two. Whether a text fits a type never depends on the texts aro
 import json
 import math
 import re
-from collections.abc import Callable
 from contextlib import suppress
 from decimal import Context, Decimal, Inexact, InvalidOperation
 
@@ -26,9 +25,8 @@ from jobrunner.data.columns.arrow import (
     text_column,
     text_scalar,
 )
-from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.conversion import CONVERSION_ERRORS, conform, first_failure
 from jobrunner.data.columns.rows import column_of, decode_arrow_schema, encode_arrow_schema
-from jobrunner.data.columns.types import ColumnTypeError
 
 _INFERRED = (  # The first that fits wins.
     pa.int64(),
@@ -40,7 +38,6 @@ _INFERRED = (  # The first that fits wins.
     pa.time64("us"),
 )
 _TRIAL_TEXTS = 64  # Arrow is slow to reject a long column, so a type is first tried on a few texts.
-_ERRORS = (ValueError, ArithmeticError, RecursionError, ColumnTypeError, pa.ArrowException)
 _DECIMAL_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # By the width in bits.
 _DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
 _ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # As a schema prints it.
@@ -74,7 +71,7 @@ def infer_type(texts: pa.Array) -> pa.DataType:
         try:
             _parse(present[:_TRIAL_TEXTS], kind, is_inferred=True)
             _parse(present, kind, is_inferred=True)
-        except _ERRORS:
+        except CONVERSION_ERRORS:
             continue
         if kind == pa.float64() and not _any_match(present, r"\d"):  # Only words, such as the name "Nan".
             break
@@ -95,24 +92,10 @@ def parse_texts(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool = False
     def parse(some: pa.Array) -> pa.Array:
         return _parse(some, kind, is_inferred=is_inferred)
 
-    with suppress(*_ERRORS):
+    with suppress(*CONVERSION_ERRORS):
         return parse(texts)
     row = first_failure(len(texts), lambda start, end: parse(texts[start:end]))
     raise TextParseError(row, python_values(texts[row : row + 1])[0])
-
-
-def first_failure(count: int, convert: Callable[[int, int], object]) -> int:
-    """Return the first of `count` values that cannot be converted. `convert(start, end)` tries a range of them."""
-    start = 0
-    end = count
-    while end - start > 1:
-        middle = (start + end) // 2
-        try:
-            convert(start, middle)
-            start = middle
-        except _ERRORS:
-            end = middle
-    return start
 
 
 def type_name(kind: pa.DataType) -> str:
@@ -137,7 +120,7 @@ def named_type(name: str) -> pa.DataType:
 
 
 def _parse(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool) -> pa.Array:
-    """Raises one of _ERRORS if any text does not fit."""
+    """Raises one of CONVERSION_ERRORS if any text does not fit."""
     if kind == pa.string():
         return texts
     if pa.types.is_dictionary(kind):

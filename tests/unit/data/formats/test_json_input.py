@@ -138,7 +138,7 @@ def test_schema_is_only_for_input() -> None:
     with pytest.raises(SpecError, match="only for input"):
         output_format(JsonLines(schema=SCHEMA))
     with pytest.raises(SpecError, match=r"allowed: a pyarrow\.Schema"):
-        JsonLines(schema={"a": "int64"})
+        JsonLines(schema=["a"])
 
 
 def test_values_are_those_of_converted_rows(tmp_path: Path) -> None:

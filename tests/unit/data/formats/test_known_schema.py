@@ -118,7 +118,6 @@ def test_an_output_without_rows_has_the_schema(tmp_path: Path, format: Any, part
     [
         (jr.Parquet(), "interval", "Parquet has no type for one of the columns 'interval'"),
         (jr.Parquet(), "hundreds", "Parquet has no type for one of the columns 'hundreds'"),
-        (jr.Parquet(), "duration", "field 'duration': Parquet has no type for a timedelta"),
         (jr.Csv(), "duration", "CSV has no type for a timedelta"),
         (jr.JsonLines(), "duration", "JSON has no type for a timedelta"),
         (jr.Csv(partition_by="day"), "date", "there is no column 'day', only int8, date"),

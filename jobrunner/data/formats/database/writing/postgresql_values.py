@@ -14,7 +14,7 @@ import pyarrow.csv as pa_csv
 
 from jobrunner.data.columns.arrow import python_values, text_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import decimal_with, is_list, misfit
+from jobrunner.data.columns.types import decimal_with, is_list, is_nested, misfit
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 
@@ -52,9 +52,9 @@ def new_type(kind: pa.DataType, name: str) -> str:
         raise misfit(name, "PostgreSQL has a system column of this name; rename the field")
     if pa.types.is_dictionary(kind):
         return new_type(kind.value_type, name)
-    if is_list(kind) and not texts.is_nested(kind.value_type):
+    if is_list(kind) and not is_nested(kind.value_type):
         return f"{new_type(kind.value_type, name)}[]"
-    if texts.is_nested(kind):  # An array of several dimensions would have to be rectangular.
+    if is_nested(kind):  # An array of several dimensions would have to be rectangular.
         return "jsonb"
     if texts.is_string(kind):
         return "text"

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import number_column, python_values, text_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import decimal_with, misfit
+from jobrunner.data.columns.types import decimal_with, is_nested, misfit
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 
@@ -37,7 +37,7 @@ def new_type(kind: pa.DataType, name: str) -> str:
     """Return the declared type of a new table's column."""
     if pa.types.is_dictionary(kind):
         return new_type(kind.value_type, name)
-    if texts.is_nested(kind):
+    if is_nested(kind):
         return "JSON TEXT"
     if texts.is_string(kind):
         return "TEXT"
@@ -120,7 +120,7 @@ def _stored(values: pa.Array, name: str) -> pa.Array:
         return conform(values, pa.string(), name)
     if texts.is_bytes(kind):
         return conform(values, pa.binary(), name)
-    if texts.is_nested(kind):
+    if is_nested(kind):
         return texts.json_texts(values, name)
     if pa.types.is_duration(kind):
         return conform(values, pa.duration("us"), name).view(pa.int64())

@@ -29,10 +29,6 @@ def extension_name(kind: pa.DataType) -> str:
     return ""
 
 
-def is_nested(kind: pa.DataType) -> bool:
-    return bool(is_list(kind) or pa.types.is_struct(kind) or pa.types.is_map(kind))
-
-
 def is_string(kind: pa.DataType) -> bool:
     return bool(row_type(kind) == "str")
 
