@@ -103,6 +103,8 @@ def _recode(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool
 
 
 def in_plain_layout(column: pa.Array) -> pa.Array:
+    if isinstance(column, pa.NumericArray | pa.BooleanArray | pa.StringArray):  # Every operand passes here.
+        return column
     return conform(column, plain_type(column.type), is_stored=True)
 
 

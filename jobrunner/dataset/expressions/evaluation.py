@@ -128,6 +128,7 @@ class _RowSelection:
         self.batch = batch
         self.length = len(batch if in_batch is None else in_batch)
         self.results: dict[int, Operand] = {}  # Of the nodes that are needed again, by their number.
+        self._columns: dict[int, pa.Array] = {}
         self._parent = parent
         self._in_batch = in_batch  # The ascending positions of the rows.
 
@@ -155,7 +156,9 @@ class _RowSelection:
     def column(self, index: int) -> pa.Array:
         if self._in_batch is None:
             return self.batch.column(index)
-        return take_rows(self.batch.column(index), self._in_batch)
+        if index not in self._columns:
+            self._columns[index] = take_rows(self.batch.column(index), self._in_batch)
+        return self._columns[index]
 
     def row_in_batch(self, row: int) -> int:
         return row if self._in_batch is None else int(self._in_batch[row])
