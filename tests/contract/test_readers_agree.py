@@ -48,7 +48,7 @@ COLUMNS: dict[Any, Any] = {
     pa.date32(): st.dates(),
     pa.timestamp("us"): moments,
     pa.timestamp("ns"): near,
-    pa.timestamp("us", "+02:00"): moments.map(lambda moment: moment.replace(tzinfo=UTC)),
+    pa.timestamp("us", "Etc/GMT-2"): moments.map(lambda moment: moment.replace(tzinfo=UTC)),
     pa.decimal128(38, 18): st.decimals(-9, 9, places=18),
     pa.list_(pa.timestamp("ns")): st.lists(near, max_size=2),
 }
