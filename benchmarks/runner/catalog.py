@@ -12,6 +12,7 @@ MODULES = {
     "mrjob": "benchmarks.jobs.mrjob_script",
     "tiny": "benchmarks.jobs.tiny",
     "tpch": "benchmarks.tables.tpch.sides",
+    "h2o": "benchmarks.tables.h2o",
     "json": "benchmarks.tables.json_lines",
     "merge": "benchmarks.tables.merge",
     "postgres": "benchmarks.tables.postgres",
