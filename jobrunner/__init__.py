@@ -80,6 +80,7 @@ if TYPE_CHECKING:
         Mean,
         Min,
         Quantile,
+        Std,
         Sum,
         TopK,
     )
@@ -111,7 +112,7 @@ __all__ = [
     "Files", "First", "GroupedDataset", "Iceberg", "Input", "InputFormat", "InputSplit", "Job", "JobHandle",
     "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost", "Max",
     "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext", "RecordReader",
-    "RecordWriter", "Records", "Refused", "RowWriter", "RunReport", "SequenceFile", "SpecError", "Step", "Sum",
+    "RecordWriter", "Records", "Refused", "RowWriter", "RunReport", "SequenceFile", "SpecError", "Std", "Step", "Sum",
     "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "Warc", "apply", "batch",
     "coalesce", "col", "counter", "from_arrow", "from_items", "lit", "named_output", "open_output",
     "param", "read", "read_csv", "read_database", "read_delta", "read_files", "read_iceberg", "read_json",
@@ -139,7 +140,7 @@ _HOMES = {
     "jobrunner.dataset.expressions.tree": ("Expression", "apply", "coalesce", "col", "lit", "struct", "when"),
     "jobrunner.engine.functions.decorators": ("batch", "whole_split"),
     "jobrunner.engine.functions.reducers": (
-        "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Quantile", "Sum", "TopK",
+        "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Quantile", "Std", "Sum", "TopK",
     ),
     "jobrunner.engine.functions.total_order": ("TotalOrder",),
     "jobrunner.data.formats.tabular.arrow_ipc": ("Arrow",),

@@ -42,7 +42,7 @@ class Step:
 
     map:         `map(record)` yields (key, value) pairs, or returns a list of pairs or None.
     reduce:      `reduce(key, values)` yields output pairs; `values` is a single-pass iterator. May also be a built-in
-                 reducer: Sum(), Count(), Min(), Max(), Mean(), Distinct(), TopK(n), First(), Collect(), Each().
+                 reducer: Sum(), Count(), Min(), Max(), Mean(), Std(), Distinct(), TopK(n), First(), Collect(), Each().
     combine:     Like `reduce`, but applied to one map task's output before the shuffle. May run zero or more times.
     partition:   `partition(key, reducers)` returns the zero-based index of the key's reducer. Pass TotalOrder() to
                  sort the output across all parts.

@@ -189,7 +189,7 @@ def records_in(batches: Iterable["pa.RecordBatch"]) -> Iterator[object]:
 
 
 def small_batches(batches: Iterable["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
-    return _slices(batches, _LIST_ROWS)
+    return slices_of(batches, _LIST_ROWS)
 
 
 def dict_rows(batch: "pa.RecordBatch") -> list[dict[str, object]]:
@@ -220,7 +220,7 @@ def watched(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iterator[obj
     return chain.from_iterable(parts())
 
 
-def _slices(batches: Iterable["pa.RecordBatch"], rows_max: int | None) -> Iterator["pa.RecordBatch"]:
+def slices_of(batches: Iterable["pa.RecordBatch"], rows_max: int | None) -> Iterator["pa.RecordBatch"]:
     """Cut batches to at most `rows_max` rows, and drop empty ones."""
     for batch in filter(len, batches):
         size = rows_max or len(batch)
@@ -454,7 +454,7 @@ class MapBatches(Apply, frozen=True):
         from jobrunner.dataset.tables.frames import in_format
 
         if are_batches:
-            batches = _slices(items, self.batch_size)
+            batches = slices_of(items, self.batch_size)
         else:
             batches = self._converted(items)
         return (in_format(batch, self.batch_format) for batch in batches)

@@ -17,7 +17,7 @@ from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.engine.functions.decorators import is_async
 from jobrunner.engine.functions.rate_limit import CallLimits
-from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum
+from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Std, Sum
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.engine.shipping.loop_variables import note_variables
@@ -449,7 +449,7 @@ def sees_order(node: Node, *, is_ordered: bool) -> list[bool]:
 
 def _reducer_sees_order(reducer: Reducer) -> bool:
     """Rounding, and the choice among equal values of a field, do not count."""
-    if isinstance(reducer, Count | Sum | Mean | Distinct | Quantile):
+    if isinstance(reducer, Count | Sum | Mean | Std | Distinct | Quantile):
         return False
     return isinstance(reducer, First | Collect) or reducer.field is None
 

@@ -13,7 +13,7 @@ import msgspec
 import pyarrow as pa
 from msgspec.structs import replace
 
-from jobrunner.dataset.expressions.tree import Column, Expression, when
+from jobrunner.dataset.expressions.tree import Column, Expression, struct, when
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import (
     HIDDEN,
@@ -47,6 +47,7 @@ from jobrunner.dataset.records.grouping import MapGroups
 from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups, ResultColumn, reducing
 from jobrunner.dataset.tables.columns import (
     ConformBatches,
+    EncodeColumns,
     EncodeKey,
     ExplodeRows,
     ProjectColumns,
@@ -58,6 +59,7 @@ from jobrunner.dataset.tables.exchange import AddPositions, ByHash, LoadBatches,
 from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin, ShuffleJoin
 from jobrunner.dataset.tables.keys import SortKey, is_comparable
 from jobrunner.dataset.tables.sorting import ByRange, RowGroups, SampleKeys, Sort, ThinSample, TopRows
+from jobrunner.engine.functions.reducers import Count
 
 Types = dict[str, pa.DataType]
 
@@ -94,6 +96,12 @@ def _copies(names: Sequence[str]) -> dict[str, Expression]:
     return {name: Column(name) for name in names}
 
 
+def _encoded(table: TypedBranches, names: Sequence[str]) -> TypedBranches:
+    if not names:
+        return table
+    return table.then(EncodeColumns(tuple(names)), types=table.types | dict.fromkeys(names, pa.binary()))
+
+
 class TablePlanner:
     """Continues the tables of a node's inputs."""
 
@@ -106,13 +114,10 @@ class TablePlanner:
 
     def can_compile(self, node: Node) -> bool:
         """Return whether there are operators on tables for a node whose inputs all have a schema."""
-        schemas = [self._plan.schemas[source] for source in node.inputs]
         match node:
             case JoinNode():
-                return key_types(node.spec, *schemas) is not None
-            case AggregateNode():
-                return node in self._plan.schemas and None not in self._results(node, inputs={})
-            case MapGroupsNode():  # The function receives the key, which need not have an Arrow type.
+                return self._plan.joins_tables(node)
+            case AggregateNode() | MapGroupsNode():  # The result of a key function need not have an Arrow type.
                 return node.key.function is None
             case MapNode():
                 return node.method == "filter"
@@ -327,14 +332,17 @@ class TablePlanner:
             branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
         return TypedBranches([branch.then(merging, call)], types)
 
-    def _results(self, node: AggregateNode, *, inputs: dict[str, Expression]) -> list[ResultColumn | None]:
+    def _results(self, node: AggregateNode, *, inputs: dict[str, Expression]) -> list[ResultColumn]:
         """Return how to compute each reducer, and add the columns that they read to `inputs`."""
+        schema = self._plan.schemas[node.inputs[0]]
         results = []
         for name, reducer in node.reducers.items():
             source = None
             if reducer.field is not None:
                 source = self._name_in(inputs, expression_of(reducer.field))
-            source_type = type_of(reducer.field, self._plan.schemas[node.inputs[0]])
+            elif not isinstance(reducer, Count):
+                source = self._name_in(inputs, struct(*schema.names))
+            source_type = type_of(reducer.field, schema)
             field = self._plan.schemas[node].field(name)
             results.append(reducing(reducer, source=source, source_type=source_type, result=field))
         return results
@@ -343,7 +351,7 @@ class TablePlanner:
         schema = self._plan.schemas[node]
         keys = node.key.names
         inputs = dict(zip(keys, _key_expressions(node.key), strict=True))
-        results = list(filter(None, self._results(node, inputs=inputs)))
+        results = self._results(node, inputs=inputs)
         states = {state.name: state for result in results for state in result.states}
         merging = MergeGroups(GroupingSpec(keys, tuple(states.values())), tuple(results))
         grouped = self._grouped(self._project(self.in_order(table), inputs), merging, node.call, types_of(schema))
@@ -361,9 +369,10 @@ class TablePlanner:
             names = sorted(table.types)
         else:
             table, names = self._with_keys(table, key)
-        for position, name in enumerate(names):
-            if not is_comparable(table.types[name]):
-                table, names[position] = self._with_encoded(table, Key(key.method, (name,)))
+        nested = {name: self._hidden() for name in names if not is_comparable(table.types[name])}
+        outputs = _copies(list(table.types)) | {copy: Column(name) for name, copy in nested.items()}
+        table = _encoded(self._project(table, outputs), list(nested.values()))
+        names = [nested.get(name, name) for name in names]
         table = self._keep(table, list(dict.fromkeys([*self._plan.columns(node), *names])))
         distinct = self._grouped(table, MergeGroups(GroupingSpec(tuple(names))), node.call, table.types)
         if is_ordered:
@@ -391,7 +400,6 @@ class TablePlanner:
         spec = node.spec
         schemas = [self._plan.schemas[source] for source in node.inputs]
         common_types = key_types(spec, *schemas)
-        assert common_types is not None
         if node.functions:
             left = self.in_order(left)
             right = self.in_order(right)
@@ -421,7 +429,7 @@ class TablePlanner:
         table: TypedBranches,
         outputs: dict[str, Expression],
         key: Key,
-        common_types: Sequence[pa.DataType],
+        common_types: Sequence[pa.DataType | None],
     ) -> "_Side":
         """Return one side of a join, with the names that its columns have in the result."""
         columns = list(outputs)
@@ -436,7 +444,9 @@ class TablePlanner:
         order = tuple(replace(one, name=self._hidden()) for one in table.order)
         outputs |= {new.name: Column(old.name) for new, old in zip(order, table.order, strict=True)}
         projected = replace(self._project(replace(table, order=()), outputs), order=order)
-        types = projected.types | dict(zip(keys, common_types, strict=True))
+        common = dict(zip(keys, common_types, strict=True))
+        projected = _encoded(projected, [name for name, kind in common.items() if kind is None])
+        types = projected.types | {name: kind for name, kind in common.items() if kind is not None}
         return _Side(self._widened(projected, types, node.call), tuple(keys), tuple(columns))
 
     def _broadcast_join(self, node: JoinNode, *, streamed: "_Side", held: "_Side") -> TypedBranches:

@@ -7,11 +7,15 @@ from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.dataset.expressions.tree import Column
 from jobrunner.dataset.plan import (
     TOP_RECORDS_MAX,
     AggregateNode,
+    DistinctNode,
     JoinNode,
     JoinStrategy,
+    Key,
     LimitNode,
     Node,
     Projection,
@@ -108,7 +112,7 @@ def _used_inputs(plan: ResolvedPlan, node: Node, used: _Columns) -> list[_Column
         return [reads]
     if isinstance(node, ProjectNode) and not schemas:
         return [_used_fields(node.projection, used)]
-    if used is None or reads is None or (isinstance(node, JoinNode) and not _joins_tables(plan, node)):
+    if used is None or reads is None or (isinstance(node, JoinNode) and not plan.joins_tables(node)):
         return [None] * len(node.inputs)
     if isinstance(node, ProjectNode) and schemas:
         outputs = node.projection.outputs(schemas[0])
@@ -151,11 +155,30 @@ def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
         return Estimates(alone).is_small(alone.root, as_records)
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
-        if isinstance(node, JoinNode) and (node in ordered or node.broadcast is not None):
+        if not isinstance(node, JoinNode):
+            return plan.copy(node, inputs=inputs)
+        if node in plan.schemas and inputs[1] not in plan.schemas and node.spec.left.columns and not node.functions:
+            strategy = _join_strategy(plan, node, is_small_alone)
+            matched = _matched_keys(plan, replace(node, inputs=inputs, strategy=strategy))
+            spec = replace(node.spec, right=node.spec.left)
+            return plan.copy(node, inputs=(inputs[0], matched), spec=spec, strategy=strategy)
+        if node in ordered or node.broadcast is not None:
             return plan.copy(node, inputs=inputs, strategy=_join_strategy(plan, node, is_small_alone))
         return plan.copy(node, inputs=inputs)
 
     return _rewritten(plan, rewrite)
+
+
+def _matched_keys(plan: ResolvedPlan, node: JoinNode) -> Node:
+    """Return the keys of a table that match in a semi or anti join with records, so that only keys leave Arrow."""
+    table, records = node.inputs
+    names = node.spec.left.columns or ()
+    keys = ProjectNode(node.call, (table,), Projection({name: Column(name) for name in names}, keeps_others=False))
+    distinct = DistinctNode(node.call, (keys,), Key("join", names))
+    matched = replace(node, inputs=(distinct, records), spec=replace(node.spec, how="semi"))
+    schema = pa.schema(map(plan.schemas[table].field, names))
+    plan.schemas.update(dict.fromkeys((keys, distinct, matched), schema))
+    return matched
 
 
 def _join_strategy(plan: ResolvedPlan, node: JoinNode, is_small: Callable[[Node, bool], bool]) -> JoinStrategy:
@@ -163,22 +186,13 @@ def _join_strategy(plan: ResolvedPlan, node: JoinNode, is_small: Callable[[Node,
     spec = node.spec
     if spec.how == "outer" or node.broadcast is False:
         return "shuffle"
-    as_records = not _joins_tables(plan, node)
+    as_records = not plan.joins_tables(node)
     needs_left_fields = as_records and spec.suffix is not None and not spec.filters
     if node.broadcast or (not needs_left_fields and is_small(right, as_records)):
         return "broadcast right"
     if spec.how == "inner" and not as_records and is_small(left, as_records):
         return "broadcast left"
     return "shuffle"
-
-
-def _joins_tables(plan: ResolvedPlan, node: JoinNode) -> bool:
-    schemas = plan.input_schemas(node)
-    if schemas is None:
-        return False
-    from jobrunner.dataset.planning.type_rules import key_types  # Lazy, because it imports pyarrow.
-
-    return key_types(node.spec, *schemas) is not None
 
 
 # The last two annotate the nodes, so no rule that rewrites the plan may follow them.

@@ -43,6 +43,10 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
             self._pruned[node] = self.scans[node].narrow(self.columns(node), node.hints)
         return self._pruned[node]
 
+    def joins_tables(self, node: JoinNode) -> bool:
+        """Return whether a join can run on Arrow."""
+        return node.reads is not None and self.input_schemas(node) is not None
+
     def strategy(self, node: JoinNode) -> JoinStrategy:
         return node.strategy or self.strategies.get(node, "shuffle")
 

@@ -49,6 +49,7 @@ from jobrunner.engine.functions.reducers import (
     Min,
     Quantile,
     Reducer,
+    Std,
     Sum,
     TopK,
 )
@@ -185,7 +186,7 @@ def _reduced_type(name: str, reducer: Reducer, schema: pa.Schema) -> pa.DataType
         return pa.list_(kind)
     if reducer.field is None:
         raise SpecError(f"{name}={reducer} would receive whole rows; name a field, such as {schema.names[-1]!r}")
-    if isinstance(reducer, Sum | Mean | Quantile):
+    if isinstance(reducer, Sum | Mean | Std | Quantile):
         return _computed_type(name, reducer, value_type(kind))
     if not (is_comparable(kind) or is_list(kind)):
         raise SpecError(f"{name}={reducer} cannot compare values of the type {kind}")
@@ -194,8 +195,8 @@ def _reduced_type(name: str, reducer: Reducer, schema: pa.Schema) -> pa.DataType
     return kind
 
 
-def _computed_type(name: str, reducer: Sum | Mean | Quantile, kind: pa.DataType) -> pa.DataType:
-    if pa.types.is_duration(kind) and not isinstance(reducer, Quantile):
+def _computed_type(name: str, reducer: Sum | Mean | Std | Quantile, kind: pa.DataType) -> pa.DataType:
+    if pa.types.is_duration(kind) and isinstance(reducer, Sum | Mean):
         if isinstance(reducer, Mean) and kind.unit != "ns":
             return pa.duration("us")
         return kind
@@ -229,20 +230,20 @@ def _family(kind: pa.DataType) -> str | None:
     return family(kind).value
 
 
-def key_types(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> list[pa.DataType] | None:
-    """Return a type for each key column that holds the values of both sides exactly, or None if there is none."""
-    if spec.left.function is not None or spec.right.function is not None:
-        return None
-    common = []
-    for left_type, right_type in zip(_types_of(spec.left, left), _types_of(spec.right, right), strict=True):
-        if left_type != right_type:  # Only the values of categoricals are matched.
-            left_type, right_type = value_type(left_type), value_type(right_type)
+def key_types(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> list[pa.DataType | None]:
+    """Return for each key column a type that holds the values of both sides exactly, or None if there is none."""
+    common: list[pa.DataType | None] = []
+    for left_field, right_field in zip(spec.left.fields, spec.right.fields, strict=True):
+        both = [type_of(left_field, left), type_of(right_field, right)]
+        if both[0] != both[1]:  # Only the values of categoricals are matched.
+            both = list(map(value_type, both))
         try:
-            kind = wider_type(left_type, right_type)
+            kind = wider_type(*both)
         except NoCommonType:
-            return None
-        if pa.types.is_floating(kind) and (_is_long_integer(left_type) or _is_long_integer(right_type)):
-            return None
+            kind = None
+        is_in_result = spec.how == "outer" and isinstance(left_field, str) and left_field in spec.shared
+        if kind == pa.float64() and any(map(_is_long_integer, both)) and not is_in_result:
+            kind = None
         common.append(kind)
     return common
 

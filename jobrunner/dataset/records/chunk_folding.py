@@ -60,8 +60,7 @@ class ChunkFolder:
         arrays = [column.simple_array() for column in columns]
         if not all(array is not None and is_comparable(array.type) for array in arrays):
             return None
-        # The copies are safe from a function of `map_batches` that refills its arrays.
-        batch = batch_of({str(number): pa.concat_arrays([array]) for number, array in enumerate(arrays)}, rows)
+        batch = batch_of({str(number): array for number, array in enumerate(arrays)}, rows)
         for result in self._results:
             if result.field and not _can_fold(result.kind, batch.column(self._width + result.column).type):
                 return None

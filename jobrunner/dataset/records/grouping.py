@@ -37,6 +37,7 @@ from jobrunner.support.errors import Fatal
 
 _CHUNK_VALUES = 2_048  # Values that are folded at once. They stay in the CPU cache for all reducers.
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
+_TOP_BYTES_MAX = 32 << 20
 _TIED_RECORDS = 256  # Consecutive records that share a position in a sort. Equal keys are cheaper to shuffle.
 
 
@@ -100,12 +101,19 @@ class ByOrder(Keyed, frozen=True):
     def _smallest(self, pairs: Iterator[tuple[bytes, object]]) -> Iterator[tuple[bytes, object]]:
         kept: list[tuple[bytes, object]] = []
         bound = b"\xff"
+        added_bytes = 0
         for key, record in pairs:
-            if key < bound:
-                kept.append((key, object_reuse.copy_if_mutable(record)))
-                if len(kept) == 2 * self.count:
-                    kept = sorted(kept, key=itemgetter(0))[: self.count]
-                    bound, _ = kept[-1]
+            if key >= bound:
+                continue
+            kept.append((key, object_reuse.copy_if_mutable(record)))
+            added_bytes += len(key) + object_reuse.item_bytes(record)
+            if len(kept) == 2 * self.count:
+                kept = sorted(kept, key=itemgetter(0))[: self.count]
+                bound, _ = kept[-1]
+            if added_bytes > _TOP_BYTES_MAX:  # The shuffle takes them, and can spill.
+                yield from kept
+                kept = []
+                added_bytes = 0
         yield from sorted(kept, key=itemgetter(0))[: self.count]
 
 

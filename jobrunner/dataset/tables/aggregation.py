@@ -20,6 +20,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Integers, array_of, batch_of, number_column, numbers_of, validity
+from jobrunner.data.columns.types import value_type
 from jobrunner.dataset.expressions.evaluation import to_float64
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.plan import HIDDEN
@@ -30,6 +31,7 @@ from jobrunner.dataset.tables.batches import (
     chunks,
     columns_of,
     concatenated,
+    list_items,
     nulls_of,
     open_spool,
     selected,
@@ -39,15 +41,29 @@ from jobrunner.dataset.tables.batches import (
 )
 from jobrunner.dataset.tables.columns import shown_row
 from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, bucket_count, spill_buckets
-from jobrunner.dataset.tables.keys import Groups, SortKey, comparable, float_values, groups_of, is_comparable
+from jobrunner.dataset.tables.keys import Codes, Groups, SortKey, comparable, float_values, groups_of
 from jobrunner.dataset.tables.sorting import group_pieces, sorted_batches
 from jobrunner.engine.functions.context import StoredBatches, task
-from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Max, Mean, Min, Quantile, Reducer, Sum
+from jobrunner.engine.functions.reducers import (
+    Collect,
+    Count,
+    Distinct,
+    First,
+    Max,
+    Mean,
+    Min,
+    Quantile,
+    Reducer,
+    Std,
+    Sum,
+    TopK,
+)
 from jobrunner.support.errors import Fatal
 
-Fold = Literal["count", "sum", "min", "max", "first", "list", "distinct", "quantile"]
+Fold = Literal["count", "sum", "min", "max", "first", "list", "top", "moments", "distinct", "quantile"]
 Floats = npt.NDArray[np.float64]
 
+_ROWS_PER_GROUP = 16
 _GROUP_BYTES = 32  # What folding needs for each row, besides the row itself.
 
 
@@ -57,12 +73,12 @@ class StateColumn(msgspec.Struct, frozen=True):
     fold: Fold
     source: str | None
     type: pa.DataType
-    fraction: float = 0.0  # Of a quantile.
+    argument: float = 0  # The fraction of a quantile, or the number of values of "top".
 
     @property
     def name(self) -> str:
         """The name of the column. Reducers that need the same state share it."""
-        return f"{HIDDEN}{self.fold}({self.source!r}, {self.fraction})"
+        return f"{HIDDEN}{self.fold}({self.source!r}, {self.argument})"
 
     @property
     def values_name(self) -> str:
@@ -78,6 +94,10 @@ class StateColumn(msgspec.Struct, frozen=True):
             return folding.count(column, groups)
         if self.fold == "list":
             return folding.listed(column, groups)
+        if self.fold == "top":
+            return folding.largest(column, Codes(groups.ids, len(groups.first_rows)), int(self.argument))
+        if self.fold == "moments":
+            return folding.moments(_as_floats(column), groups)
         if self.fold == "distinct":
             return pa.nulls(len(groups.first_rows), self.type)
         if self.fold == "quantile":  # The result of a group that has no other value.
@@ -90,6 +110,11 @@ class StateColumn(msgspec.Struct, frozen=True):
             return states.take(number_column(groups.first_rows))
         if self.fold == "list":
             return folding.joined_lists(states, groups)
+        if self.fold == "top":
+            items, rows = list_items(states)
+            return folding.largest(items, Codes(groups.ids[rows], len(groups.first_rows)), int(self.argument))
+        if self.fold == "moments":
+            return folding.moments(states, groups)
         if self.fold in ("min", "max", "quantile"):
             return folding.extreme(states, groups, is_largest=self.fold == "max")
         return folding.total(states, groups, self.type)
@@ -103,6 +128,7 @@ class ResultColumn(msgspec.Struct, frozen=True):
     state: StateColumn
     count: StateColumn | None = None
     shown: str = ""  # The reducer as the user wrote it.
+    unit: str = ""  # Of the durations of a mean.
 
     @property
     def states(self) -> tuple[StateColumn, ...]:
@@ -111,31 +137,27 @@ class ResultColumn(msgspec.Struct, frozen=True):
         return self.state, self.count
 
 
-def reducing(
-    reducer: Reducer, *, source: str | None, source_type: pa.DataType, result: pa.Field
-) -> ResultColumn | None:
-    """Return how to compute a reducer of the column `source`, or None if only the operators on Python values can."""
-    count = StateColumn("count", source, pa.int64())
-    if isinstance(reducer, Count):
-        return ResultColumn(result.name, result.type, count)
-    if source is None:
-        return None
-    if isinstance(reducer, Sum | Mean):
-        total_type = folding.sum_type(source_type)
-        if total_type is None or (isinstance(reducer, Mean) and pa.types.is_duration(result.type)):
-            return None
-        total = StateColumn("sum", source, total_type)
-        if isinstance(reducer, Mean):
-            return ResultColumn(result.name, result.type, total, count)
-        return ResultColumn(result.name, result.type, total, shown=str(reducer))
-    if isinstance(reducer, Quantile):
-        return ResultColumn(result.name, result.type, StateColumn("quantile", source, result.type, float(reducer.q)))
-    folds: dict[type, Fold] = {First: "first", Collect: "list"}
-    if is_comparable(source_type):
-        folds |= {Min: "min", Max: "max", Distinct: "distinct"}
-    if type(reducer) not in folds:
-        return None
-    return ResultColumn(result.name, result.type, StateColumn(folds[type(reducer)], source, result.type))
+def reducing(reducer: Reducer, *, source: str | None, source_type: pa.DataType, result: pa.Field) -> ResultColumn:
+    """Return how to compute a reducer of the column `source`."""
+    folds: dict[type, Fold] = {
+        Count: "count", Min: "min", Max: "max", First: "first", Collect: "list", Distinct: "distinct",
+    }  # fmt: skip
+    match reducer:
+        case Sum() | Mean():
+            state = StateColumn("sum", source, folding.sum_type(source_type))
+        case Std():
+            state = StateColumn("moments", source, folding.MOMENTS)
+        case TopK():
+            state = StateColumn("top", source, result.type, reducer.count)
+        case Quantile():
+            state = StateColumn("quantile", source, result.type, float(reducer.q))
+        case _:
+            state = StateColumn(folds[type(reducer)], source, result.type)
+    count = None
+    if isinstance(reducer, Mean):
+        count = StateColumn("count", source, pa.int64())
+    unit = getattr(value_type(source_type), "unit", "")
+    return ResultColumn(result.name, result.type, state, count, shown=str(reducer), unit=unit)
 
 
 class GroupingSpec(msgspec.Struct, frozen=True):
@@ -144,12 +166,18 @@ class GroupingSpec(msgspec.Struct, frozen=True):
     keys: tuple[str, ...]
     states: tuple[StateColumn, ...] = ()
 
-    def start(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+    def start(self, rows: pa.RecordBatch, *, are_distinct: bool = False) -> pa.RecordBatch:
+        """Fold input rows. With `are_distinct`, their keys are not compared, and each becomes a partial result."""
         if not self.states:
-            return self.merge(rows)
-        groups = groups_of(rows, self.keys)
+            return rows if are_distinct else self.merge(rows)
+        keys = selected(rows, self.keys)
+        if are_distinct:
+            groups = Groups(np.arange(len(rows)), np.arange(len(rows)))
+        else:
+            groups = groups_of(rows, self.keys)
+            keys = take(keys, groups.first_rows)
         states = {state.name: state.start(rows, groups) for state in self.states}
-        return with_columns(take(selected(rows, self.keys), groups.first_rows), states)
+        return with_columns(keys, states)
 
     def merge(self, partials: pa.RecordBatch) -> pa.RecordBatch:
         groups = groups_of(partials, self.keys)
@@ -187,22 +215,46 @@ class _PartialsBuffer:
         self._bytes_max = bytes_max
         self._held: list[pa.RecordBatch] = []
         self._bytes = 0
+        self._waiting: list[pa.RecordBatch] = []  # Input rows. The more groups there are, the more are folded at once.
+        self._waiting_bytes = 0
+        self._missing_rows = 0
+        self._unfolded_rows = 0  # So many further rows pass as they are.
 
     def add(self, rows: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         """Fold input rows, and yield the partial results that there is no room for."""
-        partials = self._grouping.start(rows)
-        if len(partials) > 0.9 * len(rows):  # Keys hardly repeat, so folding them again would not pay.
-            yield from self.drain()
-            yield partials
+        if self._unfolded_rows > 0:
+            self._unfolded_rows -= len(rows)
+            yield self._grouping.start(rows, are_distinct=True)
             return
-        self._hold(partials)
-        if self._bytes > self._bytes_max:
+        self._waiting.append(rows)
+        self._waiting_bytes += rows.nbytes + _GROUP_BYTES * len(rows)
+        self._missing_rows -= len(rows)
+        is_full = self._waiting_bytes > self._bytes_max
+        if self._missing_rows > 0 and not is_full:
+            return
+        count = sum(map(len, self._waiting))
+        self._fold_waiting()
+        if is_full and len(self._held[-1]) > 0.9 * count:  # Keys hardly repeat, so folding does not pay.
+            self._unfolded_rows = _ROWS_PER_GROUP * count
+            yield from self._held
+            self._held = []
+            self._bytes = 0
+        elif self._bytes > self._bytes_max:
             (folded,) = self.drain()
             self._hold(folded)
             if self._bytes > self._bytes_max // 2:
                 yield from self.drain()
 
+    def _fold_waiting(self) -> None:
+        rows = concatenated(self._waiting)
+        self._waiting = []
+        self._waiting_bytes = 0
+        self._hold(self._grouping.start(rows))
+        self._missing_rows = _ROWS_PER_GROUP * len(self._held[-1])
+
     def drain(self) -> list[pa.RecordBatch]:
+        if self._waiting:
+            self._fold_waiting()
         held = self._held
         self._held = []
         self._bytes = 0
@@ -344,13 +396,18 @@ def _result_column(result: ResultColumn, groups: pa.RecordBatch) -> pa.Array:
     states = groups.column(result.state.name)
     if result.count is not None:
         counts = numbers_of(folding.or_zero(groups.column(result.count.name)))
+        if result.unit:
+            return folding.mean_durations(states, counts, unit=result.unit, kind=result.type)
         means = float_values(_as_floats(states)) / np.maximum(counts, 1)
         return array_of(means, pa.float64(), counts > 0)
     if result.state.fold in ("count", "distinct"):
         return folding.or_zero(states)
     if result.state.fold == "sum":
         return folding.narrowed(states, result.type)
-    if result.state.fold == "list" and states.null_count:  # There were no rows at all.
+    if result.state.fold == "moments":
+        sizes, _, _, squares = map(float_values, states.flatten())
+        return array_of(np.sqrt(squares / np.maximum(sizes - 1, 1)), pa.float64(), sizes > 1)
+    if result.state.fold in ("list", "top") and states.null_count:  # There were no rows at all.
         return folding.joined_lists(states, groups_of(groups, ()))
     return states
 
@@ -374,7 +431,7 @@ def _quantiles(
             yield unfinished.result()
         bounds = np.array(starts)
         numbers = numbers_of(batch.column(state.values_name))
-        low_rows, high_rows, shares = _neighbors(np.diff(bounds), state.fraction)
+        low_rows, high_rows, shares = _neighbors(np.diff(bounds), state.argument)
         quantiles = _between(numbers[bounds[:-1] + low_rows], numbers[bounds[:-1] + high_rows], shares)
         yield take(selected(batch, keys), bounds[:-1]), quantiles
         unfinished = _LongGroup(batch.slice(starts[-1]), keys, state)
@@ -398,7 +455,7 @@ class _LongGroup:
             self._rows += len(batch)
 
     def result(self) -> tuple[pa.RecordBatch, Floats]:
-        low_rows, high_rows, shares = _neighbors(np.array([self._rows]), self._state.fraction)
+        low_rows, high_rows, shares = _neighbors(np.array([self._rows]), self._state.argument)
         quantiles = _between(self._value_at(low_rows[0]), self._value_at(high_rows[0]), shares)
         return selected(self._start, self._keys).slice(0, 1), quantiles
 

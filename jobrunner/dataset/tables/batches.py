@@ -8,14 +8,15 @@ import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import Integers, Mask, array_of, batch_of, number_column, numbers_of
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import without_dictionaries
+from jobrunner.data.columns.types import contains_type, without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
-from jobrunner.dataset.origins import derived, read_ahead
+from jobrunner.dataset.origins import derived, read_ahead, sliced
 from jobrunner.engine.functions.context import task
 
 Columns = dict[str, pa.Array]
 
 BATCH_ROWS = 1 << 17  # Of the batches that an operator makes. Their keys and row numbers fit in the CPU cache.
+BYTE_STRINGS = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 _OFFSET_BYTES = 4
 _PIECE_BYTES_MIN = 1 << 14  # Smaller batches cost more than they save.
 
@@ -82,9 +83,17 @@ def _concatenated_column(parts: Sequence[pa.Array]) -> pa.Array:
         return conform(pa.concat_arrays(decoded), kind)
 
 
+def flattened(lists: pa.Array) -> tuple[pa.Array, Integers]:
+    """Return the items of all lists, or the entries of all maps, and how many each row has."""
+    if pa.types.is_map(lists.type):
+        lists = lists.cast(pa.list_(pa.struct([lists.type.key_field, lists.type.item_field])))
+    return lists.flatten(), _or_zero(pc.list_value_length(lists))
+
+
 def list_items(lists: pa.Array) -> tuple[pa.Array, Integers]:
     """Return the items of all lists, and the row of each item."""
-    return lists.flatten(), np.repeat(np.arange(len(lists)), _or_zero(pc.list_value_length(lists)))
+    items, lengths = flattened(lists)
+    return items, np.repeat(np.arange(len(lists)), lengths)
 
 
 def _or_zero(lengths: pa.Array) -> Integers:
@@ -108,17 +117,16 @@ def _value_bytes(column: pa.Array) -> Integers | int:
     kind = column.type
     if isinstance(column, pa.ExtensionArray):
         return _value_bytes(column.storage)
-    if kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()):
+    if kind in BYTE_STRINGS:
         return _or_zero(pc.binary_length(column)) + _OFFSET_BYTES
     if pa.types.is_struct(kind):
         return sum(map(_value_bytes, column.flatten()))
-    if pa.types.is_map(kind):
-        entries = pa.list_(pa.struct([kind.key_field, kind.item_field]))
-        return _value_bytes(column.cast(entries))
     if pa.types.is_nested(kind) and not pa.types.is_union(kind):
-        items, rows = list_items(column)
-        item_bytes = np.broadcast_to(_value_bytes(items), len(items))
-        return np.bincount(rows, item_bytes, len(column)).astype(np.int64) + _OFFSET_BYTES
+        items, lengths = flattened(column)
+        if contains_type(items.type, BYTE_STRINGS.__contains__):  # One row may have all the long values.
+            ends = np.concatenate([[0], np.cumsum(np.broadcast_to(_value_bytes(items), len(items)))])
+            return np.diff(ends[np.cumsum(lengths)], prepend=0) + _OFFSET_BYTES
+        return lengths * int(items.nbytes) // max(1, len(items)) + _OFFSET_BYTES
     if pa.types.is_dictionary(kind):
         column = column.indices
     return int(column.nbytes // max(1, len(column)))
@@ -139,6 +147,12 @@ def pieces(sizes: Integers, bytes_max: int) -> Iterator[slice]:
         stop = min(max(fitting, start + 1), start + BATCH_ROWS)
         yield slice(start, stop)
         start = stop
+
+
+def cut(batch: pa.RecordBatch, sizes: Integers) -> Iterator[pa.RecordBatch]:
+    """Yield slices for an operator that needs `sizes` bytes of memory for the rows."""
+    for piece in pieces(sizes, piece_bytes(per_buffer=2)):
+        yield from sliced(batch, piece.start, piece.stop - piece.start)
 
 
 def take_in_pieces(batch: pa.RecordBatch, rows: Integers, bytes_max: int) -> Iterator[pa.RecordBatch]:

@@ -36,6 +36,7 @@ from jobrunner.dataset.operators import (
     dict_rows,
     own_rows,
     records_in,
+    slices_of,
     small_batches,
     watched,
 )
@@ -44,21 +45,26 @@ from jobrunner.dataset.plan import HIDDEN, Key, Projection
 from jobrunner.dataset.tables.batches import (
     BATCH_ROWS,
     columns_of,
+    cut,
+    flattened,
     kept_rows,
     list_items,
     piece_bytes,
     pieces,
     row_bytes,
-    selected,
     take,
     with_columns,
 )
+from jobrunner.dataset.tables.keys import comparable, encoded_keys, is_comparable
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
 T = TypeVar("T")
+
+_ITEM_BYTES = 24  # The memory for one item of a list while it is exploded, or as a Python value.
+_COMPUTED_VALUES_MAX = 1 << 21  # In one batch, however many columns are computed.
 
 
 def shown_row(batch: pa.RecordBatch, row: int) -> dict[str, object]:
@@ -114,6 +120,8 @@ class ProjectColumns(OnBatches, frozen=True):
         growing = _GrowingSlices()
         if calls_functions:
             items = growing.slices(items)
+        elif computed:
+            items = slices_of(items, _COMPUTED_VALUES_MAX // len(computed))
         for batch in _completed(items, self.projection.reads, self.method):
             results = dict(zip(computed, _evaluated(evaluator, batch), strict=True))
             if calls_functions:
@@ -180,12 +188,17 @@ class ExplodeRows(OnBatches, frozen=True):
                 continue
             if not is_list(lists.type):
                 raise Fatal(f"{self.method}: {no_list(self.name, lists.type)}")
-            values, rows = list_items(lists)
-            others = with_columns(batch, {self.name: pa.nulls(len(batch))})
-            for piece in pieces(row_bytes(others)[rows], piece_bytes()):
-                task().progress()
-                exploded = with_columns(take(others, rows[piece]), {self.name: values[piece]})
-                yield from derived(exploded, batch, rows[piece])
+            _, lengths = flattened(lists)
+            for part in cut(batch, lengths * _ITEM_BYTES):
+                yield from self._exploded(part)
+
+    def _exploded(self, batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+        values, rows = list_items(batch.column(self.name))
+        others = with_columns(batch, {self.name: pa.nulls(len(batch))})
+        for piece in pieces(row_bytes(others)[rows], piece_bytes()):
+            task().progress()
+            exploded = with_columns(take(others, rows[piece]), {self.name: values[piece]})
+            yield from derived(exploded, batch, rows[piece])
 
 
 def no_list(name: str, kind: pa.DataType) -> str:
@@ -336,7 +349,7 @@ def _unchanged_rows(batches: Iterator[pa.RecordBatch]) -> Iterator[object]:
 
 
 class EncodeKey(OnBatches, frozen=True):
-    """Add a binary column that stands for a key which only Python can compare, as for records without a schema.
+    """Add a binary column that stands for the result of a key function, as for records without a schema.
 
     Its order is that of `sort` if `descending` is given, and otherwise that of `distinct`.
     """
@@ -354,14 +367,28 @@ class EncodeKey(OnBatches, frozen=True):
             yield from derived(with_columns(batch, {self.name: binary_column(keys)}), batch)
 
     def _encoded_keys(self, batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:
-        names = self.key.columns
-        if names is not None:
-            batches = chain.from_iterable(derived(selected(batch, names), batch) for batch in batches)
         pairs = keyed_records(self.key, records_in(batches))
         if self.descending is None:
             return (encode_key(frozen(key)) for key, _ in pairs)
         encode = sort_encoder(self.descending)
         return (encode(key) for key, _ in pairs)
+
+
+class EncodeColumns(OnBatches, frozen=True):
+    """Replace nested columns, or numbers whose types hold different values, by byte strings that compare alike."""
+
+    names: tuple[str, ...]
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in (part for whole in items for part in cut(whole, row_bytes(whole) * _ITEM_BYTES)):
+            encoded = {}
+            for name in self.names:
+                column = batch.column(name)
+                if is_comparable(column.type):
+                    encoded[name] = encoded_keys(python_values(column))
+                else:
+                    encoded[name] = comparable(column)
+            yield from derived(with_columns(batch, encoded), batch)
 
 
 class ToBatches(Operator, frozen=True):

@@ -3,23 +3,40 @@
 Arrow's sums wrap around silently, so integers and decimals are added here, as 64-bit words.
 """
 
+from fractions import Fraction
+
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, Mask, array_of, number_column, stored, validity
-from jobrunner.data.columns.types import DIGITS_MAX, WIDE_DIGITS_MAX, value_type
+from jobrunner.data.columns.arrow import (
+    Integers,
+    Mask,
+    array_of,
+    batch_of,
+    number_column,
+    numbers_of,
+    python_values,
+    stored,
+    validity,
+)
+from jobrunner.data.columns.types import DIGITS_MAX, UNITS, WIDE_DIGITS_MAX, is_list, value_type
 from jobrunner.dataset.tables.batches import list_items
 from jobrunner.dataset.tables.keys import (
-    NAN_NUMBER,
     Codes,
     Groups,
+    SortKey,
     comparable,
     fit_one_word,
     float_values,
     ranks,
+    sort_order,
     stable_order,
     words_of,
 )
+from jobrunner.support.errors import Fatal
+
+# The mean is relative to one of the values, so that it loses no digits if they are large and close together.
+MOMENTS = pa.struct(dict.fromkeys(("count", "origin", "mean", "squared_deviations"), pa.float64()))
 
 _INT64 = np.iinfo(np.int64)
 _ROW_DIGITS = 19  # A sum of up to 2**63 values has at most this many more digits than one value.
@@ -30,6 +47,8 @@ def count(column: pa.Array | None, groups: Groups) -> pa.Array:
     ids = groups.ids
     if column is not None:
         ids = _present(ids, validity(decoded(column)))
+    if len(groups.first_rows) == 1:
+        return number_column(np.array([len(ids)]))
     return number_column(np.bincount(ids, minlength=len(groups.first_rows)))
 
 
@@ -48,8 +67,8 @@ def _present(values: Integers, valid: Mask | None) -> Integers:
 # --- sums ------------------------------------------------------------------------------------------------------------
 
 
-def sum_type(kind: pa.DataType) -> pa.DataType | None:
-    """Return a type in which no sum of these numbers or durations can overflow, or None if there is none."""
+def sum_type(kind: pa.DataType) -> pa.DataType:
+    """Return a type in which no sum of these numbers or durations can overflow, or else the widest decimal."""
     kind = value_type(kind)
     if pa.types.is_floating(kind):
         return pa.float64()
@@ -57,9 +76,7 @@ def sum_type(kind: pa.DataType) -> pa.DataType | None:
         return pa.decimal128(DIGITS_MAX, 0)
     if kind.precision + _ROW_DIGITS <= DIGITS_MAX:
         return pa.decimal128(DIGITS_MAX, kind.scale)
-    if kind.precision + _ROW_DIGITS <= WIDE_DIGITS_MAX:
-        return pa.decimal256(WIDE_DIGITS_MAX, kind.scale)
-    return None
+    return pa.decimal256(WIDE_DIGITS_MAX, kind.scale)
 
 
 def total(column: pa.Array, groups: Groups, kind: pa.DataType) -> pa.Array:
@@ -76,9 +93,16 @@ def total(column: pa.Array, groups: Groups, kind: pa.DataType) -> pa.Array:
     width = kind.bit_width // 64
     if fit_one_word(words) and _largest_magnitude(words[:, 0]) * len(words) <= _INT64.max:
         sums = np.zeros(size, np.int64)
-        np.add.at(sums, groups.ids, words[:, 0])
+        if size == 1:
+            sums += words[:, 0].sum()
+        else:
+            np.add.at(sums, groups.ids, words[:, 0])
         return array_of(_widened(sums[:, np.newaxis], width), kind, has_values)
-    return array_of(_long_sums(_widened(words, width), groups), kind, has_values)
+    is_widest = kind.bit_width == 256 and words.shape[1] == width  # Only such a sum can need a further word.
+    sums = _long_sums(_widened(words, width + is_widest), groups)
+    if is_widest and not fit_one_word(sums[:, -2:]):
+        raise Fatal(f"aggregate: a sum overflows {kind}; cast the values to float64")
+    return array_of(sums[:, :width], kind, has_values)
 
 
 def _signed_words(column: pa.Array) -> Integers:
@@ -137,25 +161,106 @@ def narrowed(sums: pa.Array, kind: pa.DataType) -> pa.Array:
     return array_of(_widened(words, kind.bit_width // 64), kind, validity(sums))
 
 
+def moments(column: pa.Array, groups: Groups) -> pa.Array:
+    """Return the `MOMENTS` of float64 values, or of earlier results.
+
+    Source: Chan, Golub and LeVeque, Updating Formulae and a Pairwise Algorithm for Computing Sample Variances, 1979.
+    """
+    ids = groups.ids
+    size = len(groups.first_rows)
+    if column.type == MOMENTS:
+        counts, origins, means, squares = map(float_values, column.flatten())
+    else:
+        counts = numbers_of(column.is_valid()).astype(np.float64)
+        origins = float_values(column)
+        means = squares = np.zeros(len(column))
+    origin = np.zeros(size)
+    is_used = counts > 0
+    origin[ids[is_used]] = origins[is_used]
+    with np.errstate(invalid="ignore", over="ignore"):
+        means = np.where(is_used, origins - origin[ids] + means, 0)
+        count = np.bincount(ids, counts, size)
+        mean = np.bincount(ids, counts * means, size) / np.maximum(count, 1)
+        square = np.bincount(ids, squares + counts * (means - mean[ids]) ** 2, size)
+    return pa.StructArray.from_arrays(list(map(number_column, (count, origin, mean, square))), fields=list(MOMENTS))
+
+
+def mean_durations(sums: pa.Array, counts: Integers, *, unit: str, kind: pa.DataType) -> pa.Array:
+    """Divide sums in `unit`, and round them to the unit of `kind`. Raises SumOverflow."""
+    factor = 1_000 ** (UNITS.index(kind.unit) - UNITS.index(unit))
+    means = np.zeros(len(counts), np.int64)
+    for row, (total, count) in enumerate(zip(python_values(sums), counts.tolist(), strict=True)):
+        mean = round(Fraction(int(total or 0) * factor, count or 1))
+        if abs(mean) > _INT64.max:
+            raise SumOverflow(row, mean)
+        means[row] = mean
+    return array_of(means, kind, counts > 0)
+
+
 # --- choices ---------------------------------------------------------------------------------------------------------
+
+
+def _preferences(column: pa.Array, *, is_largest: bool) -> Integers:
+    """Return numbers that are lowest for the smallest or for the largest values, and highest for NaN."""
+    numbers = ranks(column)
+    if is_largest:
+        numbers = ~numbers
+    has_nan = _holds_nan(column)
+    if has_nan.any():
+        return np.where(has_nan, _INT64.max, numbers)
+    return numbers
+
+
+def _holds_nan(column: pa.Array) -> Mask:
+    if pa.types.is_floating(value_type(column.type)):
+        return np.isnan(float_values(decoded(column)))
+    has_nan = np.zeros(len(column), np.bool_)
+    if is_list(column.type):
+        items, rows = list_items(column)
+        has_nan[rows[_holds_nan(items)]] = True
+    return has_nan
+
+
+def largest(column: pa.Array, groups: Codes, count: int) -> pa.Array:
+    """List the largest values of each group in descending order. NaN is listed only if there is no other value."""
+    rows = _present(np.arange(len(column)), validity(decoded(column)))
+    has_nan = _holds_nan(column)[rows]
+    if has_nan.any():
+        has_others = np.bincount(groups.numbers[rows[~has_nan]], minlength=groups.limit) > 0
+        rows = rows[~(has_nan & has_others[groups.numbers[rows]])]
+    if len(rows):
+        numbers = _preferences(column, is_largest=True)
+        rows = rows[_may_be_lowest(numbers[rows], Codes(groups.numbers[rows], groups.limit), count)]
+        keys = batch_of(
+            {"group": number_column(groups.numbers[rows]), "value": number_column(numbers[rows])}, len(rows)
+        )
+        rows = rows[sort_order(keys, [SortKey("group"), SortKey("value")])]
+        ids = groups.numbers[rows]
+        sizes = np.bincount(ids)
+        rows = rows[np.arange(len(rows)) - (np.cumsum(sizes) - sizes)[ids] < count]
+    return _lists(column.take(number_column(rows)), Codes(groups.numbers[rows], groups.limit))
+
+
+def _may_be_lowest(numbers: Integers, groups: Codes, count: int) -> Mask:
+    """Rule out most numbers without sorting. The minima of `count` parts of a group bound its `count` lowest ones."""
+    if count * groups.limit > len(numbers):
+        return np.ones(len(numbers), np.bool_)
+    minima = np.full(count * groups.limit, _INT64.max)
+    np.minimum.at(minima, np.arange(len(numbers)) % count * groups.limit + groups.numbers, numbers)
+    bounds: Integers = minima.reshape(count, -1).max(axis=0)
+    return numbers <= bounds[groups.numbers]
 
 
 def extreme(column: pa.Array, groups: Groups, *, is_largest: bool) -> pa.Array:
     """Choose the first of the smallest or of the largest values. NaN is chosen only if there is no other."""
-    numbers = ranks(column)
-    if is_largest:
-        reversed_numbers = ~numbers
-        if pa.types.is_floating(value_type(column.type)):
-            reversed_numbers[numbers == NAN_NUMBER] = _INT64.max
-        numbers = reversed_numbers
-    rows = _present(np.arange(len(column)), validity(decoded(column)))
-    ids = groups.ids[rows]
-    numbers = numbers[rows]
+    numbers = _preferences(column, is_largest=is_largest)
+    valid = validity(decoded(column))
+    rows, ids, numbers = (_present(values, valid) for values in (np.arange(len(column)), groups.ids, numbers))
     best = np.full(len(groups.first_rows), _INT64.max)
     np.minimum.at(best, ids, numbers)
-    is_best = numbers == best[ids]
+    best_rows = np.flatnonzero(numbers == best[ids])
     chosen = np.full(len(best), len(column))
-    np.minimum.at(chosen, ids[is_best], rows[is_best])
+    np.minimum.at(chosen, ids[best_rows], rows[best_rows])
     return column.take(array_of(chosen, pa.int64(), chosen < len(column)))
 
 

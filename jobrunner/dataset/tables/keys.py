@@ -7,6 +7,7 @@ The rows of several columns then become one integer *code* each, so grouping and
 """
 
 from collections.abc import Sequence
+from itertools import islice
 from typing import NamedTuple
 
 import msgspec
@@ -15,17 +16,28 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import Integers, Mask, Words, array_of, numbers_of, numpy_type, stored, validity
-from jobrunner.data.columns.types import value_type
-from jobrunner.dataset.tables.batches import concatenated, selected
+from jobrunner.data.columns.arrow import (
+    Integers,
+    Mask,
+    Words,
+    array_of,
+    numbers_of,
+    numpy_type,
+    python_values,
+    stored,
+    validity,
+)
+from jobrunner.data.columns.types import is_list, value_type
+from jobrunner.dataset.keys import frozen
+from jobrunner.dataset.tables.batches import BYTE_STRINGS, concatenated, flattened, selected
+from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
 
 _CODES_MAX = 1 << 32  # Of one column. The product with the number of rows must fit in 63 bits.
 _INT64_MAX = (1 << 63) - 1
 _SIGN = np.int64(-1 << 63)
 _NULL_HASH = np.uint64(0x9E3779B97F4A7C15)
-_BYTE_STRINGS = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
-NAN_NUMBER = 0x7FF8000000000000  # What `comparable` makes of every NaN.
+_NAN_NUMBER = 0x7FF8000000000000  # What `comparable` makes of every NaN.
 
 
 class SortKey(msgspec.Struct, frozen=True):
@@ -47,20 +59,20 @@ class Groups(NamedTuple):
 
 
 def is_comparable(kind: pa.DataType) -> bool:
-    """Return whether these kernels can compare the values of a type."""
+    """Return whether a type can be a key. These kernels compare the values of other types too, but slowly."""
     kind = value_type(kind)
     if isinstance(kind, pa.BaseExtensionType):
         return is_comparable(kind.storage_type)
     if pa.types.is_interval(kind):
         return False
     is_scalar = pa.types.is_primitive(kind) or pa.types.is_decimal(kind) or pa.types.is_null(kind)
-    return bool(is_scalar or pa.types.is_fixed_size_binary(kind) or kind in _BYTE_STRINGS)
+    return bool(is_scalar or pa.types.is_fixed_size_binary(kind) or kind in BYTE_STRINGS)
 
 
 def comparable(column: pa.Array) -> pa.Array:
     """Return int64, decimal128, decimal256 or byte strings with the equality, the order and the nulls of a column."""
     kind = column.type
-    if kind == pa.int64() or kind in _BYTE_STRINGS:
+    if kind == pa.int64() or kind in BYTE_STRINGS:
         return column
     if pa.types.is_dictionary(kind):
         return comparable(column.dictionary_decode())
@@ -74,14 +86,42 @@ def comparable(column: pa.Array) -> pa.Array:
         return column.cast(pa.binary())
     if pa.types.is_null(kind) or pa.types.is_boolean(kind):
         return column.cast(pa.int64())
+    if not is_comparable(kind):
+        return encoded_keys(_nested_keys(column))
     return array_of(_ordered_numbers(column), pa.int64(), validity(column))
+
+
+def encoded_keys(values: Sequence[object]) -> pa.Array:
+    """Return byte strings that compare as Python values do in a shuffle, and null for None."""
+    is_present = np.array([value is not None for value in values], np.bool_)
+    return encode_keys(values).take(array_of(np.arange(len(values)), pa.int64(), is_present))
+
+
+def _nested_keys(column: pa.Array) -> list[object]:
+    """Return tuples for lists, maps and structs. Their leaves are `comparable`, so Python can hold them all."""
+    if pa.types.is_dictionary(column.type):
+        return _nested_keys(column.dictionary_decode())
+    if isinstance(column, pa.ExtensionArray):
+        return _nested_keys(column.storage)
+    if is_comparable(column.type):
+        return python_values(comparable(column))
+    if pa.types.is_struct(column.type):
+        fields = [_nested_keys(column.field(name)) for name in sorted(column.type.names)]
+        keys = list(zip(*fields, strict=True)) or [()] * len(column)
+    elif is_list(column.type) or pa.types.is_map(column.type):
+        items, lengths = flattened(column)
+        unread = iter(_nested_keys(items))
+        keys = [tuple(islice(unread, length)) for length in lengths.tolist()]
+    else:
+        return list(map(frozen, python_values(column)))
+    return [key if is_valid else None for key, is_valid in zip(keys, python_values(column.is_valid()), strict=True)]
 
 
 def _ordered_numbers(column: pa.Array) -> Integers:
     kind = column.type
     if pa.types.is_floating(kind):
         floats = float_values(column) + 0.0  # The sum of -0.0 and 0.0 is 0.0.
-        bits = np.where(np.isnan(floats), NAN_NUMBER, floats.view(np.int64))
+        bits = np.where(np.isnan(floats), _NAN_NUMBER, floats.view(np.int64))
         bits ^= (bits >> 63) & _INT64_MAX  # The magnitude of a negative float counts downwards.
         return bits
     if kind == pa.uint64():
@@ -118,7 +158,7 @@ def fit_one_word(words: Integers) -> bool:
 
 def as_int64(column: pa.Array) -> Integers | None:
     """Return a result of `comparable` as numbers, with 0 for nulls. Return None unless all values fit in int64."""
-    if column.type in _BYTE_STRINGS:
+    if column.type in BYTE_STRINGS:
         return None
     words = words_of(column)
     if not fit_one_word(words):
@@ -181,7 +221,15 @@ def _compacted(codes: Codes) -> Codes:
     return _dense_codes(codes.numbers, stable_order(codes))
 
 
+def _has_few_entries(column: pa.Array) -> bool:
+    """Return True for a dictionary column whose entries are quicker to compare than its rows."""
+    return pa.types.is_dictionary(column.type) and not column.null_count and len(column.dictionary) < len(column)
+
+
 def _key_codes(column: pa.Array, key: SortKey, *, is_ordered: bool) -> Codes:
+    if _has_few_entries(column):
+        numbers, limit = _key_codes(column.dictionary, key, is_ordered=is_ordered)
+        return Codes(numbers[stored(column.indices, numpy_type(column.type.index_type))], limit)
     column = comparable(column)
     valid = validity(column)
     numbers, limit = _value_codes(column, valid, is_ordered=is_ordered)
@@ -205,8 +253,17 @@ def row_codes(batch: pa.RecordBatch, keys: Sequence[SortKey], *, is_ordered: boo
             codes = _compacted(codes)
             if codes.limit == len(batch):  # There are no ties left to break.
                 break
+        if codes.limit <= len(batch) < added.limit and _determines(codes, added):  # This saves the next sort.
+            continue
         codes = Codes(codes.numbers * added.limit + added.numbers, codes.limit * added.limit)
     return codes
+
+
+def _determines(codes: Codes, other: Codes) -> bool:
+    """Return whether rows with equal `codes` are equal in `other` too."""
+    example = np.empty(codes.limit, np.int64)
+    example[codes.numbers] = other.numbers
+    return bool((example[codes.numbers] == other.numbers).all())
 
 
 def stable_order(codes: Codes) -> Integers:
@@ -234,6 +291,8 @@ def _equality_codes(batch: pa.RecordBatch, names: Sequence[str]) -> Codes:
 def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
     """Group the rows of a batch that is not empty. Null is a key like any other."""
     rows = len(batch)
+    if not names:
+        return Groups(np.zeros(rows, np.int64), np.zeros(1, np.int64))
     codes = _equality_codes(batch, names)
     if codes.limit > 4 * rows:
         codes = _compacted(codes)
@@ -274,7 +333,7 @@ def _value_hashes(column: pa.Array) -> Words:
         hashes: Words = np.full(len(column), _NULL_HASH)
         hashes[valid] = _value_hashes(column.drop_null())
         return hashes
-    if column.type in _BYTE_STRINGS:
+    if column.type in BYTE_STRINGS:
         return hash_column(column)
     words = words_of(column).view(np.uint64)
     hashes = words[:, 0]

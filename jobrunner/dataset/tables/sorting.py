@@ -14,7 +14,7 @@ Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled cut points).
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby, pairwise
+from itertools import chain, groupby, pairwise
 from operator import itemgetter
 from typing import Any
 
@@ -37,7 +37,7 @@ from jobrunner.dataset.tables.batches import (
     take_in_pieces,
     with_columns,
 )
-from jobrunner.dataset.tables.exchange import Edges, Part, Partitioner, broadcast, divided
+from jobrunner.dataset.tables.exchange import Edges, HeadRows, Part, Partitioner, broadcast, divided
 from jobrunner.dataset.tables.keys import Codes, SortKey, group_starts, row_codes, sort_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.timing import as_input
@@ -145,17 +145,18 @@ class Sort(OnBatches, frozen=True):
 
 
 class TopRows(OnBatches, frozen=True):
-    """The first `count` rows of `Sort`. They must fit in memory."""
+    """The first `count` rows of `Sort`. If they outgrow the task's buffer, it sorts and spills."""
 
     keys: tuple[SortKey, ...]
     count: int
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        if not self.count:
-            return
         best: list[pa.RecordBatch] = []
         for batch in filter(len, items):
             best = [self._top(concatenated([*best, self._top(batch)]))]
+            if best[0].nbytes > piece_bytes(per_buffer=4):
+                yield from HeadRows(self.count).run(sorted_batches(chain(best, items), self.keys))
+                return
         yield from best
 
     def _top(self, batch: pa.RecordBatch) -> pa.RecordBatch:

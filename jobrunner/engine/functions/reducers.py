@@ -1,4 +1,4 @@
-"""Built-in reducers: Sum, Count, Min, Max, Mean, Distinct, TopK and First.
+"""Built-in reducers: Sum, Count, Min, Max, Mean, Std, Distinct, TopK and First.
 
 These fold values incrementally, so a fold can be suspended and resumed at any point:
 
@@ -15,6 +15,7 @@ bits or Decimals, are folded here.
 Clients import this module early, so it must not import pyarrow or numpy.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
@@ -22,7 +23,7 @@ from datetime import timedelta
 from decimal import Context, Decimal, Inexact, InvalidOperation, localcontext
 from functools import lru_cache, reduce
 from itertools import chain
-from numbers import Integral, Number
+from numbers import Integral, Number, Real
 from operator import ne
 from typing import Any, Protocol
 
@@ -439,6 +440,35 @@ class Mean(FieldReducer, frozen=True):
         if _numpy_kind(total) == "O" and _holds_only_ints(total):  # See `_exact_integers`.
             return (total / count).astype("float64")
         return total / count
+
+
+class Std(FieldReducer, frozen=True):
+    """The standard deviation of a sample, as a float, or None for a single value. It divides by `n - 1`.
+
+    Large values that are close together lose no digits. Source: Chan, Golub and LeVeque, Updating Formulae and a
+    Pairwise Algorithm for Computing Sample Variances, 1979.
+    """
+
+    def first(self, value: object) -> tuple[float, ...]:
+        """Return the count, an origin, the mean's distance from it, and the sum of the squared deviations."""
+        number = _number(value)
+        if not isinstance(number, Real | Decimal):
+            raise TypeError("a standard deviation needs numbers")
+        return 1, float(number), 0.0, 0.0 * float(number)
+
+    def merge(self, left: tuple[float, ...], right: tuple[float, ...]) -> tuple[float, ...]:
+        count, origin, mean, squares = left
+        right_count, right_origin, right_mean, right_squares = right
+        distance = right_origin - origin + right_mean - mean
+        share = right_count / (count + right_count)
+        squares += right_squares + distance * distance * count * share
+        return count + right_count, origin, mean + distance * share, squares
+
+    def finish(self, partial: tuple[float, ...]) -> float | None:
+        count, _, _, squares = partial
+        if count == 1:
+            return None
+        return math.sqrt(squares / (count - 1))
 
 
 class Distinct(FieldReducer, frozen=True):
