@@ -5,8 +5,7 @@ import pytest
 from tests.support.pipelines.comparison import compare
 from tests.support.pipelines.tables import Tables
 
-UNION_SEEDS = [15_192, 18_751]  # A join on Python values carries a union column.
-SEEDS = [*range(30), *UNION_SEEDS, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(30, 1_000))]
+SEEDS = [*range(30), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(30, 1_000))]
 
 
 @pytest.fixture(scope="module")

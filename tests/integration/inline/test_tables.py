@@ -2,6 +2,8 @@
 
 import math
 import random
+import statistics
+import tracemalloc
 from collections.abc import Callable, Iterator
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -17,8 +19,10 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.dataset import operators
+from jobrunner.dataset.tables.batches import row_bytes
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.runtime import user_code
+from jobrunner.testing import run_inline
 from tests.support.formats.arrow_columns import COLUMNS
 
 c = jr.col
@@ -604,3 +608,100 @@ def test_text_beside_a_time_with_a_zone_suggests_a_constant_that_works() -> None
     with pytest.raises(jr.SpecError, match=r"datetime\(2026, 1, 31, tzinfo=UTC\)"):
         times.filter(jr.col("time") > "2026-01-31").count(inline=True)
     assert times.filter(jr.col("time") > datetime(2026, 1, 31, tzinfo=UTC)).count(inline=True) == 1
+
+
+# --- nothing that is only carried or reduced leaves Arrow ------------------------------------------------------------
+
+
+def nanoseconds(*values: int | None) -> pa.Array:
+    """Return times that fail the job if they become Python values."""
+    return pa.array(values, pa.timestamp("ns"))
+
+
+@pytest.mark.parametrize("broadcast", [True, False])
+@pytest.mark.parametrize(
+    "keys",
+    [
+        pa.array([1.0, 2.0**53, 0.5, None]),
+        pa.array([1, 2**64 - 1, 7, None], pa.uint64()),
+        pa.array([True, False, False, None]),
+    ],
+)
+def test_numbers_of_different_types_join_exactly(keys: pa.Array, broadcast: bool) -> None:
+    left = jr.from_arrow(pa.table({"id": [1, 2**53 + 1, -1, None], "at": nanoseconds(1, 2, 3, 4)}))
+    joined = left.join(jr.from_arrow(pa.table({"id": keys})), on="id", broadcast=broadcast)
+    assert joined.to_arrow(inline=True).equals(pa.table({"id": [1], "at": nanoseconds(1)}))
+
+
+@pytest.mark.parametrize(("how", "kept"), [("semi", [1, 3]), ("anti", [2, 4])])
+def test_table_is_filtered_by_records_without_a_schema(how: Any, kept: list[int]) -> None:
+    left = jr.from_arrow(pa.table({"id": [1, 2, 1, None], "at": nanoseconds(1, 2, 3, 4)}))
+    joined = left.join(jr.from_items([{"id": 1.0}, {"id": None}]), on="id", how=how)
+    assert joined.to_arrow(inline=True)["at"].combine_chunks().equals(nanoseconds(*kept))
+
+
+def test_join_on_python_values_carries_a_union() -> None:
+    union = pa.UnionArray.from_sparse(pa.array([0, 1], pa.int8()), [pa.array([1, 2]), pa.array(["a", "b"])])
+    left = jr.from_arrow(pa.table({"id": [1, 2], "value": union}))
+    joined = left.join(jr.from_arrow(pa.table({"n": [1, 2]})), lambda row: row["id"], "n")
+    assert joined.to_arrow(inline=True)["value"].to_pylist() == [1, "b"]
+
+
+def test_every_reducer_takes_nanoseconds() -> None:
+    times = nanoseconds(3, None, 1, 3)
+    lists = pa.ListArray.from_arrays([0, 1, 1, 3, 4], times)
+    table = pa.table({"at": times, "took": times.view(pa.duration("ns")), "all": lists})
+    reducers = {"top": jr.TopK(2, "at"), "mean": jr.Mean("took"), "max": jr.Max("all"), "lists": jr.Distinct("all")}
+    found = jr.from_arrow(table).aggregate(**reducers, rows=jr.Distinct(), whole=jr.Collect()).to_arrow(inline=True)
+    assert found["top"][0].values.equals(nanoseconds(3, 3)) and found["max"][0].values.equals(nanoseconds(3))
+    assert (found["mean"][0].value, found["lists"][0].as_py(), found["rows"][0].as_py()) == (2, 3, 3)
+    assert pa.Table.from_struct_array(found["whole"][0].values).equals(table)
+    assert jr.from_arrow(table).distinct().count(inline=True) == 3
+
+
+def test_sum_of_the_widest_decimals_never_wraps() -> None:
+    rows = jr.from_arrow(pa.table({"x": pa.array([10**76 - 1] * 12, pa.decimal256(76, 0))}))
+    with pytest.raises(jr.TaskError, match="overflows"):
+        rows.aggregate(total=jr.Sum("x")).collect(inline=True)
+
+
+def test_deviation_of_large_values_keeps_its_digits() -> None:
+    values = [1e15 + n % 7 for n in range(100)]
+    expected = pytest.approx(statistics.stdev(values), rel=1e-12)
+    table = jr.from_arrow(pa.table({"k": [0] * 101 + [1], "x": [None, *values, 5.0]}))
+    for rows in (table, table.map(dict)):
+        found = rows.groupby("k").aggregate(std=jr.Std("x")).collect(inline=True, mappers=3)
+        assert found == [{"k": 0, "std": expected}, {"k": 1, "std": None}]
+    job = jr.Job(map=lambda value: [(value > 5, value)], reduce=jr.Std())
+    assert run_inline(job, [*values, 5]) == [(False, None), (True, expected)]
+
+
+@pytest.mark.parametrize("groups", [3, 300, 10**9])
+def test_groups_are_right_however_rarely_keys_repeat(groups: int) -> None:
+    chance = random.Random(0)
+    rows = [{"a": (key := chance.randrange(groups) << 8), "b": -key, "c": key, "x": n % 997} for n in range(9_000)]
+    table = pa.Table.from_pylist(rows)
+    batches = jr.from_arrow(table).map_batches(lambda batch: batch, batch_size=100, schema=table.schema)
+    reducers = {"top": jr.TopK(3, "x"), "first": jr.First("x"), "total": jr.Sum("x"), "values": jr.Distinct("x")}
+    options: Any = {"inline": True, "mappers": 1, "settings": {"shuffle.buffer_bytes_max": 65_536}}
+    found, expected = (one.groupby("a", "b", "c").aggregate(**reducers) for one in (batches, jr.from_items(rows)))
+    assert found.collect(**options) == expected.collect(inline=True)
+
+
+@pytest.mark.parametrize("is_typed", [True, False])
+def test_top_rows_that_outgrow_the_buffer_spill(is_typed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobrunner.dataset.records.grouping._TOP_BYTES_MAX", 30_000)
+    rows = [{"score": n * 7 % 10, "text": str(n) * 3_000} for n in range(100)]
+    table = pa.Table.from_pylist(rows)
+    batches = jr.from_arrow(table).map_batches(lambda batch: batch, 5, schema=table.schema if is_typed else None)
+    found = batches.sort("score").limit(25).collect(inline=True, settings={"shuffle.buffer_bytes_max": 65_536})
+    assert found == sorted(rows, key=lambda row: row["score"])[:25]
+
+
+def test_measuring_lists_takes_no_memory_for_each_item() -> None:
+    images = pa.FixedSizeListArray.from_arrays(pa.repeat(pa.scalar(0, pa.uint8()), 3_000_000), 3_000)
+    tracemalloc.start()
+    sizes = row_bytes(pa.record_batch({"pixels": images}))
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert 3_000 <= sizes[0] < 3_100 and peak < images.nbytes

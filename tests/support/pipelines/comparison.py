@@ -1,5 +1,6 @@
 """Running one pipeline on both paths, with random numbers of tasks, and comparing the results with DuckDB's."""
 
+import dataclasses
 import gc
 import logging
 import random
@@ -15,12 +16,13 @@ from unittest import mock
 import pyarrow as pa
 
 import jobrunner as jr
-from jobrunner.dataset.planning import estimates
+from jobrunner.dataset.planning import estimates, optimizer
 from tests.support.pipelines.scripts import Difference, Pipeline
 from tests.support.pipelines.steps import generate
 from tests.support.pipelines.tables import Tables
 
 Options = dict[str, Any]
+_SHARE_WITHOUT_RULES = 0.25
 _BUFFER_BYTES_MIN = 65_536
 _SHARE_WITH_FEWEST_TASKS = {"typed": 0.2, "python": 0.75}  # Of the runs. Their time is mostly a fixed cost per task.
 
@@ -87,6 +89,8 @@ def compare(seed: int, tables: Tables) -> str:
         call = f"{check.__name__.removeprefix('_')}(**{options})  # TABLE_BYTES_MAX = {bytes_max}"
         with pipeline.reporting(path, call), mock.patch.object(estimates, "TABLE_BYTES_MAX", bytes_max):
             _run(pipeline, path, check, options)
+            if not pipeline.may_fail and chance.random() < _SHARE_WITHOUT_RULES:
+                _check_without_each_rule(pipeline, path)
     if pipeline.must_fail:
         return "must fail"
     if pipeline.may_fail:
@@ -124,6 +128,18 @@ def _run(pipeline: Pipeline, path: str, check: Callable[[Pipeline, Any, Options]
         return
     if pipeline.must_fail and check is not _count:
         raise Difference("an expression should have failed", "")
+
+
+def _check_without_each_rule(pipeline: Pipeline, path: str) -> None:
+    """No optimization may change a row, nor even an order that DuckDB cannot predict."""
+    dataset = pipeline.dataset(path)
+    optimized = dataclasses.replace(pipeline, rows=dataset.collect(inline=True, slots=1), is_ordered=True)
+    for rule in optimizer.RULES:
+        with mock.patch.object(optimizer, "RULES", [other for other in optimizer.RULES if other is not rule]):
+            try:
+                optimized.check_rows(dataset.collect(inline=True, slots=1))
+            except Difference as difference:
+                raise Difference(f"without {rule.__name__}: {difference.kind}", str(difference)) from None
 
 
 def _collect(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) -> None:

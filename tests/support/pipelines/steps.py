@@ -29,7 +29,9 @@ from tests.support.pipelines.tables import (
     DAY,
     DURATION,
     INT,
+    RATING,
     ROUNDED,
+    ROUNDED_RATING,
     Column,
     Kind,
     Row,
@@ -47,7 +49,8 @@ _COLUMNS_MAX = 24
 _ATTEMPTS_MAX = 40
 _KEYS = (*NUMBERS, "text", "bool", "date", "timestamp", "duration")
 _ORDERED_REDUCERS = ("First", "Collect")
-_REDUCERS = ("rows", "Count", "Distinct", "Min", "Max", "Sum", "Sum", "Mean", "Quantile", "TopK", *_ORDERED_REDUCERS)
+_REDUCERS = ("rows", "Count", "Distinct", "Min", "Max", "Sum", "Sum", "Mean", "Std", "Quantile", "TopK")
+_REDUCERS += _ORDERED_REDUCERS
 
 
 @dataclass(frozen=True)
@@ -263,6 +266,17 @@ class _Generator:
         rest = f"FROM {guarded.table} WHERE {name} BETWEEN 1 AND 6"
         return self._derive(guarded, f"filter(6 // col({name!r}) > 0)", relation.columns, rest=rest)
 
+    def _float32_filter(self, relation: Relation) -> Relation:
+        """Compare with a constant that only a float32 column rounds."""
+        names = [name for name, column in relation.columns.items() if column.type == pa.float32()]
+        if not names:
+            raise Unsuitable
+        name = self._chance.choice(names)
+        test = self._chance.choice([" == {0}", ".is_in([{0}])", ".is_between({0}, {0})"])
+        typed, python = (f"filter(col({name!r}){test.format(value)})" for value in (RATING, ROUNDED_RATING))
+        rest = f"FROM {relation.table} WHERE {name} = '{ROUNDED_RATING}'::DOUBLE"
+        return self._derive(relation, typed, relation.columns, rest=rest, python_call=python)
+
     def _with_columns(self, relation: Relation) -> Relation:
         expressions = self._expressions(relation)
         terms = {}
@@ -331,8 +345,9 @@ class _Generator:
     def _limit(self, relation: Relation) -> Relation:
         self._need_order(relation)
         size = self._chance.choice([0, 1, 3, 3, 20, 20, 20])
-        rest = f"FROM {relation.table} WHERE _o <= {size}"
-        return self._derive(relation, f"limit({size})", relation.columns, rest=rest)
+        offset = self._chance.choice([0, 0, 0, 2])
+        rest = f"FROM {relation.table} WHERE _o - {offset} BETWEEN 1 AND {size}"
+        return self._derive(relation, f"limit({size}, offset={offset})", relation.columns, rest=rest)
 
     def _union(self, relation: Relation) -> Relation:
         other = self._other(relation)
@@ -518,7 +533,8 @@ class _Generator:
         """Return a reducer as a term, and add what it reads to `operands`."""
         if reducer == "rows":
             return Term("jr.Count()", "count(*)::HUGEINT", INT, pa.int64())
-        families = {"Count": (), "First": (), "Sum": (*NUMBERS, "duration"), "Mean": NUMBERS, "Quantile": NUMBERS}
+        families = {"Count": (), "First": (), "Sum": (*NUMBERS, "duration")}
+        families |= dict.fromkeys(("Mean", "Std", "Quantile"), NUMBERS)
         operand = expressions.term(self._chance.choice([0, 0, 1, 2]), *families.get(reducer, _KEYS))
         operands.append(operand)
         value = operand.sql
@@ -544,9 +560,11 @@ class _Generator:
             return Term(f"jr.TopK(2, {argument})", f"coalesce({', '.join(lists)}, [])[:2]", list_kind(operand.kind))
         if operand.kind == DURATION:  # The sum must fit a type that counts nanoseconds.
             expressions.unspecified += f" OR abs({value}) > {100 * DAY}"
-        if is_float or reducer == "Quantile":  # Large values could cancel out, and leave only the rounding error.
+        if is_float or reducer in ("Quantile", "Std"):  # Large values could cancel out, and leave a rounding error.
             size = f"abs({as_float(operand)})"
-            expressions.unspecified += f" OR {size} > 1e6 AND (isfinite({size}) OR {reducer == 'Quantile'})"
+            expressions.unspecified += f" OR {size} > 1e6 AND (isfinite({size}) OR {reducer in ('Quantile', 'Std')})"
+        if reducer == "Std":
+            return Term(code, f"stddev({as_float(operand)})", ROUNDED, pa.float64())
         if reducer == "Quantile":
             share = self._chance.choice([0, 0.25, 0.5, 0.9, 1])
             sql = f"quantile_cont({as_float(operand)}, {share})"
@@ -679,6 +697,7 @@ _STEPS: list[_Step] = [
     _Generator._long_union,
     *[_Generator._sort, _Generator._distinct, _Generator._select, _Generator._explode, _Generator._union] * 2,
     _Generator._guarded_division,
+    *[_Generator._float32_filter] * 2,
     _Generator._drop,
     _Generator._rename,
     _Generator._sample,

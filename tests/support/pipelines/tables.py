@@ -8,7 +8,6 @@ DuckDB would change many types, so it holds a simpler form of each value:
     opaque                  its position in the list of the type's values, which is sorted if the type can be a key
 """
 
-import csv
 import json
 import math
 import random
@@ -21,7 +20,10 @@ from typing import Any
 
 import duckdb
 import pyarrow as pa
+import pyarrow.csv
 import pyarrow.parquet as pq
+
+from jobrunner.data.columns.types import value_type
 
 Row = dict[str, Any]
 
@@ -94,6 +96,8 @@ TIMES = [  # The middle two are both 02:30 in Berlin.
     datetime(2026, 10, 25, 1, 30),
     datetime(2026, 12, 31, 23, 59, 59),
 ]
+RATING = 4.7
+ROUNDED_RATING = pa.scalar(RATING, pa.float32()).as_py()
 DAY = 86_400_000_000  # In microseconds.
 DURATIONS = [0, DAY, -DAY, 30 * DAY, DAY // 24, -1_000_000]
 _LONG_WORDS = ["x" * 4_000, "x" * 4_000 + "a", "é" * 3_000]  # Longer than statistics, and enough to make tasks spill.
@@ -103,7 +107,7 @@ _UNION = pa.UnionArray.from_dense(
 
 _OPAQUE_KEYS = {
     pa.binary(): [b"", b"\0", b"\0\0", b"a", b"\xff"],
-    pa.large_binary(): [b"", b"a", b"\xff" * 100],
+    pa.large_binary(): [b"", b"a", b"\xff" * 70_000],
     pa.binary(2): [b"\0\0", b"ab", b"\xff\xff"],
     pa.uuid(): [uuid.UUID(int=0), uuid.UUID(int=2**64), uuid.UUID(int=2**128 - 1)],
     pa.time32("ms"): [time(0), time(12, 0, 0, 1_000), time(23, 59, 59)],
@@ -115,6 +119,10 @@ OPAQUE_VALUES = _OPAQUE_KEYS | {
     pa.map_(pa.string(), pa.int32()): [[], [("a", 1), ("b", None)]],
     pa.list_(pa.list_(pa.float64())): [[], [[], None], [[math.nan, -0.0]]],
     pa.list_(pa.struct([("day", pa.date32())])): [[], [{"day": DATES[0]}, {"day": None}, None]],
+    pa.struct([("at", pa.timestamp("ns"))]): [{"at": TIMES[0]}, {"at": None}],
+    pa.list_(pa.timestamp("ns", "Europe/Berlin")): [[], [one.replace(tzinfo=UTC) for one in TIMES]],
+    pa.map_(pa.string(), pa.duration("ns")): [[], [("a", timedelta(days=2))]],
+    pa.list_(pa.uint8()): [[0], [255] * 2_000],
     pa.list_(pa.float32(), 2): [[0.5, 1.0], [math.inf, None]],
     pa.fixed_shape_tensor(pa.int8(), [2, 2]): [[1, 2, 3, 4], [0, 0, 0, -128]],
     pa.month_day_nano_interval(): [pa.MonthDayNano([1, 2, 3_000]), pa.MonthDayNano([0, 0, 0])],
@@ -129,6 +137,7 @@ _PLAIN_TYPES = [
     *(pa.decimal128(5, 2), pa.decimal128(15, 2), pa.decimal128(20, 0), pa.decimal128(38, 2), pa.decimal128(38, 10)),
     *(pa.decimal32(7, 2), pa.decimal64(18, 4), pa.decimal256(30, 2)),
     *(pa.string(), pa.string(), pa.large_string(), pa.string_view(), pa.dictionary(pa.int32(), pa.string())),
+    *(pa.float32(), *(pa.dictionary(pa.int32(), values) for values in (pa.int64(), pa.float64(), pa.date32()))),
     *(pa.date32(), pa.date32(), pa.date64(), pa.timestamp("s"), pa.timestamp("us"), pa.timestamp("ns")),
     *(pa.timestamp("ms", "UTC"), pa.timestamp("us", "Europe/Berlin"), pa.timestamp("ns", "Asia/Kolkata")),
     *(pa.duration("s"), pa.duration("us")),
@@ -150,6 +159,7 @@ def _fits_parquet(type: pa.DataType) -> bool:
 
 def kind_of(type: pa.DataType) -> Kind:
     types = pa.types
+    type = value_type(type)
     if type in OPAQUE_VALUES:
         return Kind("opaque", type, is_key=type in _OPAQUE_KEYS)
     if type == pa.uint64():
@@ -189,6 +199,7 @@ def python_value(value: Any, kind: Kind) -> Any:
 
 def _choices(chance: random.Random, type: pa.DataType) -> list[Any]:
     """Return the values from which a column draws, in their form in DuckDB."""
+    type = value_type(type)
     kind = kind_of(type)
     values: list[Any]
     extremes: list[Any] = []
@@ -206,6 +217,8 @@ def _choices(chance: random.Random, type: pa.DataType) -> list[Any]:
     elif kind.family == "float":
         values = [0.0, -0.0, 1.0, 2.0, -1.5, 2.5, 0.125, 100.0, math.nan, -math.nan]
         extremes = [math.inf, -math.inf, 65_504.0]
+        if type == pa.float32():
+            values += [ROUNDED_RATING] * 3
         if type == pa.float64():
             values += [0.1, -2.675]
             extremes += [1.7e308, 5e-324, 2.0**53, 2.0**63]
@@ -239,18 +252,20 @@ def _choices(chance: random.Random, type: pa.DataType) -> list[Any]:
     return values
 
 
-def _draw(chance: random.Random, type: pa.DataType, size: int, *, has_nulls: bool) -> list[Any]:
+def _draw(chance: random.Random, type: pa.DataType, size: int) -> list[Any]:
     choices = _choices(chance, type)
     if chance.random() < 0.25:  # Skew.
         choices = choices + [chance.choice(choices)] * 4 * len(choices)
     values = chance.choices(choices, k=size)
     if chance.random() < 0.25:  # Runs of equal values give statistics with which row groups can be skipped.
         values.sort(key=choices.index)
-    null_share = has_nulls * chance.choice([0, 0, 0, 0.15, 0.15, 0.15, 0.15, 0.15, 0.6, 1])
+    null_share = chance.choice([0, 0, 0, 0.15, 0.15, 0.15, 0.15, 0.15, 0.6, 1])
     return [None if chance.random() < null_share else value for value in values]
 
 
 def _array(values: list[Any], type: pa.DataType) -> pa.Array:
+    if pa.types.is_dictionary(type):
+        return _array(values, type.value_type).dictionary_encode()
     if type == _UNION.type:
         return _UNION.take(pa.array(values, pa.int32()))
     values = [python_value(value, kind_of(type)) for value in values]
@@ -284,14 +299,14 @@ class Tables:
         size = chance.choice([0, 1, 5, 12, 12, 30, 30, 30, 30, 30, 60, 60, 60, 300])
         values = {}
         for name, type in types.items():
-            values[name] = _draw(chance, type, size, has_nulls=(format, type) != ("csv", pa.string()))
+            values[name] = _draw(chance, type, size)
         directory = self._directory / f"table{number}"
         directory.mkdir(parents=True)
         code, file_types = _write(chance, format, directory, types, values)
         columns = {}
         for name, type in file_types.items():
             kind = kind_of(types.get(name, type))
-            columns[name] = Column(kind, None if is_unstable(type) else type)
+            columns[name] = Column(kind, None if is_unstable(type) or type == pa.null() else type)
         self._load(f"source{number}", columns, values)
         lines = [f"{directory}: {format}, {size} rows"]
         for name, column in columns.items():
@@ -342,6 +357,8 @@ def _write(
     if is_columnar and chance.random() < 0.3:
         labels = chance.choice([[-1, 1, 10, 2], [0, None, None, None], ["a", "a", "ab", "b"]])  # In order as paths.
         values[partition] = []
+    if chance.random() < 0.6:  # A writer that infers its types has none for a blank column, nor for an empty input.
+        types = types | {name: pa.null() for name in types if all(value is None for value in values[name])}
     file_types: dict[str, pa.DataType] = {}
     for index, (start, end) in enumerate(zip([0, *cuts], [*cuts, size], strict=True)):
         names = list(types)
@@ -359,7 +376,7 @@ def _write(
         file_types |= dict(zip(schema.names, schema.types, strict=True))
     if labels:
         file_types[partition] = pa.scalar(labels[0]).type
-    aliases = {name: str(type) for name, type in types.items()}
+    aliases = {name: str(type) for name, type in types.items() if type != pa.null()}
     code = {
         "parquet": f"jr.read_parquet('{directory}')",
         "arrow": f"jr.read('{directory}', 'arrow')",
@@ -379,8 +396,7 @@ def _write_file(table: pa.Table, path: Path, format: str, *, group_rows: int) ->
     if format == "json":
         path.write_text("".join(f"{json.dumps(row)}\n" for row in table.to_pylist()))
     elif format == "csv":
-        with path.open("w", newline="") as file:
-            csv.writer(file).writerows([table.schema.names, *(row.values() for row in table.to_pylist())])
+        pyarrow.csv.write_csv(table, path)  # It quotes all text, and leaves the field of a null empty.
     else:
         with pa.ipc.new_file(path, table.schema) as writer:
             writer.write_table(table, max_chunksize=group_rows)
