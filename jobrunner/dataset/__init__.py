@@ -7,7 +7,7 @@
     dataset    Dataset, GroupedDataset           expressions/  `col("a") + 1`: its tree, its type and its value
     plan       the nodes                         tables/       operators on Arrow batches, for rows with a schema
     scans/     a source's schema, and pruning    records/      operators on Python values, for all other records
-    planning/  nodes to stages                   keys, fields  reading the keys and fields of Python values
+    planning/  nodes to stages                   keys, fields  comparing Python values; reading their fields
     results    running, explain(), previews
 
 Scheduling, the shuffle, recovery and the commit are those of any job. Operators ship with the job. They hold only the

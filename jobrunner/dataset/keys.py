@@ -1,7 +1,6 @@
-"""Keys of records: reading them, their equality, and their encoding for `sort` and `distinct`."""
+"""The equality of Python values as keys, and their encoding for `sort` and `distinct`."""
 
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
@@ -12,125 +11,10 @@ from types import NoneType
 from typing import Any
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.dataset.plan import Key
-from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, prepare_callable
-from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing
-from jobrunner.support.errors import Fatal
 
 # Values of these types are their own `canonical` form.
 CANONICAL_TYPES = frozenset({NoneType, bool, int, float, Decimal, str, bytes, date, time, timedelta})
-
-
-def keyed_records(by: Key, records: Iterator[object]) -> Iterator[tuple[Any, object]]:
-    """Yield (key, record) for each record. The key is `canonical`."""
-    reader = KeyReader(by)
-    for run in reader.runs(reader.prepare(records)):
-        read = reader.read
-        for record in run:
-            try:
-                key = read(record)
-            except Exception as error:
-                key = reader.recover(record, error)
-                read = reader.read
-            if type(key) not in CANONICAL_TYPES:
-                key = canonical(key)
-            yield key, record
-
-
-class KeyReader:
-    """A Key in one task. Pass the records through `prepare` and `runs`, and then call `read` once for each, in order.
-
-    If `read` raises, call `recover`, which may replace `read` with a faster function. This keeps the common case, a
-    dict with all the fields, free of calls to Python code.
-    """
-
-    def __init__(self, key: Key) -> None:
-        self._key = key
-        self._names = [field for field in key.fields if isinstance(field, str)]
-        self._fields = FieldReader(key.method, self._names)
-        self._computed: deque[object] = deque()  # The values of the expressions, record by record.
-        self.read: Callable[[Any], Any] = _ask_to_recover
-        self._calls: TimedCalls | None = None
-        if key.function is not None:
-            function = _prepared(key)
-            self._calls = TimedCalls(function.call, function.label, gives_many=False)
-            self.read = function.call
-
-    def runs(self, records: Iterator[object]) -> Iterator[Iterator[object]]:
-        """Divide the records into runs. `read` may change before each, so that a key function is timed."""
-        if self._calls is None:
-            yield records
-            return
-        for call, run in self._calls.runs(records):
-            self.read = call
-            yield run
-
-    def prepare(self, records: Iterator[object]) -> Iterator[object]:
-        """Return the records. If the key has expressions, these are evaluated for a chunk of copies at a time."""
-        if self._key.expressions:
-            return self._evaluated(records)
-        return records
-
-    def _evaluated(self, records: Iterator[object]) -> Iterator[object]:
-        from jobrunner.dataset.records.chunks import chunks_of
-        from jobrunner.dataset.records.evaluation import ChunkEvaluator
-
-        evaluator = ChunkEvaluator(self._key.method, self._key.expressions)
-        steps = Steps()
-        for chunk in chunks_of(records):
-            columns = [column.values() for column in evaluator.evaluate(chunk)]
-            for values in zip(*columns, strict=True):
-                self._computed.extend(values)
-            yield from chunk.replay(steps)
-
-    def key_of(self, record: object) -> Any:
-        """Return the `canonical` key of the next record, for a caller whose speed does not depend on this."""
-        try:
-            key = self.read(record)
-        except Exception as error:
-            key = self.recover(record, error)
-        return canonical(key)
-
-    def recover(self, record: object, error: Exception) -> Any:
-        """Return the key of a record for which `read` has raised `error`, or raise the error of a key function."""
-        key = self._key
-        if key.function is not None or isinstance(error, Fatal):
-            raise blame(error, record)
-        result = self._read_any(record)
-        if not self._fields.unseen:
-            has_only_names = 0 < len(self._names) == len(key.fields)
-            shape_matches = key.is_tuple == (len(key.fields) > 1)  # itemgetter returns a tuple only for several names.
-            if type(record) is dict and has_only_names and shape_matches:
-                self.read = itemgetter(*self._names)
-            else:
-                self.read = self._read_any
-        return result
-
-    def _read_any(self, record: object) -> object:
-        values = []
-        for field in self._key.fields:
-            if field is None:
-                values.append(record)
-            elif isinstance(field, str):
-                values.append(self._fields.field(record, field))
-            else:
-                values.append(self._computed.popleft())
-        if self._key.is_tuple or not values:
-            return tuple(values)
-        return values[0]
-
-
-def _prepared(key: Key) -> UserFunction:
-    function = prepare_callable(key.function, "key")
-    if function.setup is not None or function.close is not None:
-        raise Fatal(f"{key.method}: a key function cannot have setup() or close(); compute the key with map() first")
-    return function
-
-
-def _ask_to_recover(record: object) -> object:
-    raise LookupError
 
 
 # --- the equality of keys --------------------------------------------------------------------------------------------

@@ -16,18 +16,11 @@ import msgspec
 
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
-from jobrunner.dataset.keys import (
-    CANONICAL_TYPES,
-    KeyReader,
-    canonical,
-    frozen,
-    keyed_records,
-    sort_encoder,
-    unpinned,
-)
+from jobrunner.dataset.keys import CANONICAL_TYPES, canonical, frozen, sort_encoder, unpinned
 from jobrunner.dataset.operators import Apply, Group, Operator, Pair, positions, records_of, run_positions
 from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
+from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.decorators import FunctionTraits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Collect, Count, First, Reducer
 from jobrunner.engine.functions.timing import as_input

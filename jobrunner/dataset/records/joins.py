@@ -26,9 +26,10 @@ import msgspec
 
 from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
-from jobrunner.dataset.keys import KeyReader, canonical, keyed_records
+from jobrunner.dataset.keys import canonical
 from jobrunner.dataset.operators import Group, Operator, Pair, run_chain
 from jobrunner.dataset.plan import How, JoinSpec, Key
+from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.context import refute, suspect, task
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import ErrorPolicy

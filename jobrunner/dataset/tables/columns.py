@@ -28,7 +28,7 @@ from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator, result_type
 from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.dataset.keys import frozen, keyed_records, sort_encoder
+from jobrunner.dataset.keys import frozen, sort_encoder
 from jobrunner.dataset.operators import (
     Filter,
     OnBatches,
@@ -42,6 +42,7 @@ from jobrunner.dataset.operators import (
 )
 from jobrunner.dataset.origins import derived, point_at, sliced, task_cursor
 from jobrunner.dataset.plan import HIDDEN, Key, Projection
+from jobrunner.dataset.records.key_reader import keyed_records
 from jobrunner.dataset.tables.batches import (
     BATCH_ROWS,
     columns_of,

@@ -18,7 +18,6 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset import operators
 from jobrunner.dataset.tables.batches import row_bytes
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.runtime import user_code
@@ -527,8 +526,7 @@ def test_slow_function_reports_progress_for_each_record(
     """With `next_step`, every step counts as slow. The function notes the number of reports before each record."""
     reports = Mock()
     monkeypatch.setattr(Task, "progress", reports)
-    for module in (operators, user_code):
-        monkeypatch.setattr(module, "next_step", lambda size, seconds: 1)
+    monkeypatch.setattr(user_code, "next_step", lambda size, seconds: 1)
 
     def reads(key: object, rows: Iterator[object]) -> list[dict[str, int]]:
         return [{"reports": reports.call_count} for _ in rows]

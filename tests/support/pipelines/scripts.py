@@ -83,7 +83,8 @@ class Pipeline:
         if schema.names != list(self.columns):
             raise Difference("wrong names in the schema", f"found {schema.names}, expected {list(self.columns)}")
         for field, column in zip(schema, self.columns.values(), strict=True):
-            if self.has_schema and column.type not in (None, field.type):
+            is_of_blanks = ": null = " in self.tables and "null" in str(field.type)
+            if self.has_schema and not is_of_blanks and column.type not in (None, field.type):
                 raise Difference(f"{column.type} has become {field.type}", field.name)
 
     def check_rows(self, rows: list[Row], *, is_ordered: bool = True) -> None:

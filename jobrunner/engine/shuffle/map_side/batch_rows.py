@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Bytes, NoPythonValue, cast_bytes, copy_cells, numbers_of, python_values
 from jobrunner.engine.functions.keys import encode_ints, fixed_width
-from jobrunner.engine.functions.reducers import BuiltinReducer, Mean, Sum, TopK
+from jobrunner.engine.functions.reducers import BuiltinReducer, Mean, Std, Sum, TopK
 from jobrunner.engine.functions.user_function import BadPair
 from jobrunner.engine.shuffle.kernels.columns import (
     KeyColumns,
@@ -247,7 +247,7 @@ def _tagged_cells(parts: Sequence[Bytes], tag: bytes) -> pa.Array:
 def _mapped(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.Array:
     """Return the column that `partial_column` would build from these values. Raises BadValue."""
     kind = values.type
-    adds = isinstance(reducer, Sum | Mean)
+    adds = isinstance(reducer, Sum | Mean | Std)
     if values.null_count == 0:
         fits_int64 = pa.types.is_integer(kind) and kind != pa.uint64()
         # The numbers are copied, because user code may own their memory and reuse it.

@@ -41,7 +41,7 @@ from jobrunner.engine.functions.keys import (
     normalize_key,
 )
 from jobrunner.engine.functions.pickling import NO_LAYOUT, ObjectLayout, RowPickler, layouts, load_rows
-from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Mean, Sum, holds_nan
+from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Mean, Std, Sum, holds_nan
 from jobrunner.engine.functions.user_function import BadPair
 from jobrunner.engine.shuffle.kernels.columns import (
     CapturedValues,
@@ -159,11 +159,11 @@ def _checked_pair(pair: object) -> Any:
 def partial_column(
     keys: list[object], values: list[Any], reducer: BuiltinReducer | None, kind: type | None = None
 ) -> pa.Array:
-    """Return map values as a column. For Sum() and Mean(), it holds their partial results. Raises BadValue.
+    """Return map values as a column. For Sum(), Mean() and Std(), it holds partial results. Raises BadValue.
 
     `keys` is used in error messages. `kind` is the type of all values, if it is known.
     """
-    if not isinstance(reducer, Sum | Mean):
+    if not isinstance(reducer, Sum | Mean | Std):
         return value_column(values, kind)
     try:
         numbers = np.array(array("q", values))  # Treats bools as ints, as sum() does.
@@ -178,6 +178,8 @@ def partial_numbers(numbers: np.ndarray, reducer: BuiltinReducer | None) -> pa.A
     """Return `partial_column` for an int64 or float64 array, which it may modify."""
     if numbers.dtype == np.float64 and isinstance(reducer, Sum | Mean):
         numbers += 0.0  # Normalizes -0.0 to 0.0, as these reducers' `first` does.
+    if isinstance(reducer, Std):
+        return value_column(list(map(reducer.first, numbers.tolist())))
     if isinstance(reducer, Mean):
         return mean_column(number_column(numbers))
     return number_column(numbers)
@@ -268,7 +270,7 @@ class _PairChunk:
         else:
             return None
         self._captured = CapturedValues()
-        if isinstance(self._reducer, Sum | Mean):
+        if isinstance(self._reducer, Sum | Mean | Std):
             values = list(map(self._reducer.start, keys, values))
         self._captured.extend(values)
         return chain((pair,), pairs)
@@ -277,7 +279,7 @@ class _PairChunk:
         """Append the key of each pair, and yield its value."""
         keys = self.keys
         start = None
-        if isinstance(self._reducer, Sum | Mean):
+        if isinstance(self._reducer, Sum | Mean | Std):
             start = self._reducer.start
         for pair in pairs:
             if type(pair) is tuple and len(pair) == 2:
