@@ -22,7 +22,7 @@ from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.data.storage.filesystem import use_config_dir
 from jobrunner.data.storage.listing import list_first, list_sources, refuse_inputs
 from jobrunner.data.storage.urls import compression_of, is_local, local_path, shown_url
-from jobrunner.dataset.scans.factory import open_scan, read_head
+from jobrunner.dataset.scans.factory import open_scan
 from jobrunner.dataset.scans.interface import Scan, local_context
 from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError, TaskError
 from jobrunner.support.settings.structs import Settings
@@ -110,7 +110,7 @@ def _table_of_scan(scan: Scan, count: int) -> pa.Table:
     batches = []
     left = count
     if left:
-        for batch in read_head(scan.narrow(scan.schema.names, [])):
+        for batch in scan.narrow(scan.schema.names, []).read():
             batches.append(batch.slice(0, left))
             left -= len(batches[-1])
             if not left:

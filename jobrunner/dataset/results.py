@@ -34,7 +34,6 @@ from jobrunner.dataset.planning.compiler import CompiledPlan, Compiler, compile_
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
-from jobrunner.dataset.scans.factory import read_head
 from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.protocol.client import NO_ACCESS_ERROR
@@ -207,7 +206,7 @@ def _scan_here(plan: ResolvedPlan) -> pa.Table:
     narrowed = compiler.plan.pruned_source(*reads_of(compiler.plan.root))
     operators = branch.head(limit.count).operators
     try:
-        batches = list(Fused(operators, "batches", "batches")(read_head(narrowed)))
+        batches = list(Fused(operators, "batches", "batches")(narrowed.read()))
     except TaskError as error:
         if record := describe_failure(error).record:
             error.add_note(f"the record was {record}")

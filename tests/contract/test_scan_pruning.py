@@ -15,6 +15,8 @@ from pyiceberg.transforms import DayTransform
 
 import jobrunner as jr
 from jobrunner import col
+from jobrunner.dataset.planning.compiler import compile_plan
+from jobrunner.support.errors import JobrunnerError
 from tests.contract.test_table_reading import append, column, delta_by_hand
 from tests.support.formats.scans import POOLS, check_random_filters, job_rows, random_table, scan_of, table_of
 from tests.support.formats.tables import KINDS, Lake
@@ -62,17 +64,33 @@ def test_table_skips_files_without_opening_them(tmp_path, kind):
     append(lake, pa.table({"id": [3, 4], "text": ["c", "d"]}))
     assert kept(lake, col("id") > 2) == kept(lake, col("text") >= "c") == [3, 4]
     narrowed = scan_of(lake.name, lake.format()).narrow([], [col("id") > 2])
-    assert (narrowed.files, narrowed.skipped_files, narrowed.rows) == (1, 1, 2)
+    assert (narrowed.files, narrowed.skipped_files, narrowed.size.rows) == (1, 1, 2)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_job_reads_version_that_is_current_at_submission(tmp_path, kind):
     lake = Lake(kind, tmp_path)
     append(lake, pa.table({"id": [1, 2]}))
-    narrowed = scan_of(lake.name, lake.format()).narrow(["id"], [col("id") > 2])
-    assert job_rows(narrowed, tmp_path / "empty") == []
+    job = jr.read(lake.name, lake.format()).filter(col("id") > 2).to_job("jsonl")
+    assert list(job.run(output=tmp_path / "empty", inline=True).results()) == []
     append(lake, pa.table({"id": [3]}))
-    assert job_rows(narrowed, tmp_path / "later") == [{"id": 3}]
+    assert list(job.run(output=tmp_path / "later", inline=True).results()) == ['{"id": 3}']
+
+
+@pytest.mark.parametrize("options", [{"mode": "overwrite"}, {"mode": "merge", "on": "id"}], ids=["overwrite", "merge"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_rewrite_of_own_input_notices_commit_during_planning(tmp_path, monkeypatch, kind, options):
+    lake = Lake(kind, tmp_path)
+    append(lake, pa.table({"id": [1], "x": [1]}))
+
+    def append_then_compile(*arguments, **keywords):
+        append(lake, pa.table({"id": [1], "x": [2]}))
+        return compile_plan(*arguments, **keywords)
+
+    monkeypatch.setattr("jobrunner.dataset.planning.deferred.compile_plan", append_then_compile)
+    with pytest.raises(JobrunnerError, match="changed after the job read it|another writer added"):
+        jr.read(lake.name, lake.format()).write(lake.name, lake.format(**options), inline=True)
+    assert len(lake.rows()) == 2
 
 
 def by_hand(tmp_path, table, fields, statistics, features=(), **metadata):

@@ -207,17 +207,15 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
     problems = list(dict.fromkeys(one.text for one in findings if one.is_certain))
     if refuses and problems:
         refuse_inputs([f"{problems[0]} ({_OVERRIDE})", *problems[1:]])
-    warnings = list(dict.fromkeys(finding.text for finding in findings if warns))
-    if warns and listing.skipped:
+    warnings = [*listing.warnings, *(finding.text for finding in findings)]
+    if listing.skipped:
         examples = ", ".join(map(shown_url, listing.skipped[:_WARNINGS_MAX]))
         warnings.append(f"skips names that start with _, such as {examples}; to read them, add a pattern such as _*")
-    for text in warnings[:_WARNINGS_MAX]:
-        logger.warning("input %s", text)
-    if len(warnings) > _WARNINGS_MAX:
-        logger.warning("input: %d more warnings about directories", len(warnings) - _WARNINGS_MAX)
+    if warns:
+        _log_warnings(list(dict.fromkeys(warnings)))
     kept = [file for _, some in results for file in some]
     if not (kept or checker.skipped or checker.partition_types):
-        return listing
+        return replace(listing, warnings=warnings)
     files = {(file.source, file.url, file.link): file for file in (*listing.files, *kept)}
     read = []
     for file in files.values():
@@ -227,7 +225,14 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
         if file.url in checker.partition_types:
             file = replace(file, partition_types=checker.partition_types[file.url])
         read.append(file)
-    return Listing(tuple(sorted(read, key=lambda file: file.source)))
+    return Listing(tuple(sorted(read, key=lambda file: file.source)), warnings=warnings)
+
+
+def _log_warnings(warnings: Sequence[str]) -> None:
+    for text in warnings[:_WARNINGS_MAX]:
+        logger.warning("input %s", text)
+    if len(warnings) > _WARNINGS_MAX:
+        logger.warning("input: %d more warnings about directories", len(warnings) - _WARNINGS_MAX)
 
 
 def _with_tables(directories: Sequence[InputDirectory]) -> list[InputDirectory]:

@@ -289,7 +289,7 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
     others = list[tuple[str, InputFormat]]()
     for urls, format in request.sources():
         if not isinstance(format, FileInputFormat):
-            others += [(url, format.underlying) for url in urls]
+            others += [(url, format) for url in urls]
     wanted = OutputRequest(
         url=request.output,
         if_exists=request.options["if_exists"],
@@ -423,21 +423,26 @@ def _list_input(
     by_name = {index for index, source in enumerate(sources) if source.format.shows_file_names}
     file_urls = _file_urls(request)
     chosen = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
+    warnings = list[str]()
+    for index, source in enumerate(sources):
+        if scanned := source.format.scan_listing:
+            chosen[index] = scanned.files
+            warnings += scanned.warnings
+    pipes = [url for url in chain.from_iterable(file_urls) if pipe_name(url)]
     for index in chosen:
         file_urls[index] = ()
-    pipes = [url for url in chain.from_iterable(file_urls) if pipe_name(url)]
     if pipes:  # Fail for a missing file before consuming a pipe.
         list_sources([[url for url in urls if url not in pipes] for urls in file_urls])
     stored = {url: store_pipe(url, spools) for url in pipes}
     listing = list_sources(file_urls, of_records=by_name, stored=stored)
+    listing = msgspec.structs.replace(listing, warnings=warnings)
     listed = check_directories(listing, refuses=settings.input.directory_checks == "fail").files
     files = list[PlannedInput]()
     bytes_max = logged_bytes_max(settings.limits)
     for index, (urls, format) in enumerate(request.sources()):
         if isinstance(format, FileInputFormat):
-            own = [file for file in listed if file.source == index]
-            own += [msgspec.structs.replace(file, source=index) for file in chosen.get(index, ())]
-            files += format.choose_files(own, read_context(settings.input, 0))
+            files += [file for file in listed if file.source == index]
+            files += [msgspec.structs.replace(file, source=index) for file in chosen.get(index, ())]
         else:
             context = read_context(settings.input, splitting.wanted_tasks(index))
             context = msgspec.structs.replace(context, scan_tasks=splitting.scan_tasks, grown=splitting.split_bytes)

@@ -19,7 +19,14 @@ from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table, require_library
-from jobrunner.data.formats.lakehouse.table import OVERWRITING, JobOutcome, LakehouseTarget, TableAddress, table_errors
+from jobrunner.data.formats.lakehouse.table import (
+    OVERWRITING,
+    JobOutcome,
+    LakehouseTarget,
+    TableAddress,
+    TableSnapshot,
+    table_errors,
+)
 from jobrunner.data.formats.lazy_imports import row_values
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.storage.filesystem import exists
@@ -56,6 +63,8 @@ class LakehouseCommitter(OutputCommitter):
         with table_errors("write to", address):
             table = open_table(address)
             snapshot = table.load()
+            if snapshot and format.mode in (*OVERWRITING, "merge"):
+                snapshot = _as_read(snapshot, request)
             if snapshot:
                 location = snapshot.location
             else:
@@ -286,11 +295,22 @@ class LakehouseAttempt(AttemptWriters):
             self._job.prune()
 
 
+def _as_read(latest: TableSnapshot, request: OutputRequest) -> TableSnapshot:
+    """Return the version of its output that a dataset reads, if any, so that its commit notices all later ones."""
+    from jobrunner.data.formats.projection import NarrowedSplits
+
+    scans = [format for _, format in request.sources if isinstance(format, NarrowedSplits)]
+    read = {one.version: one for scan in scans for one in scan.snapshots if one.location == latest.location}
+    if len(read) > 1:
+        raise SpecError(f"output: {shown_url(request.url)} changed while the job was planned: run the job again")
+    return next(iter(read.values()), latest)
+
+
 def _input_locations(request: OutputRequest) -> Iterator[str]:
     """Yield the directories of the tables that the job reads, which identify them however they were named."""
     for url, format in request.sources:
-        if isinstance(format, LakehouseFormat):
-            snapshot = open_table(format.address(url)).load()
+        if isinstance(format.underlying, LakehouseFormat):
+            snapshot = open_table(format.underlying.address(url)).load()
             if snapshot:
                 yield snapshot.location
 

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from copy import copy
 from functools import lru_cache
 from itertools import chain
-from typing import Any, BinaryIO, ClassVar, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -39,6 +39,9 @@ from jobrunner.support.spec.plan_values import (
     RecordShares,
     TextRanges,
 )
+
+if TYPE_CHECKING:
+    from jobrunner.data.storage.listing import Listing
 
 logger = logging.getLogger(__name__)
 
@@ -257,6 +260,11 @@ class InputFormat:
         """Set for a dataset's scan of Parquet files. Internal."""
         return None
 
+    @property
+    def scan_listing(self) -> Listing | None:
+        """The files to read, if a dataset's scan has listed and chosen them. Internal."""
+        return None
+
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
         """Divide the job's input into splits, one per map task. Runs in the submitter.
 
@@ -314,10 +322,6 @@ class FileInputFormat(InputFormat):
         The range covers the file unless `is_splittable` returned True. Raise an exception if the file is truncated.
         """
         raise NotImplementedError
-
-    def choose_files(self, files: Sequence[InputFile], context: ReadContext) -> Sequence[InputFile]:
-        """Return those of the listed files that the job must read. Internal."""
-        return files
 
     def range_reader(self, byte_range: ByteRange) -> RecordReader:
         """Implement the function `open_range`. Internal."""

@@ -1,14 +1,14 @@
 """The formats with which a dataset reads some columns of a source, all with the same types. See `dataset/scans/`.
 
-Each has two parts. `choose` decides which files are read, and stays in the submitter. The rest ships with the job, and
-does not depend on the files, so `--resume` can reuse the tasks of those that have not changed.
+What a scan has chosen to read stays in the submitter. The rest ships with the job, and does not depend on the files, so
+`--resume` can reuse the tasks of those that have not changed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pyarrow as pa
@@ -34,8 +34,9 @@ from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
-ChooseFiles = Callable[[Sequence[InputFile], ReadContext], Sequence[InputFile]]
-ChooseSplits = Callable[[Sequence[str], ReadContext], Iterable[InputSplit]]
+if TYPE_CHECKING:
+    from jobrunner.data.formats.lakehouse.table import TableSnapshot
+    from jobrunner.data.storage.listing import Listing
 
 _LIST_ROWS = 1 << 10
 
@@ -47,12 +48,12 @@ class NarrowedFiles(FileInputFormat):
         self,
         format: FileInputFormat,
         encoded_schema: bytes,
-        choose: ChooseFiles | None = None,
+        listing: Listing | None = None,
         work: ScanWork | None = None,
     ) -> None:
         self._format = format
         self._encoded_schema = encoded_schema
-        self._choose = choose
+        self._listing = listing
         self._work = work
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -66,9 +67,9 @@ class NarrowedFiles(FileInputFormat):
     def scan_work(self) -> ScanWork | None:
         return self._work
 
-    def choose_files(self, files: Sequence[InputFile], context: ReadContext) -> Sequence[InputFile]:
-        assert self._choose is not None
-        return self._choose(files, context)
+    @property
+    def scan_listing(self) -> Listing | None:
+        return self._listing
 
     def range_reader(self, byte_range: ByteRange) -> RecordReader:
         context = msgspec.structs.replace(byte_range.context, batches=True, partitioned=False)
@@ -77,12 +78,22 @@ class NarrowedFiles(FileInputFormat):
 
 
 class NarrowedSplits(InputFormat):
-    """The columns `schema` of an input that does not consist of files."""
+    """The columns `schema` of an input that does not consist of files.
 
-    def __init__(self, format: InputFormat, encoded_schema: bytes, choose: ChooseSplits | None = None) -> None:
+    `divide` returns its splits. `snapshots` are the versions of tables that it reads because they were the latest.
+    """
+
+    def __init__(
+        self,
+        format: InputFormat,
+        encoded_schema: bytes,
+        divide: Callable[[ReadContext], Iterable[InputSplit]] | None = None,
+        snapshots: Sequence[TableSnapshot] = (),
+    ) -> None:
         self._format = format
         self._encoded_schema = encoded_schema
-        self._choose = choose
+        self._divide = divide
+        self.snapshots = snapshots
 
     def __reduce__(self) -> tuple[object, ...]:
         return NarrowedSplits, (self._format, self._encoded_schema)
@@ -92,8 +103,8 @@ class NarrowedSplits(InputFormat):
         return self._format.underlying
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
-        assert self._choose is not None
-        return self._choose(urls, context)
+        assert self._divide is not None
+        return self._divide(context)
 
     def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:
         reader = open_split(self._format, split, msgspec.structs.replace(context, batches=True))

@@ -87,6 +87,7 @@ class Listing(msgspec.Struct, frozen=True):
     directories: tuple[InputDirectory, ...] = ()
     missing: Mapping[str, str] = {}  # With `may_be_empty`: the canonical URLs that do not exist, each with its problem.
     skipped: Sequence[str] = ()  # The paths that look like data, but have hidden names.
+    warnings: Sequence[str] = ()  # Those of `check_directories`.
 
 
 class _ListingNotes(msgspec.Struct):

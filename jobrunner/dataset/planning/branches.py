@@ -32,7 +32,7 @@ from jobrunner.dataset.plan import (
     ReadNode,
 )
 from jobrunner.dataset.records.joins import BroadcastJoin, Filtered, Join
-from jobrunner.dataset.scans.factory import PrunedSource
+from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.decorators import Takes
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.graph.builder import GraphBuilder

@@ -26,7 +26,7 @@ from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.scans.factory import PrunedSource
+from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.loop_variables import check_loop_variables
 
@@ -69,7 +69,7 @@ def compile_plan(
     for branch in branches:
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
-    graph = msgspec.structs.replace(stages.builder.build(), recipe=summary(plan.root), merge_rule=rule)
+    graph = msgspec.structs.replace(stages.builder.build(), recipe=summary(plan.root))
     check_loop_variables(graph.user_functions())
     return CompiledPlan(graph, stages.notes)
 

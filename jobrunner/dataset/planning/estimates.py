@@ -9,12 +9,11 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import NamedTuple
 
 from jobrunner.client.job import Input
 from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.data.columns.fields import as_row
-from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.inputs import FileInputFormat, TableSize
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.textual.lines import LineFormat
@@ -58,17 +57,12 @@ _HEAD_BYTES = 1 << 16
 Fields = tuple[object, ...]
 
 
-class SizeEstimate(NamedTuple):
-    rows: int
-    bytes: int  # Of the columns that the plan needs.
-
-
 class Estimates:
     """The estimates for one plan."""
 
     def __init__(self, plan: ResolvedPlan) -> None:
         self._plan = plan
-        self._sizes: dict[Node, SizeEstimate | None] = {}
+        self._sizes: dict[Node, TableSize | None] = {}
 
     def is_small(self, node: Node, as_records: bool = False) -> bool:
         """Return whether a node is known to fit in the memory of every task, as batches or as Python values."""
@@ -96,20 +90,17 @@ class Estimates:
             fields[node] = tuple(dict.fromkeys(names))
         return fields[root] or None
 
-    def _size(self, root: Node) -> SizeEstimate | None:
+    def _size(self, root: Node) -> TableSize | None:
         for node in topological(root):
             if node not in self._sizes:
                 self._sizes[node] = self._measure(node)
         return self._sizes[root]
 
-    def _measure(self, node: Node) -> SizeEstimate | None:
+    def _measure(self, node: Node) -> TableSize | None:
         if node not in self._plan.schemas:
             return None
         if isinstance(node, ReadNode):
-            narrowed = self._plan.pruned_source(node)
-            if narrowed.rows is None or narrowed.bytes is None:
-                return None
-            return SizeEstimate(narrowed.rows, narrowed.bytes)
+            return self._plan.pruned_source(node).size
         inputs = [self._sizes[source] for source in node.inputs]
         known = [size for size in inputs if size is not None]
         size = None
@@ -119,7 +110,7 @@ class Estimates:
         schema = self._plan.schemas[node]
         widths = [_fixed_width(schema.field(name).type) for name in self._plan.columns(node)]
         if rows is not None and None not in widths:
-            return SizeEstimate(rows, rows * sum(filter(None, widths)))
+            return TableSize(rows, rows * sum(filter(None, widths)))
         if node.functions and isinstance(node, ProjectNode | AggregateNode):
             return None  # A function's values may be of any size.
         return size
@@ -131,7 +122,7 @@ def _fixed_width(kind: pa.DataType) -> int | None:
     return None
 
 
-def _rows_max(node: Node, size: SizeEstimate | None) -> int | None:
+def _rows_max(node: Node, size: TableSize | None) -> int | None:
     if size is not None:
         return size.rows
     if isinstance(node, LimitNode):
@@ -141,22 +132,22 @@ def _rows_max(node: Node, size: SizeEstimate | None) -> int | None:
     return None
 
 
-def _derived_size(node: Node, inputs: Sequence[SizeEstimate]) -> SizeEstimate | None:
+def _derived_size(node: Node, inputs: Sequence[TableSize]) -> TableSize | None:
     rows, size = inputs[0]
     match node:
         case LimitNode(count=count) if count < rows:
-            return SizeEstimate(count, size * count // rows)
+            return TableSize(count, size * count // rows)
         case UnionNode():
-            return SizeEstimate(sum(one.rows for one in inputs), sum(one.bytes for one in inputs))
+            return TableSize(sum(one.rows for one in inputs), sum(one.bytes for one in inputs))
         case JoinNode(spec=JoinSpec(filters=False)):
             right = inputs[1]
-            return SizeEstimate((rows + 1) * (right.rows + 1), size * (right.rows + 1) + right.bytes * (rows + 1))
+            return TableSize((rows + 1) * (right.rows + 1), size * (right.rows + 1) + right.bytes * (rows + 1))
         case AggregateNode(is_total=True):
-            return SizeEstimate(1, size * len(node.reducers) + _COMPUTED_BYTES * len(node.reducers))
+            return TableSize(1, size * len(node.reducers) + _COMPUTED_BYTES * len(node.reducers))
         case AggregateNode():
-            return SizeEstimate(rows, size + rows * _COMPUTED_BYTES * len(node.reducers))
+            return TableSize(rows, size + rows * _COMPUTED_BYTES * len(node.reducers))
         case ProjectNode():
-            return SizeEstimate(rows, size + rows * _COMPUTED_BYTES * len(node.expressions))
+            return TableSize(rows, size + rows * _COMPUTED_BYTES * len(node.expressions))
     if isinstance(node, JoinNode) or is_selection(node):
         return inputs[0]
     return None

@@ -564,7 +564,8 @@ def _known_bytes(table: TypedBranches) -> int:
         if scanned is None or branch.scan is None or any(isinstance(one, RowsWhere) for one in branch.operators):
             return 0
         columns, _ = scanned
-        total += branch.scan(columns).bytes or 0
+        if size := branch.scan(columns).size:
+            total += size.bytes
     return total
 
 

@@ -17,8 +17,8 @@ from jobrunner.dataset.plan import (
     ReadNode,
     topological,
 )
-from jobrunner.dataset.scans.factory import PrunedSource, Scan, open_scan
-from jobrunner.dataset.scans.interface import EmptySourceError, UnreadableSourceError
+from jobrunner.dataset.scans.factory import open_scan
+from jobrunner.dataset.scans.interface import EmptySourceError, PrunedSource, Scan, UnreadableSourceError
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 

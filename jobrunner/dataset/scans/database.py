@@ -4,16 +4,14 @@ The dataset still applies every filter. So a condition in SQL may keep more rows
 property survives AND and OR, but not NOT.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
-
-import pyarrow as pa
 
 from jobrunner.client.job import Input
 from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.database.reading import open_source, plan_splits
 from jobrunner.data.formats.database.source import ALWAYS, DatabaseSource, SourceColumn, schema_of
-from jobrunner.data.formats.inputs import InputSplit, ReadContext, open_split
+from jobrunner.data.formats.inputs import InputSplit, ReadContext
 from jobrunner.data.formats.projection import NarrowedSplits
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.dataset.expressions import tree
@@ -49,34 +47,25 @@ class _DatabaseScan(Scan):
     def narrow(self, columns: Sequence[str], filters: Sequence[tree.Expression]) -> PrunedSource:
         """A second scan may see other rows, so it is never cheap to repeat."""
         wanted = [self._columns[name] for name in columns]
-        choose = partial(self._splits, wanted, filters)
-        format = NarrowedSplits(self._format, bytes(schema_of(wanted).serialize()), choose)
-        return PrunedSource(Input(self._urls, format), read=partial(self._read, format), measure=lambda: None)
+        divide = partial(self._splits, wanted, filters)
+        format = NarrowedSplits(self._format, bytes(schema_of(wanted).serialize()), divide)
+        return PrunedSource(Input(self._urls, format), context=ReadContext(), measure=lambda: None)
 
     def _splits(
-        self,
-        columns: Sequence[SourceColumn],
-        filters: Sequence[tree.Expression],
-        urls: Sequence[str],
-        context: ReadContext,
+        self, columns: Sequence[SourceColumn], filters: Sequence[tree.Expression], context: ReadContext
     ) -> list[InputSplit]:
-        relations = self._format.relations(urls)
+        relations = self._format.relations(self._urls)
         tasks = -(-context.tasks // len(relations))
         filtered = [self._columns[name] for one in filters for name in one.columns]
         splits = []
         for relation in relations:
             with open_source(self._format.address, relation) as source:
                 if change := source.changed_column([*columns, *filtered]):
-                    raise SpecError(f"input: {change}; make the job again from a dataset that reads this input")
+                    raise SpecError(f"input: {change}; all tables of a source must have the same columns")
                 condition = _Translator(source, self._columns).all_of(filters) or ALWAYS
                 partition_on = self._format.partition_on
                 splits += plan_splits(source, columns, partition_on=partition_on, tasks=tasks, condition=condition)
         return splits
-
-    def _read(self, format: NarrowedSplits) -> Iterator[pa.RecordBatch]:
-        context = ReadContext()
-        for split in format.splits(self._urls, context):
-            yield from open_split(format, split, context).batches()
 
 
 class _Translator:

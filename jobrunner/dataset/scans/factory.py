@@ -1,16 +1,13 @@
 """The sources of a dataset whose columns are known, and how little of them a job must read.
 
-    open_scan(source) ──► Scan ──narrow(columns, filters)──► PrunedSource ──► .input for a stage, or read_head() here
+    open_scan(source) ──► Scan ──narrow(columns, filters)──► PrunedSource ──► .input for a stage, or .read() here
 
-After the compilation, the submission lists the files or loads the table as for any job, and
-shows the result to the scan. If nothing has changed, the scan's footers and statistics serve
-again. Otherwise it reads them anew, and refuses the input unless its columns are those that the job was compiled for.
+A scan lists its files or loads its table once, and the job reads exactly what it was compiled for.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 from msgspec.structs import replace
 
@@ -20,17 +17,11 @@ from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, InputFormat
 from jobrunner.data.formats.registry import input_format, is_table
 from jobrunner.data.formats.textual.jsonl import JsonLines
-from jobrunner.dataset.scans.interface import PrunedSource, Scan, local_context
+from jobrunner.dataset.scans.interface import Scan, local_context
 from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.settings.loader import resolve_settings
 from jobrunner.support.settings.structs import Settings
-
-if TYPE_CHECKING:
-    import pyarrow as pa
-
-
-__all__ = ["PrunedSource", "Scan", "open_scan", "read_head"]
 
 
 def open_scan(
@@ -85,11 +76,3 @@ def _may_know_columns(format: InputFormat) -> bool:
         return format.has_schema
     is_inherited = owner.__module__.startswith("jobrunner.") and not type(format).__module__.startswith("jobrunner.")
     return not is_inherited  # A user's subclass may read other records than its base.
-
-
-def read_head(narrowed: PrunedSource) -> Iterator[pa.RecordBatch]:
-    """Yield the batches of an input in this process, in order, and read no further than the caller does.
-
-    Raises what a task would, such as BadInput or OSError.
-    """
-    return narrowed.read()

@@ -1,7 +1,7 @@
 """The scan of a source that consists of files. Filters skip its partition directories and Parquet's row groups."""
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import compress, islice
@@ -28,7 +28,7 @@ from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bou
 from jobrunner.data.formats.tabular.widening import united_schema
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.storage.compression import BadCompression
-from jobrunner.data.storage.listing import list_sources
+from jobrunner.data.storage.listing import Listing, list_sources
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression
@@ -39,7 +39,6 @@ from jobrunner.dataset.scans.interface import (
     Scan,
     UnreadableSourceError,
     local_context,
-    refuse_other_columns,
     warn_of_absent,
 )
 from jobrunner.dataset.scans.pruning import may_match
@@ -62,8 +61,8 @@ def open_files(urls: Sequence[str], format: FileInputFormat, settings: Settings,
     except SpecError as error:
         raise UnreadableSourceError(error.message) from error
     if not listing.files and (declared := _declared_schema(urls)) is not None:
-        return _FileScan(urls, format, (), context, declared)
-    return _open_listed(urls, format, listing.files, context)
+        return _FileScan(urls, format, listing, context, declared)
+    return _open_listed(urls, format, listing, context)
 
 
 def open_new_files(
@@ -73,7 +72,7 @@ def open_new_files(
     if not any(file.bytes for file in files):
         return None
     require_extras([format])
-    return _open_listed(urls, format, files, context)
+    return _open_listed(urls, format, Listing(tuple(files)), context)
 
 
 def has_rows(format: Csv, files: Sequence[InputFile], section: InputSection) -> bool:
@@ -107,13 +106,11 @@ def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:
     return united_schema(schemas)
 
 
-def _open_listed(
-    urls: Sequence[str], format: FileInputFormat, files: Sequence[InputFile], context: ReadContext
-) -> "_FileScan | None":
+def _open_listed(urls: Sequence[str], format: FileInputFormat, listing: Listing, context: ReadContext) -> Scan | None:
     try:
         if type(format) is Parquet:
-            return _ParquetScan(urls, format, files, context)
-        stored = format.table_schema(files, context)
+            return _ParquetScan(urls, format, listing, context)
+        stored = format.table_schema(listing.files, context)
     except (BadInput, BadCompression) as error:
         raise UnreadableSourceError(f"input: {error.message}") from error
     except OSError as error:
@@ -123,7 +120,7 @@ def _open_listed(
     if isinstance(format, Csv) and context.expected.is_lenient:
         taken = {field.name: field.type for field in stored if field.type == context.expected.types.get(field.name)}
         format = replace(format, types=format.types | taken)
-    return _FileScan(urls, format, files, context, stored)
+    return _FileScan(urls, format, listing, context, stored)
 
 
 def _directory_type(texts: pa.Array) -> pa.DataType:
@@ -144,28 +141,18 @@ class _SelectedFile(msgspec.Struct, frozen=True):
     groups: Sequence[int] = ()  # The row groups to read, if it is Parquet.
     spans: tuple[tuple[int, int], ...] = ()  # Where they are, unless they are all of them.
 
-    @property
-    def planned(self) -> InputFile:
-        return replace(self.file, spans=self.spans)
-
 
 class _FileScan(Scan):
     def __init__(
-        self,
-        urls: Sequence[str],
-        format: FileInputFormat,
-        files: Sequence[InputFile],
-        context: ReadContext,
-        stored: pa.Schema,
+        self, urls: Sequence[str], format: FileInputFormat, listing: Listing, context: ReadContext, stored: pa.Schema
     ) -> None:
         """`stored` has the columns in the files. Raises UnreadableSourceError."""
         self._urls = urls
         self._format = format
-        self._listed = list(files)
-        self._files = [file for file in files if file.bytes]
+        self._warnings = listing.warnings
+        self._files = [file for file in listing.files if file.bytes]
         self._context = context
-        self._stored = plain_schema(stored)
-        if not self._files and not self._stored.names:
+        if not self._files and not stored.names:
             raise EmptySourceError(f"input: {shown_url(urls[0])} has no data")
         names = dict.fromkeys(name for file in self._files for name in format.partition_columns(file))
         self._declared: dict[str, pa.DataType] = {}
@@ -181,7 +168,7 @@ class _FileScan(Scan):
                 self._declared[format._path_column] = pa.string()
                 if selected:
                     selected.append(format._path_column)
-        fields = {field.name: field.type for field in self._stored}
+        fields = {field.name: field.type for field in plain_schema(stored)}
         self._partitions = {name: self._partition_values(name) for name in names if name not in fields}
         fields |= {name: values.type for name, values in self._partitions.items()}
         optional = context.expected.optional
@@ -221,11 +208,11 @@ class _FileScan(Scan):
         chosen = self._choose(filters)
         reading = self._format.with_columns(stored)
         assert isinstance(reading, FileInputFormat)
-        choose = partial(self._choose_again, filters, chosen)
-        format = NarrowedFiles(reading, bytes(schema.serialize()), choose, self._work(chosen, columns))
+        listing = Listing(tuple(replace(one.file, spans=one.spans) for one in chosen), warnings=self._warnings)
+        format = NarrowedFiles(reading, bytes(schema.serialize()), listing, self._work(chosen, columns))
         return PrunedSource(
             Input(tuple(self._urls), format),
-            read=partial(self._read, format, chosen),
+            context=self._context,
             measure=partial(self._measure, chosen, schema),
             files=len(chosen),
             stored_bytes=sum(one.file.bytes for one in chosen),
@@ -241,29 +228,6 @@ class _FileScan(Scan):
         if name not in self._partitions or not has_bounds(kind):
             return [UNKNOWN] * len(self._files)
         return list(map(constant_range, bounds_of(self._partitions[name].cast(kind))))
-
-    def _choose_again(
-        self,
-        filters: Sequence[Expression],
-        chosen: list[_SelectedFile],
-        files: Sequence[InputFile],
-        context: ReadContext,
-    ) -> Sequence[InputFile]:
-        """Return the files to read, given those that a submission has listed. Raises SpecError."""
-        listed = [replace(file, source=0) for file in files]
-        if not any(file.bytes for file in listed):
-            return files
-        if listed != self._listed:
-            scan = _open_listed([file.url for file in listed], self._format, listed, self._context)
-            refuse_other_columns(scan.schema if scan else None, self.schema)
-            assert scan is not None
-            refuse_other_columns(scan._stored, self._stored)
-            chosen = scan._choose(filters)
-        return [replace(one.planned, source=files[0].source) for one in chosen]
-
-    def _read(self, format: NarrowedFiles, chosen: Sequence[_SelectedFile]) -> Iterator[pa.RecordBatch]:
-        for one in chosen:
-            yield from open_range(format, ByteRange(one.planned, 0, abs(one.file.bytes), self._context)).batches()
 
     def _work(self, chosen: Sequence[_SelectedFile], columns: Sequence[str]) -> ScanWork | None:
         return None
@@ -288,11 +252,11 @@ class _FileScan(Scan):
 
 
 class _ParquetScan(_FileScan):
-    def __init__(self, urls: Sequence[str], format: Parquet, files: Sequence[InputFile], context: ReadContext) -> None:
+    def __init__(self, urls: Sequence[str], format: Parquet, listing: Listing, context: ReadContext) -> None:
         from jobrunner.data.formats.tabular.parquet_footers import Footers  # Other formats need no pyarrow.parquet.
 
-        self._footers = Footers(format, [file for file in files if file.bytes])
-        super().__init__(urls, format, files, context, self._footers.united_schema())
+        self._footers = Footers(format, [file for file in listing.files if file.bytes])
+        super().__init__(urls, format, listing, context, self._footers.united_schema())
 
     @cached_property
     def _positions(self) -> dict[InputFile, int]:

@@ -7,8 +7,19 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from jobrunner.client.job import Input
-from jobrunner.data.formats.inputs import ReadContext, TableSize, ignore_record
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    FileInputFormat,
+    ReadContext,
+    TableSize,
+    ignore_record,
+    open_range,
+    open_split,
+)
+from jobrunner.data.formats.registry import input_format
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import InputSection
@@ -29,53 +40,40 @@ class EmptySourceError(UnreadableSourceError):
     """A source has no columns because it has no rows. A job may run."""
 
 
-class PrunedSource:
+class PrunedSource(msgspec.Struct, frozen=True, dict=True):
     """Some columns of a source, without some of the rows that its filters reject.
 
     input:              Gives batches with exactly these columns.
-    read:               Yields those batches in this process.
+    context:            The one with which this process reads it.
+    measure:            Computes `size`.
     files:              The number of files that are read.
     stored_bytes:       Their size.
     skipped_files:      The number of other files, which the filters rule out.
     is_cheap_to_repeat: True if reading the input again costs less than storing its rows.
     """
 
-    def __init__(
-        self,
-        input: Input,
-        *,
-        read: Callable[[], Iterator[pa.RecordBatch]],
-        measure: Callable[[], TableSize | None],
-        files: int = 0,
-        stored_bytes: int = 0,
-        skipped_files: int = 0,
-        is_cheap_to_repeat: bool = False,
-    ) -> None:
-        self.input = input
-        self.files = files
-        self.stored_bytes = stored_bytes
-        self.skipped_files = skipped_files
-        self.is_cheap_to_repeat = is_cheap_to_repeat
-        self.read = read
-        self._measure = measure
-
-    @property
-    def rows(self) -> int | None:
-        """An upper bound, or None. It is only for planning, since the input may change before the job runs."""
-        if self._size is None:
-            return None
-        return self._size.rows
-
-    @property
-    def bytes(self) -> int | None:
-        """A generous estimate of the size in memory, or None. Like `rows`, it is computed on first use."""
-        if self._size is None:
-            return None
-        return self._size.bytes
+    input: Input
+    context: ReadContext
+    measure: Callable[[], TableSize | None]
+    files: int = 0
+    stored_bytes: int = 0
+    skipped_files: int = 0
+    is_cheap_to_repeat: bool = False
 
     @cached_property
-    def _size(self) -> TableSize | None:
-        return self._measure()
+    def size(self) -> TableSize | None:
+        """An upper bound for the rows and a generous estimate of their size in memory, or None."""
+        return self.measure()
+
+    def read(self) -> Iterator[pa.RecordBatch]:
+        """Yield the batches in this process, in order and lazily. Raises what a task would, such as BadInput."""
+        format = input_format(self.input.format)
+        if isinstance(format, FileInputFormat) and format.scan_listing:
+            for file in format.scan_listing.files:
+                yield from open_range(format, ByteRange(file, 0, abs(file.bytes), self.context)).batches()
+        else:
+            for split in format.splits((), self.context):
+                yield from open_split(format, split, self.context).batches()
 
 
 class Scan:
@@ -101,20 +99,3 @@ def local_context(section: InputSection) -> ReadContext:
 def warn_of_absent(url: str, names: Sequence[str]) -> None:
     for name in names:
         logging.getLogger(__name__).warning("%s: the new files lack the column %r, so it is None", shown_url(url), name)
-
-
-def refuse_other_columns(found: pa.Schema | None, planned: pa.Schema) -> None:
-    """Raise SpecError unless the input of a run has the columns that its job was compiled for."""
-    if found is not None and found.equals(planned):
-        return
-    difference = "no columns"
-    if found is not None:
-        new = [f"{field.name} ({field.type})" for field in found if field not in list(planned)]
-        old = [f"{field.name} ({field.type})" for field in planned if field not in list(found)]
-        difference = "the columns in another order"
-        if new or old:
-            difference = f"{', '.join(new[:5]) or 'no column'} in place of {', '.join(old[:5]) or 'none'}"
-    raise SpecError(
-        f"input: found {difference}, allowed: the columns that the dataset had when its job was made; "
-        "make the job again from a dataset that reads this input"
-    )

@@ -15,12 +15,11 @@ from jobrunner.data.formats.inputs import (
     ScanWork,
     TableSize,
     map_files,
-    open_split,
 )
 from jobrunner.data.formats.lakehouse import scan as snapshots
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
 from jobrunner.data.formats.lakehouse.scan import ScanFile
-from jobrunner.data.formats.lakehouse.table import TableAddress, TableSnapshot, table_errors
+from jobrunner.data.formats.lakehouse.table import TableAddress, table_errors
 from jobrunner.data.formats.projection import NarrowedSplits
 from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange
@@ -32,7 +31,6 @@ from jobrunner.dataset.scans.interface import (
     Scan,
     UnreadableSourceError,
     local_context,
-    refuse_other_columns,
 )
 from jobrunner.dataset.scans.pruning import may_match
 from jobrunner.support.errors import BadInput, SpecError
@@ -46,25 +44,20 @@ def open_tables(urls: Sequence[str], format: InputFormat, section: InputSection)
     """Raises UnreadableSourceError, and SpecError for conflicting types."""
     assert isinstance(format, LakehouseFormat)
     try:
-        tables = [_TableVersion(address, _load(address, format), format) for address in format.input_addresses(urls)]
+        tables = [_TableVersion(address, format) for address in format.input_addresses(urls)]
     except SpecError as error:
         raise UnreadableSourceError(error.message) from error
     return _LakehouseScan(urls, format, local_context(section), tables)
 
 
-def _load(address: TableAddress, format: LakehouseFormat) -> TableSnapshot:
-    with table_errors("read", address):
-        return load_snapshot(address, format.pinned)
-
-
 class _TableVersion:
     """One version of a table. Raises SpecError."""
 
-    def __init__(self, address: TableAddress, snapshot: TableSnapshot, format: LakehouseFormat) -> None:
+    def __init__(self, address: TableAddress, format: LakehouseFormat) -> None:
         self.address = address
-        self.snapshot = snapshot
         with table_errors("read", address):
-            self.scan = snapshot.scan().select(format.columns)
+            self.snapshot = load_snapshot(address, format.pinned)
+            self.scan = self.snapshot.scan().select(format.columns)
         self.scan.check_decodable()
         self.schema = self.scan.schema
         self._footers: dict[str, Footer | None] = {}
@@ -173,7 +166,7 @@ class _LakehouseScan(Scan):
     def __init__(
         self, urls: Sequence[str], format: LakehouseFormat, context: ReadContext, tables: Sequence[_TableVersion]
     ) -> None:
-        self.schema = _united(tables)
+        self.schema = united_schema((table.address.name, table.schema) for table in tables)
         self._urls = tuple(urls)
         self._format = format
         self._context = context
@@ -182,12 +175,12 @@ class _LakehouseScan(Scan):
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         schema = pa.schema(map(self.schema.field, columns))
         chosen = {table: table.choose(filters, self.schema) for table in self._tables}
-        choose = partial(self._choose_again, columns, filters, chosen)
-        format = NarrowedSplits(self._format, bytes(schema.serialize()), choose)
+        latest = [table.snapshot for table in self._tables if self._format.pinned is None]
+        format = NarrowedSplits(self._format, bytes(schema.serialize()), partial(_splits, columns, chosen), latest)
         files = sum(map(len, chosen.values()))
         return PrunedSource(
             Input(self._urls, format),
-            read=partial(self._read, format, columns, chosen),
+            context=self._context,
             measure=partial(_measure, columns, chosen),
             files=files,
             stored_bytes=sum(file.bytes for own in chosen.values() for file in own),
@@ -195,51 +188,18 @@ class _LakehouseScan(Scan):
             is_cheap_to_repeat=True,
         )
 
-    def _choose_again(
-        self,
-        columns: Sequence[str],
-        filters: Sequence[Expression],
-        chosen: dict[_TableVersion, list[ScanFile]],
-        urls: Sequence[str],
-        context: ReadContext,
-    ) -> Iterator[InputSplit]:
-        """Plan the versions that are current now, after the check of an output that overwrites them."""
-        tables = []
-        for address in self._format.input_addresses(urls):
-            snapshot = _load(address, self._format)
-            known = [
-                table for table in chosen if table.address == address and table.snapshot.identity == snapshot.identity
-            ]
-            tables += known or [_TableVersion(address, snapshot, self._format)]
-        refuse_other_columns(_united(tables), self.schema)
-        for table in tables:
-            files = chosen.get(table)
-            if files is None:
-                files = table.choose(filters, self.schema)
-            yield from _splits(table, files, columns, replace(context, tasks=-(-context.tasks // len(tables))))
-
-    def _read(
-        self, format: NarrowedSplits, columns: Sequence[str], chosen: dict[_TableVersion, list[ScanFile]]
-    ) -> Iterator[pa.RecordBatch]:
-        for table, files in chosen.items():
-            for split in _splits(table, files, columns, self._context):
-                yield from open_split(format, split, self._context).batches()
-
-
-def _united(tables: Sequence[_TableVersion]) -> pa.Schema:
-    return united_schema((table.address.name, table.schema) for table in tables)
-
 
 def _splits(
-    table: _TableVersion, files: list[ScanFile], columns: Sequence[str], context: ReadContext
+    columns: Sequence[str], chosen: dict[_TableVersion, list[ScanFile]], context: ReadContext
 ) -> Iterator[InputSplit]:
-    fields = [field for field in table.scan.stored_schema if field.name in columns]
-    scan = snapshots.make_scan(fields, files)
-    name = f"version {table.snapshot.version}"
-    if context.tasks or not files or context.scan_tasks is None:
-        return snapshots.plan_splits(scan, name, context, context.tasks)
-    tasks = context.scan_tasks(sum(file.bytes for file in files), table.work(files, columns))
-    return snapshots.plan_splits(scan, name, context, tasks, cuts_groups=False)
+    for table, files in chosen.items():
+        fields = [field for field in table.scan.stored_schema if field.name in columns]
+        scan = snapshots.make_scan(fields, files)
+        name = f"version {table.snapshot.version}"
+        tasks = -(-context.tasks // len(chosen))
+        if not tasks and files and context.scan_tasks is not None:
+            tasks = context.scan_tasks(sum(file.bytes for file in files), table.work(files, columns))
+        yield from snapshots.plan_splits(scan, name, context, tasks, cuts_groups=bool(context.tasks))
 
 
 def _measure(columns: Sequence[str], chosen: dict[_TableVersion, list[ScanFile]]) -> TableSize | None:

@@ -1,6 +1,6 @@
 """The scan of a source that chooses its own splits, such as `from_arrow` or a custom format."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 import pyarrow as pa
@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from jobrunner.client.job import Input
 from jobrunner.data.columns.types import plain_schema
-from jobrunner.data.formats.inputs import InputFormat, ReadContext, open_split
+from jobrunner.data.formats.inputs import InputFormat, ReadContext
 from jobrunner.data.formats.projection import NarrowedSplits
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression
@@ -41,13 +41,9 @@ class _SplitScan(Scan):
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         schema = pa.schema(map(self.schema.field, columns))
         reading = self._format.with_columns(schema)
-        format = NarrowedSplits(reading, bytes(schema.serialize()), reading.splits)
+        format = NarrowedSplits(reading, bytes(schema.serialize()), partial(reading.splits, self._urls))
         return PrunedSource(
             Input(self._urls, format),
-            read=partial(self._read, format),
+            context=replace(self._context, split_bytes=_HEAD_SPLIT_BYTES),
             measure=partial(self._format.table_size, (), schema, self._context),
         )
-
-    def _read(self, format: NarrowedSplits) -> Iterator[pa.RecordBatch]:
-        for split in format.splits(self._urls, replace(self._context, split_bytes=_HEAD_SPLIT_BYTES)):
-            yield from open_split(format, split, self._context).batches()

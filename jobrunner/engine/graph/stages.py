@@ -24,7 +24,6 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import BadRecordPolicy, InputFile, OnChanged
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.table import MergeRule
     from jobrunner.protocol.run_options import Urls
 
 ROLES = ("map", "reduce", "combine", "partition")
@@ -158,7 +157,6 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     outputs: Mapping[str, OutputFormat]  # Those that stages write, including MAIN_OUTPUT.
     named_outputs: Mapping[str, OutputFormat] = {}  # Those that functions write with `named_output`.
     schemas: Mapping[str, str] = {}  # The serialized Arrow schemas of the outputs whose stages give a known one.
-    merge_rule: "MergeRule | None" = None  # Set if the last stages merge the rows into a table.
     expects_pairs: bool = False  # Outputs without any records are written as outputs of pairs.
     name: str = ""
     on_error: BadRecordPolicy = "fail"
@@ -186,7 +184,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
         if self.logical_plan is None:
             return self
         built = self.logical_plan.compile(self, output=output, settings=settings, parts=reducers or None)
-        return replace(self, stages=built.stages, schemas=built.schemas, merge_rule=built.merge_rule, logical_plan=None)
+        return replace(self, stages=built.stages, schemas=built.schemas, logical_plan=None)
 
     @property
     def sources(self) -> tuple[Source, ...]:

@@ -8,7 +8,7 @@ import pyarrow as pa
 
 import jobrunner as jr
 from jobrunner.dataset.expressions.evaluation import Evaluator
-from jobrunner.dataset.scans.factory import open_scan, read_head
+from jobrunner.dataset.scans.factory import open_scan
 
 
 def scan_of(url, format="parquet"):
@@ -20,7 +20,7 @@ def table_of(scan, columns=None, filters=()):
     if columns is None:
         columns = scan.schema.names
     schema = pa.schema(map(scan.schema.field, columns))
-    return pa.Table.from_batches(read_head(scan.narrow(columns, filters)), schema)
+    return pa.Table.from_batches(scan.narrow(columns, filters).read(), schema)
 
 
 def _copy(row):

@@ -157,7 +157,6 @@ class _DeltaSnapshot(TableSnapshot):
         self.version = table.version()
         self.location = address.name
         self.table_id = str(table.metadata().id)
-        self.identity = (self.table_id, self.version)
         self._address = address
         self._table = table
         self._schema = pa.schema(table.schema().to_arrow())

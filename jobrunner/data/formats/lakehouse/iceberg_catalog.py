@@ -316,7 +316,6 @@ class _IcebergSnapshot(TableSnapshot):
             self.version = -1
         self.location = canonical_url(url_of(table.location()))
         self.table_id = str(table.metadata.table_uuid)
-        self.identity = (table.metadata_location, self.version)  # The schema can change without a new snapshot.
 
     def _live_entries(self, content: manifest.ManifestContent) -> list[manifest.ManifestEntry]:
         if self._snapshot is None:

@@ -182,7 +182,6 @@ class TableSnapshot(ABC):
     version: int  # Delta's version, or Iceberg's snapshot id. It is -1 for an Iceberg table without snapshots.
     location: str  # The canonical URL of the table's directory.
     table_id: str  # It differs from that of an earlier table with the same name.
-    identity: object  # Snapshots of one table with equal identities have the same columns and rows.
 
     @abstractmethod
     def scan(self) -> SnapshotScan:

@@ -120,7 +120,7 @@ def test_tasks_read_each_remaining_group_once(tmp_path, options):
     write_groups(tmp_path / "in", list(range(4_000)), size=100)
     narrowed = scan_of(tmp_path / "in").narrow(["id"], [col("x").is_between(1_050, 1_250) | (col("x") == 3_500)])
     ids = [*range(1_000, 1_300), *range(3_500, 3_600)]
-    assert narrowed.rows == len(ids)
+    assert narrowed.size.rows == len(ids)
     assert [row["id"] for row in job_rows(narrowed, tmp_path / "out", **options)] == ids
     assert len(jr.open_output(tmp_path / "out").parts) <= 4
 
@@ -129,7 +129,7 @@ def test_job_without_any_remaining_file_succeeds(tmp_path):
     (tmp_path / "in").mkdir()
     write_groups(tmp_path / "in", [1, 2])
     narrowed = scan_of(tmp_path / "in").narrow(["id"], [col("x") > 2])
-    assert (narrowed.files, narrowed.skipped_files, narrowed.rows) == (0, 1, 0)
+    assert (narrowed.files, narrowed.skipped_files, narrowed.size.rows) == (0, 1, 0)
     assert list(run_job(narrowed, tmp_path / "out").results()) == []
 
 

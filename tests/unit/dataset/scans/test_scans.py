@@ -15,7 +15,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import plain_type
-from jobrunner.dataset.scans.factory import open_scan, read_head
+from jobrunner.dataset.scans.factory import open_scan
 from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.support.errors import BadInput, SpecError
 from tests.support.formats.arrow_columns import COLUMNS
@@ -46,8 +46,8 @@ def test_files_are_united_by_name(tmp_path, format):
     ]
     for columns in ([], ["day"], ["note"]):
         narrowed = scan.narrow(columns, [])
-        assert [(batch.schema.names, len(batch)) for batch in read_head(narrowed)] == [(columns, 1)] * 2
-        assert narrowed.rows == 2
+        assert [(batch.schema.names, len(batch)) for batch in narrowed.read()] == [(columns, 1)] * 2
+        assert narrowed.size.rows == 2
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def test_schema_has_no_metadata(tmp_path):
     field = pa.field("x", pa.int64(), nullable=False, metadata={"PARQUET:field_id": "7"})
     pq.write_table(pa.table([[1]], schema=pa.schema([field], metadata={"pandas": "{}"})), tmp_path / "a.parquet")
     scan = scan_of(tmp_path)
-    (batch,) = read_head(scan.narrow(["x"], []))
+    (batch,) = scan.narrow(["x"], []).read()
     assert batch.schema.equals(pa.schema({"x": pa.int64()}), check_metadata=True)
 
 
@@ -160,16 +160,13 @@ def test_unreadable_source_differs_from_one_without_a_schema(tmp_path):
         assert scan_of(tmp_path / "good", format) is None, format
 
 
-def test_submission_reads_current_files_or_refuses_them(tmp_path):
+def test_job_reads_listed_files_and_warns_once(tmp_path, caplog):
     write(tmp_path, "in/a.parquet", x=[1])
+    write(tmp_path, "in/_hidden.parquet", x=[0])
     narrowed = scan_of(tmp_path / "in").narrow(["x"], [])
-    write(tmp_path, "in/b.parquet", x=[2])
-    assert job_rows(narrowed, tmp_path / "later") == [{"x": 1}, {"x": 2}]
-    write(tmp_path, "same/a.parquet", x=[3])
-    assert job_rows(narrowed, tmp_path / "overridden", input=tmp_path / "same") == [{"x": 3}]
-    write(tmp_path, "other/a.parquet", x=["3"])
-    with pytest.raises(SpecError, match=r"found x \(string\) in place of x \(int64\)"):
-        job_rows(narrowed, tmp_path / "refused", input=tmp_path / "other")
+    write(tmp_path, "in/b.parquet", x=["2"])
+    assert job_rows(narrowed, tmp_path / "out") == [{"x": 1}]
+    assert caplog.text.count("skips names that start with _") == 1
 
 
 def test_csv_has_inferred_columns(tmp_path):
@@ -186,7 +183,7 @@ def test_piped_csv_has_inferred_columns_and_is_read_once(tmp_path, monkeypatch):
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
         assert table_of(scan_of("-", "csv")).to_pylist() == [{"x": number}]
         narrowed = scan_of("-", "csv").narrow(["x"], [])
-        assert narrowed.rows is not None
+        assert narrowed.size.rows is not None
         assert job_rows(narrowed, tmp_path / str(number)) == [{"x": number}]
 
 
@@ -257,9 +254,9 @@ def test_stream_serves_several_runs(tmp_path):
     for mappers in (1, 4):
         narrowed = scan.narrow(["text", "x"], [])
         assert job_rows(narrowed, tmp_path / str(mappers), mappers=mappers) == table.to_pylist()
-    assert len(table_of(scan, [])) == scan.narrow([], []).rows == 10
+    assert len(table_of(scan, [])) == scan.narrow([], []).size.rows == 10
     with pytest.raises(SpecError, match="the job reads its own table"):
-        job_rows(narrowed, tmp_path / "refused", input=tmp_path)
+        jr.from_arrow(table).to_job("jsonl").run(input=tmp_path, output=tmp_path / "refused", inline=True)
     with pytest.raises(SpecError, match="from_arrow: found a value of type list"):
         jr.from_arrow([{"x": 1}])
 
