@@ -7,7 +7,7 @@ core while the command line is parsed or a dataset is planned.
 import contextlib
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 
 import msgspec
@@ -28,11 +28,11 @@ _waiting: ContextVar[_PreforkedServer | None] = ContextVar("waiting_fork_server"
 
 
 @contextlib.contextmanager
-def head_start(*, forks_tasks: bool) -> Iterator[None]:
+def head_start(*, forks_tasks: bool, preload: Sequence[str] = ()) -> Iterator[None]:
     """Start the fork server for a run that is expected in the block. It is killed at the end if no run has taken it."""
     if _waiting.get() is None:
         with contextlib.suppress(SpecError):  # A run that needs a fork server raises this again.
-            _waiting.set(_PreforkedServer(_start(forks_tasks), forks_tasks))
+            _waiting.set(_PreforkedServer(_start(forks_tasks, preload), forks_tasks))
     try:
         yield
     finally:
@@ -52,12 +52,12 @@ def take_fork_server(*, forks_tasks: bool) -> ForkServerHandle:
     return _start(forks_tasks)
 
 
-def _start(forks_tasks: bool) -> ForkServerHandle:
+def _start(forks_tasks: bool, preload: Sequence[str] = ()) -> ForkServerHandle:
     refuse_during_import()
     if forks_tasks and portability.can_fork():
         with gc_paused():
             import_for_all()
-    return start_fork_server(one_job=True, may_fork=forks_tasks)
+    return start_fork_server(one_job=True, may_fork=forks_tasks, preload=preload)
 
 
 def _discard() -> None:

@@ -4,6 +4,7 @@ A row that lacks a field has None there, as in SQL. But if no record has the fie
 job fails. No single task can tell, so tasks report what they have seen (see protocol/tally.py).
 """
 
+import sys
 from collections.abc import Mapping, Sequence
 from itertools import repeat
 from typing import Any, TypeVar
@@ -33,13 +34,13 @@ class FieldReader:
         self._method = method
         self._suspected: set[str] = set()
 
-    def column(self, records: Sequence[Any], name: str) -> list[object]:
+    def column(self, records: Sequence[Any], name: str, *, are_dicts: bool) -> list[object]:
         """Return a field of each record. Raises Fatal."""
-        if not {dict}.issuperset(map(type, records)):
+        if not are_dicts:
             return [self.field(record, name) for record in records]
         if name in self.unseen:
             self.field(next((record for record in records if name in record), records[0]), name)
-        return list(map(dict.get, records, repeat(name)))
+        return list(map(dict.get, records, repeat(sys.intern(str(name)))))  # Identical keys compare fastest.
 
     def field(self, record: Any, name: str) -> object:
         """Return a field, or None if the row lacks it. Raises Fatal for a record that is not a row."""

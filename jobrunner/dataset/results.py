@@ -20,6 +20,7 @@ from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset.operators import Fused, dict_rows
@@ -34,6 +35,7 @@ from jobrunner.dataset.planning.compiler import CompiledPlan, Compiler, compile_
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
+from jobrunner.dataset.scans.factory import may_know_columns
 from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.protocol.client import NO_ACCESS_ERROR
@@ -74,11 +76,17 @@ def _resolved(node: Node, options: WriteOptions, group: type) -> ResolvedPlan:
     return resolve(node, options.get("settings"))
 
 
-def _expecting_run(options: Mapping[str, object]) -> AbstractContextManager[None]:
+def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContextManager[None]:
     """Let an embedded cluster import Arrow while this process does so for planning."""
     from jobrunner.client.launch.run import expecting_run  # Workers import this module too.
 
-    return expecting_run(options)
+    formats = [input_format(node.source.format) for node in reads_of(root)]
+    if not any(map(may_know_columns, formats)):
+        return expecting_run(options)
+    preload = ["jobrunner.dataset.tables.aggregation", "jobrunner.dataset.tables.joins"]
+    if any("pyarrow.parquet" in format.preload for format in formats):
+        preload.append("pyarrow.parquet")
+    return expecting_run(options, preload)
 
 
 class Runs:
@@ -89,7 +97,7 @@ class Runs:
         self._last: tuple[CompiledPlan, JobResult] | None = None
 
     def write(self, url: str | os.PathLike[str], format: OutputFormat | str, options: WriteOptions) -> JobResult:
-        with _expecting_run(options):
+        with _expecting_run(self._node, options):
             check_names(WriteOptions, options)
             deferred = DeferredPlan(self._node)
             job = deferred.to_job(format, **select_options(TaskOptions, options))
@@ -99,17 +107,17 @@ class Runs:
             return result
 
     def count(self, options: CollectOptions) -> int:
-        with _expecting_run(options):
+        with _expecting_run(self._node, options):
             plan = _resolved(self._node, options, CollectOptions)
             compiled = compile_plan(plan, "count", "lines")
             return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
 
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
-        with _expecting_run(options):
+        with _expecting_run(self._node, options):
             return self._records(_resolved(node, options, CollectOptions), options)
 
     def to_arrow(self, options: CollectOptions) -> pa.Table:
-        with _expecting_run(options):
+        with _expecting_run(self._node, options):
             return self._table(_resolved(self._node, options, CollectOptions), options)
 
     def first_rows(self, node: LimitNode, options: CollectOptions) -> pa.Table | list[object]:

@@ -11,7 +11,7 @@ nearly everything lazily, and takes the job and the settings as functions, to ca
 
 import signal
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from types import FrameType
@@ -90,14 +90,14 @@ def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
 
 
 @contextmanager
-def expecting_run(given: Mapping[str, object]) -> Iterator[None]:
+def expecting_run(given: Mapping[str, object], preload: Sequence[str] = ()) -> Iterator[None]:
     """Begin to start the embedded cluster of a `Job.run` with these options, while the block prepares the job."""
     with ExitStack() as stack:
         if not any(given.get(name) for name in _EXCLUDED):
             from jobrunner.cluster.prefork import head_start
 
             with exclusive():  # The workers inherit the working directory.
-                stack.enter_context(head_start(forks_tasks=False))
+                stack.enter_context(head_start(forks_tasks=False, preload=preload))
         yield
 
 

@@ -163,6 +163,8 @@ class Stages:
         if branch.source is not None:
             assert branch.read is not None
             format = input_format(branch.source.format)
+            if type(format) is JsonLines and function.takes == "lists":
+                format = format.with_long_lists()
             return self.builder.read(
                 name,
                 branch.source.urls,

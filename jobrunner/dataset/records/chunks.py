@@ -9,7 +9,7 @@ in a failure report are those of the input record that it came from.
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import chain, groupby, islice, repeat
-from operator import setitem
+from operator import countOf, setitem
 from typing import Any, TypeVar
 
 import msgspec
@@ -41,6 +41,10 @@ class Chunk(msgspec.Struct):
     mark: Callable[[int], CursorMark]
     computed: dict[str, MixedColumn] = {}
     extracted: dict[str, MixedColumn] = {}  # The fields of the records that operators have read so far.
+    are_dicts: bool = False
+
+    def __post_init__(self) -> None:
+        self.are_dicts = self.are_dicts or countOf(map(type, self.records), dict) == len(self.records)
 
     def __len__(self) -> int:
         return len(self.records)
@@ -52,7 +56,8 @@ class Chunk(msgspec.Struct):
         if name in self.computed:
             return self.computed[name]
         if name in reader.unseen or name not in self.extracted:
-            self.extracted.setdefault(name, MixedColumn(values=reader.column(self.records, name)))
+            values = reader.column(self.records, name, are_dicts=self.are_dicts)
+            self.extracted.setdefault(name, MixedColumn(values=values))
         return self.extracted[name]
 
     def take(self, rows: Integers) -> "Chunk":
@@ -62,6 +67,7 @@ class Chunk(msgspec.Struct):
             records=list(map(self.records.__getitem__, rows.tolist())),
             numbers=self.numbers[rows],
             mark=self.mark,
+            are_dicts=self.are_dicts,
             computed={name: column.take(rows) for name, column in self.computed.items()},
             extracted={name: column.take(rows) for name, column in self.extracted.items()},
         )

@@ -40,8 +40,9 @@ class ProjectFields(Operator, frozen=True):
         evaluator = ChunkEvaluator(self.method, self.expressions)
         fields = FieldReader(self.method, projection.reads)
         for chunk in items:
-            if not {dict}.issuperset(map(type, chunk.records)):
-                chunk = replace(chunk, records=list(_rows_of(chunk.replay(Steps()), self.method)), extracted={})
+            if not chunk.are_dicts:
+                rows = list(_rows_of(chunk.replay(Steps()), self.method))
+                chunk = replace(chunk, records=rows, extracted={}, are_dicts=True)
             computed = dict(zip(projection.computed, evaluator.evaluate(chunk), strict=True))
             if not projection.keeps_others:
                 yield replace(chunk, records=[{}] * len(chunk), computed=computed, extracted={})

@@ -104,5 +104,5 @@ class ChunkEvaluator:
 
 def _nested_values(parents: list[object], field: str, reader: FieldReader) -> list[object]:
     if {dict}.issuperset(map(type, parents)):
-        return reader.column(parents, field)
+        return reader.column(parents, field, are_dicts=True)
     return [None if parent is None or is_missing(parent) else reader.field(parent, field) for parent in parents]

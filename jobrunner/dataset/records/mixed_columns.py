@@ -47,6 +47,7 @@ class MixedColumn:
     def __init__(self, *, values: list[Any] | None = None, arrays: Sequence[pa.Array] = ()) -> None:
         self._values = values
         self._arrays = arrays
+        self._is_exact = values is None  # The arrays give the same values back.
         self._members = self._offsets = np.empty(0, np.int64)
 
     def values(self) -> list[Any]:
@@ -64,8 +65,8 @@ class MixedColumn:
 
     def take(self, rows: Integers) -> "MixedColumn":
         taken = MixedColumn(arrays=self._arrays)
-        if self._values is not None:
-            taken._values = list(map(self._values.__getitem__, rows.tolist()))
+        if not self._is_exact:
+            taken = MixedColumn(values=list(map(self.values().__getitem__, rows.tolist())), arrays=self._arrays)
         if len(self._arrays) == 1:
             taken._arrays = [self._arrays[0].take(number_column(rows))]
         elif self._arrays:
@@ -75,18 +76,15 @@ class MixedColumn:
 
     def simple_array(self) -> pa.Array | None:
         """Return the values as one array if that is quick and changes none of them, and otherwise None."""
-        if self._values is not None:
-            kinds = set(map(type, self._values)) - {NoneType}
-            if len(kinds) > 1 or not kinds <= _SIMPLE:
-                return None
-            if not self._arrays:
+        if not self._arrays:
+            kinds = set(map(type, self.values())) - {NoneType}
+            if len(kinds) <= 1 and kinds <= _SIMPLE:
                 with suppress(ColumnTypeError):
-                    array = column_of(self._values)
+                    array = column_of(self.values())
                     if int not in kinds or array.type == pa.int64():
                         self._arrays = [array]
-            if int in kinds and self._arrays and self._arrays[0].type != pa.int64():
-                return None
-        if len(self._arrays) == 1:
+                        self._is_exact = True
+        if self._is_exact and len(self._arrays) == 1:
             return self._arrays[0]
         return None
 

@@ -17,11 +17,13 @@ from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, InputFormat
 from jobrunner.data.formats.registry import input_format, is_table
 from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.storage.filesystem import use_config_dir
 from jobrunner.dataset.scans.interface import Scan, local_context
 from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.settings.loader import resolve_settings
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.gc_pause import gc_paused
 
 
 def open_scan(
@@ -37,13 +39,10 @@ def open_scan(
     source disagree about the type of a column.
     """
     format = input_format(source.format)
-    if not (is_table(format) or type(format) is Database or _may_know_columns(format)):
+    if not may_know_columns(format):
         return None
-    from jobrunner.data.storage.filesystem import use_config_dir
-    from jobrunner.dataset.scans import (
-        files,
-        splits,  # They import pyarrow.
-    )
+    with gc_paused(freezes=False):
+        from jobrunner.dataset.scans import files, splits  # They import pyarrow.
 
     urls = parse_urls("input", source.urls)
     resolved = resolve_settings(settings)
@@ -67,8 +66,10 @@ def open_scan(
     return splits.open_splits(urls, format, resolved.input)
 
 
-def _may_know_columns(format: InputFormat) -> bool:
+def may_know_columns(format: InputFormat) -> bool:
     """Return False for formats whose files need not even be listed."""
+    if is_table(format) or type(format) is Database:
+        return True
     owner = next(base for base in type(format).__mro__ if "table_schema" in vars(base))
     if owner is InputFormat:
         return False

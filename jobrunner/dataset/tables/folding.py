@@ -44,12 +44,9 @@ _ROW_DIGITS = 19  # A sum of up to 2**63 values has at most this many more digit
 
 def count(column: pa.Array | None, groups: Groups) -> pa.Array:
     """Count the values, or without a column the rows."""
-    ids = groups.ids
-    if column is not None:
-        ids = _present(ids, validity(decoded(column)))
-    if len(groups.first_rows) == 1:
-        return number_column(np.array([len(ids)]))
-    return number_column(np.bincount(ids, minlength=len(groups.first_rows)))
+    if column is None or (valid := validity(decoded(column))) is None:
+        return number_column(groups.sizes)
+    return number_column(np.bincount(groups.ids[valid], minlength=len(groups.first_rows)))
 
 
 def decoded(column: pa.Array) -> pa.Array:

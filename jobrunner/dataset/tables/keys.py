@@ -7,6 +7,7 @@ The rows of several columns then become one integer *code* each, so grouping and
 """
 
 from collections.abc import Sequence
+from functools import cached_property
 from itertools import islice
 from typing import NamedTuple
 
@@ -29,12 +30,14 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.data.columns.types import is_list, value_type
 from jobrunner.dataset.keys import frozen
-from jobrunner.dataset.tables.batches import BYTE_STRINGS, concatenated, flattened, selected
+from jobrunner.dataset.tables.batches import BYTE_STRINGS, concatenated, flattened, selected, take
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
 
 _CODES_MAX = 1 << 32  # Of one column. The product with the number of rows must fit in 63 bits.
 _INT64_MAX = (1 << 63) - 1
+_HASHED_ROWS = 1 << 14  # The many intermediate arrays of a hash then stay in the CPU cache.
+_ROWS_PER_CODE = 16
 _SIGN = np.int64(-1 << 63)
 _NULL_HASH = np.uint64(0x9E3779B97F4A7C15)
 _NAN_NUMBER = 0x7FF8000000000000  # What `comparable` makes of every NaN.
@@ -53,9 +56,13 @@ class Codes(NamedTuple):
     limit: int
 
 
-class Groups(NamedTuple):
+class Groups(msgspec.Struct, dict=True):
     ids: Integers  # For each row, the index of its group in `first_rows`.
     first_rows: Integers
+
+    @cached_property
+    def sizes(self) -> Integers:
+        return np.bincount(self.ids, minlength=len(self.first_rows))
 
 
 def is_comparable(kind: pa.DataType) -> bool:
@@ -121,7 +128,8 @@ def _ordered_numbers(column: pa.Array) -> Integers:
     kind = column.type
     if pa.types.is_floating(kind):
         floats = float_values(column) + 0.0  # The sum of -0.0 and 0.0 is 0.0.
-        bits = np.where(np.isnan(floats), _NAN_NUMBER, floats.view(np.int64))
+        bits = floats.view(np.int64)
+        bits[np.isnan(floats)] = _NAN_NUMBER
         bits ^= (bits >> 63) & _INT64_MAX  # The magnitude of a negative float counts downwards.
         return bits
     if kind == pa.uint64():
@@ -153,7 +161,7 @@ def words_of(column: pa.Array) -> Integers:
 
 
 def fit_one_word(words: Integers) -> bool:
-    return bool((words[:, 1:] == words[:, :1] >> 63).all())
+    return words.shape[1] == 1 or bool((words[:, 1:] == words[:, :1] >> 63).all())
 
 
 def as_int64(column: pa.Array) -> Integers | None:
@@ -247,7 +255,12 @@ def row_codes(batch: pa.RecordBatch, keys: Sequence[SortKey], *, is_ordered: boo
     if not keys:
         return Codes(np.zeros(len(batch), np.int64), 1)
     codes = _key_codes(batch.column(keys[0].name), keys[0], is_ordered=is_ordered)
-    for key in keys[1:]:
+    return _refined(codes, batch, keys[1:], is_ordered=is_ordered)
+
+
+def _refined(codes: Codes, batch: pa.RecordBatch, keys: Sequence[SortKey], *, is_ordered: bool) -> Codes:
+    """Break the ties among codes by further keys."""
+    for key in keys:
         added = _key_codes(batch.column(key.name), key, is_ordered=is_ordered)
         if codes.limit * added.limit > _INT64_MAX:
             codes = _compacted(codes)
@@ -281,11 +294,53 @@ def stable_order(codes: Codes) -> Integers:
 
 
 def sort_order(batch: pa.RecordBatch, keys: Sequence[SortKey]) -> Integers:
-    return stable_order(row_codes(batch, keys))
+    """Return the row numbers in the order of the keys, which are not empty. The sort is stable."""
+    *leading, last = keys
+    column = batch.column(last.name)
+    numbers = None
+    if pa.types.is_primitive(column.type) and not column.null_count:
+        numbers = as_int64(comparable(column))
+    if numbers is None or int(numbers.max()) - int(numbers.min()) < _CODES_MAX:
+        return stable_order(row_codes(batch, keys))
+    # Ranking wide numbers, such as floats, takes a slow sort of its own. Their leading bits decide nearly all rows.
+    if last.descending:
+        numbers = ~numbers
+    codes = row_codes(batch, leading)
+    if codes.limit > len(batch):
+        codes = _compacted(codes)
+    spare_bits = 62 - len(batch).bit_length() - codes.limit.bit_length()
+    distances = (numbers - numbers.min()).view(np.uint64)
+    distances >>= np.uint64(max(0, int(distances.max()).bit_length() - spare_bits))
+    rough = Codes(codes.numbers << spare_bits | distances.view(np.int64), codes.limit << spare_bits)
+    order = stable_order(rough)
+    repeats = np.diff(rough.numbers[order]) == 0
+    pairs = np.flatnonzero(repeats)
+    if (numbers[order[pairs]] > numbers[order[pairs + 1]]).any():
+        tied = np.append(repeats, False) | np.append(False, repeats)
+        rows = order[tied]
+        tied_keys = take(selected(batch, [key.name for key in keys]), rows)
+        order[tied] = rows[stable_order(row_codes(tied_keys, keys))]
+    return order
 
 
 def _equality_codes(batch: pa.RecordBatch, names: Sequence[str]) -> Codes:
-    return row_codes(batch, list(map(SortKey, names)), is_ordered=False)
+    """Numbers are cheap to compare. If they tell most rows apart, other columns are compared only for the rest."""
+    keys = list(map(SortKey, names))
+    cheap = [key for key in keys if pa.types.is_primitive(batch.column(key.name).type)]
+    others = [key for key in keys if key not in cheap]
+    if not (cheap and others):
+        return row_codes(batch, keys, is_ordered=False)
+    codes = row_codes(batch, cheap)
+    if codes.limit > len(batch):
+        codes = _compacted(codes)
+    if codes.limit < 0.75 * len(batch):
+        return _refined(codes, batch, others, is_ordered=False)
+    tied = np.flatnonzero(np.bincount(codes.numbers)[codes.numbers] > 1)
+    if not len(tied):
+        return codes
+    refined = _compacted(row_codes(take(selected(batch, names), tied), keys, is_ordered=False))
+    codes.numbers[tied] = codes.limit + refined.numbers
+    return Codes(codes.numbers, codes.limit + refined.limit)
 
 
 def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
@@ -297,10 +352,11 @@ def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
     if codes.limit > 4 * rows:
         codes = _compacted(codes)
     first_rows = np.full(codes.limit, rows)
-    np.minimum.at(first_rows, codes.numbers, np.arange(rows))
-    is_used = first_rows < rows
-    if is_used.all():
-        return Groups(codes.numbers, first_rows)
+    for end in sorted({min(rows, _ROWS_PER_CODE * codes.limit), rows}):  # The first rows often have all groups.
+        np.minimum.at(first_rows, codes.numbers[:end], np.arange(end))
+        is_used = first_rows < rows
+        if is_used.all():
+            return Groups(codes.numbers, first_rows)
     id_of_code = np.cumsum(is_used) - 1
     return Groups(id_of_code[codes.numbers], first_rows[is_used])
 
@@ -321,6 +377,9 @@ def group_starts(batch: pa.RecordBatch, names: Sequence[str], previous: pa.Recor
 
 def row_hashes(batch: pa.RecordBatch, names: Sequence[str], *, seed: int = 0) -> Words:
     """Hash the keys of each row. Different seeds give independent hashes."""
+    if len(batch) > _HASHED_ROWS:
+        starts = range(0, len(batch), _HASHED_ROWS)
+        return np.concatenate([row_hashes(batch.slice(start, _HASHED_ROWS), names, seed=seed) for start in starts])
     hashes: Words = np.full(len(batch), seed, np.uint64)
     for name in names:
         hashes = mix((hashes + _NULL_HASH) ^ _value_hashes(comparable(batch.column(name))))

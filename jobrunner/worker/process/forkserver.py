@@ -23,6 +23,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -63,16 +64,18 @@ class ForkServerHandle(msgspec.Struct, frozen=True):
         self.socket.close()
 
 
-def start_fork_server(*, one_job: bool = False, may_fork: bool = False) -> ForkServerHandle:
+def start_fork_server(
+    *, one_job: bool = False, may_fork: bool = False, preload: Sequence[str] = ()
+) -> ForkServerHandle:
     """Start the base fork server, which imports its modules in parallel with the caller.
 
     Call this before the process has an event loop or threads. With `one_job`, the agent prepares for no later job.
     It is a fresh interpreter unless `may_fork`. A fork starts sooner, but has this process's hash seed and modules.
-    Raises SpecError if the installed pyarrow and numpy are incompatible.
+    `preload` names further modules. Raises SpecError if the installed pyarrow and numpy are incompatible.
     """
     _check_numpy()
     ours, theirs = socket.socketpair()
-    main = partial(processes.run_child, partial(_base_main, theirs))
+    main = partial(processes.run_child, partial(_base_main, theirs, preload))
     pid = portability.start_process(main, may_fork=may_fork)
     theirs.close()
     return ForkServerHandle(ours, pid, one_job)
@@ -248,7 +251,7 @@ def _kill(pids: Iterable[int]) -> None:
 # --- the base fork server ---------------------------------------------------------------------------------------------
 
 
-def _base_main(sock: socket.socket) -> None:
+def _base_main(sock: socket.socket, preload: Sequence[str]) -> None:
     processes.begin_child([sock.fileno()])
     portability.adopt_orphans()
     processes.keep_freed_memory()
@@ -257,7 +260,7 @@ def _base_main(sock: socket.socket) -> None:
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
     with gc_paused():
         _import_numpy()
-        _import_modules()
+        _import_modules(preload)
     hello = agent.receive_one()
     if hello is not None:
         assert isinstance(hello, ipc.AgentHello), hello
@@ -284,7 +287,7 @@ def _import_numpy() -> None:
         del os.environ[_NUMPY_DISABLED]  # A task's subprocesses may have another numpy.
 
 
-def _import_modules() -> None:
+def _import_modules(preload: Sequence[str]) -> None:
     """Preload the modules that slots and jobs need, and warm up functions whose first call is slow."""
     import numpy
     import pyarrow
@@ -300,6 +303,8 @@ def _import_modules() -> None:
     from jobrunner.protocol.worker import MapOutputs, Winners
 
     assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.
+    for name in preload:
+        import_module(name)
     # Given a list, pyarrow would try to import pandas.
     numbers = jobrunner.data.columns.arrow.number_column(numpy.array([1, 2, 3]))
     table = pyarrow.table({"key": pyarrow.compute.cast(numbers, pyarrow.string()), "value": numbers})

@@ -7,6 +7,7 @@ BadInput. `json_documents.py` turns an array or indented objects into such lines
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
@@ -84,6 +85,7 @@ class _JsonKeywords(PartitionedFormat, frozen=True, kw_only=True):
     _path_types: dict[str, str] = msgspec.field(default_factory=dict)  # The destination's, for partition columns.
     _absent: tuple[str, ...] = ()  # The fields to add as None, because the new files lack them.
     _scanned: tuple[str, ...] | None = None  # The names that `with_columns` or `with_fields` was given.
+    _has_long_lists: bool = False
 
 
 class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
@@ -131,6 +133,10 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
 
     def with_columns(self, schema: pa.Schema) -> JsonLines:
         return msgspec.structs.replace(self, _scanned=tuple(schema.names))
+
+    def with_long_lists(self) -> JsonLines:
+        """Return the format for a function that converts each list of records to a batch."""
+        return msgspec.structs.replace(self, _has_long_lists=True)
 
     def with_fields(self, names: Sequence[str]) -> JsonLines:
         """Return the format for a dataset without a schema that uses only these fields. It may give others too."""
@@ -193,6 +199,11 @@ class JsonReader(LineReader):
         self.options = options
         self._unseen = set(options._scanned or ()) - {options._path_column}
 
+    def _divide(self, data: bytes) -> Iterator[bytes]:
+        if self.options._has_long_lists:
+            return iter([data])
+        return super()._divide(data)
+
     def _record_starts(self) -> list[int]:
         blank = _BLANK.encode()
         lines = zip(super()._record_starts(), self._data.split(b"\n"), strict=True)
@@ -249,7 +260,8 @@ class JsonReader(LineReader):
         used = self.options._scanned
         if used is not None and not self._unseen and not self.options.columns and self._text.encoding == "utf-8":
             with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
-                data.decode()  # msgspec does not check the text that it skips.
+                if not data.isascii():
+                    data.decode()  # msgspec does not check the text that it skips.
                 return _decode_lines(data, _decoder((*used, *self.options.types), None))
         values = self._values(data)
         for name in tuple(self._unseen):
@@ -328,7 +340,7 @@ def _decoder(columns: tuple[str, ...] | None, parse_float: type[str] | None) -> 
     """Return a decoder that skips all fields but `columns`, if given."""
     kind: Any = Any
     if columns is not None:
-        kind = cast(Any, TypedDict)("Columns", dict.fromkeys(columns, Any), total=False)
+        kind = cast(Any, TypedDict)("Columns", dict.fromkeys(map(sys.intern, columns), Any), total=False)
     return msgspec.json.Decoder(kind, float_hook=parse_float)
 
 

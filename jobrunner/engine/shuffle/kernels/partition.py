@@ -55,8 +55,12 @@ def hash_column(column: pa.Array) -> Words:
         return np.empty(0, np.uint64)
     starts, lengths, padded, words = row_words(column)
     hashes = mix((lengths.astype(np.uint64) + np.uint64(1)) * _G)
-    rows = np.flatnonzero(lengths <= _LONG)
     offset = 0
+    while offset < lengths.min() <= _LONG:  # No rows need to be selected yet.
+        word = words[starts + offset] & _MASK[np.minimum(lengths - offset, 8)]
+        hashes = mix((hashes ^ word) * _G)
+        offset += 8
+    rows = np.flatnonzero((offset < lengths) & (lengths <= _LONG))
     while True:
         rows = rows[lengths[rows] > offset]
         if not len(rows):
