@@ -9,7 +9,7 @@ in a failure report are those of the input record that it came from.
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import chain, groupby, islice, repeat
-from operator import countOf, setitem
+from operator import attrgetter, countOf, setitem
 from typing import Any, TypeVar
 
 import msgspec
@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Integers
 from jobrunner.data.columns.object_reuse import item_bytes, own_copy
+from jobrunner.data.formats.textual.jsonl import JsonStruct
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.origins import task_cursor
 from jobrunner.dataset.records.mixed_columns import MixedColumn
@@ -105,7 +106,17 @@ def records_in_chunks(chunks: Iterator[Chunk]) -> Iterator[object]:
 def chunk_of_list(records: list[object]) -> Chunk:
     """Return the list that the task's reader has just given. Nothing else holds its records, so none is copied."""
     positions = task_cursor().mark().source
-    return Chunk(records, np.arange(len(records)), lambda number: CursorMark(positions, number, records[number]))
+    numbers = np.arange(len(records))
+
+    def mark(number: int) -> CursorMark:
+        return CursorMark(positions, number, records[number])
+
+    if not isinstance(records[0], JsonStruct):
+        return Chunk(records, numbers, mark)
+    columns = {}
+    for field in msgspec.structs.fields(records[0]):
+        columns[field.encode_name] = MixedColumn(values=list(map(attrgetter(field.name), records)))
+    return Chunk([{}] * len(records), numbers, mark, computed=columns, are_dicts=True)
 
 
 def chunk_of_batch(batch: pa.RecordBatch) -> Chunk:

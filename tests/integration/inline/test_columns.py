@@ -221,6 +221,14 @@ def test_reducers_give_the_same_on_arrow_as_on_python_values(tmp_path: Path, val
     assert repr(found) == repr(expected)
 
 
+@pytest.mark.usefixtures("any_block_size")
+@pytest.mark.parametrize("name", ["größe", 'a "b"', "__class__", ""])
+def test_field_of_any_name_is_read_while_others_are_skipped(tmp_path: Path, name: str) -> None:
+    rows = json_lines(tmp_path / "in", ([{name: 1, "other": 2}] * 50 + [{}]) * 2)
+    for source in (rows, jr.read_json(tmp_path / "in", columns=[name])):
+        assert collect(source.aggregate(total=jr.Sum(name))) == [{"total": 100}]
+
+
 def test_each_named_field_is_converted_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     conversions = mock.Mock(wraps=mixed_columns.column_of)
     monkeypatch.setattr(mixed_columns, "column_of", conversions)

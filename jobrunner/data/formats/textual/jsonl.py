@@ -135,7 +135,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         return msgspec.structs.replace(self, _scanned=tuple(schema.names))
 
     def with_long_lists(self) -> JsonLines:
-        """Return the format for a function that converts each list of records to a batch."""
+        """Return the format for a function that converts each list of records, or of JsonStructs, to a batch."""
         return msgspec.structs.replace(self, _has_long_lists=True)
 
     def with_fields(self, names: Sequence[str]) -> JsonLines:
@@ -197,6 +197,7 @@ class JsonReader(LineReader):
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: JsonLines) -> None:
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
+        self._gives_structs = options._has_long_lists and not (options.types or options._path_column)
         self._unseen = set(options._scanned or ()) - {options._path_column}
 
     def _divide(self, data: bytes) -> Iterator[bytes]:
@@ -262,6 +263,10 @@ class JsonReader(LineReader):
             with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
                 if not data.isascii():
                     data.decode()  # msgspec does not check the text that it skips.
+                if self._gives_structs and not self._defaults:
+                    with suppress(msgspec.ValidationError):
+                        return _decode_lines(data, _struct_decoder(used))
+                    self._gives_structs = False  # Some field is optional.
                 return _decode_lines(data, _decoder((*used, *self.options.types), None))
         values = self._values(data)
         for name in tuple(self._unseen):
@@ -300,7 +305,7 @@ class JsonReader(LineReader):
     def _values(self, data: bytes, parse_float: type[str] | None = None) -> list[Any]:
         """Decode a block. With the option `columns`, the values are objects without other fields."""
         columns = tuple(self.options.columns)
-        if self._text.encoding == "utf-8":
+        if self._text.encoding == "utf-8" and "".join(columns).isascii():
             with suppress(msgspec.DecodeError, RecursionError):
                 return _decode_lines(data, _decoder(columns or None, parse_float))
         lines = [line for line in self._lines(data) if line.strip(_BLANK)]
@@ -337,11 +342,27 @@ class JsonReader(LineReader):
 
 @lru_cache(maxsize=64)
 def _decoder(columns: tuple[str, ...] | None, parse_float: type[str] | None) -> msgspec.json.Decoder[Any]:
-    """Return a decoder that skips all fields but `columns`, if given."""
+    """Return a decoder that skips all fields but `columns`, if their names are ASCII."""
     kind: Any = Any
-    if columns is not None:
+    if columns is not None and "".join(columns).isascii():  # msgspec 0.23 silently drops other keys of a TypedDict.
         kind = cast(Any, TypedDict)("Columns", dict.fromkeys(map(sys.intern, columns), Any), total=False)
     return msgspec.json.Decoder(kind, float_hook=parse_float)
+
+
+class JsonStruct(msgspec.Struct, gc=False):
+    """An object that has every field of `with_fields`. Unlike as many dicts, a long list fits in the CPU cache."""
+
+    def __repr__(self) -> str:
+        return repr(msgspec.to_builtins(self))
+
+
+@lru_cache(maxsize=64)
+def _struct_decoder(names: tuple[str, ...]) -> msgspec.json.Decoder[Any]:
+    attributes = {f"field{number}": name for number, name in enumerate(names)}
+    try:
+        return msgspec.json.Decoder(msgspec.defstruct("Fields", attributes, bases=(JsonStruct,), rename=attributes))
+    except ValueError:  # A name has a character that JSON escapes.
+        return _decoder(names, None)
 
 
 def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:
