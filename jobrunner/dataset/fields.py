@@ -34,9 +34,9 @@ class FieldReader:
         self._method = method
         self._suspected: set[str] = set()
 
-    def column(self, records: Sequence[Any], name: str, *, are_dicts: bool) -> list[object]:
+    def column(self, records: Sequence[Any], name: str, *, are_dicts: bool = False) -> list[object]:
         """Return a field of each record. Raises Fatal."""
-        if not are_dicts:
+        if not (are_dicts or {dict}.issuperset(map(type, records))):
             return [self.field(record, name) for record in records]
         if name in self.unseen:
             self.field(next((record for record in records if name in record), records[0]), name)

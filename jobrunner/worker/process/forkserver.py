@@ -287,7 +287,7 @@ def _import_numpy() -> None:
         del os.environ[_NUMPY_DISABLED]  # A task's subprocesses may have another numpy.
 
 
-def _import_modules(preload: Sequence[str]) -> None:
+def _import_modules(preload: Sequence[str] = ()) -> None:
     """Preload the modules that slots and jobs need, and warm up functions whose first call is slow."""
     import numpy
     import pyarrow
