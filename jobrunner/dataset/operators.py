@@ -17,7 +17,7 @@ from functools import partial
 from itertools import chain, count, islice, repeat, starmap
 from operator import itemgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
+from typing import Any, ClassVar, Literal, Self
 
 import msgspec
 
@@ -25,9 +25,10 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import object_reuse, pa, value_batches
 from jobrunner.data.formats.textual.text import WHOLE_LINE
+from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.origins import read_ahead, sliced, task_cursor
-from jobrunner.dataset.plan import BatchFormat
+from jobrunner.dataset.plan import BatchFormat, Key, Projection
 from jobrunner.engine.functions.context import OutsideTask, SharedSplit, SplitInfo, task
 from jobrunner.engine.functions.decorators import FunctionTraits, Gives, Takes
 from jobrunner.engine.functions.rate_limit import CallLimits
@@ -42,9 +43,6 @@ from jobrunner.engine.functions.user_function import (
 from jobrunner.engine.runtime.user_code import ProgressMeter, RecordCursor, Steps
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import ErrorPolicy
-
-if TYPE_CHECKING:
-    from jobrunner.dataset.expressions.tree import Expression
 
 Pair = tuple[object, object]
 Group = tuple[Any, Iterator[Any]]  # A key and its values, whose types depend on the operator before the shuffle.
@@ -74,24 +72,27 @@ class Operator(msgspec.Struct, frozen=True):
         """Like `run`. Any calls of setup() and close() are also added to `closings`, as lazy iterators."""
         return self.run(items)
 
+    def _arguments(self) -> Iterator[object]:
+        """Yield the value of each field, or its items if it is a tuple."""
+        for value in msgspec.structs.astuple(self):
+            yield from value if isinstance(value, tuple) else [value]
+
     @property
     def functions(self) -> tuple[object, ...]:
-        """The user's functions that it calls."""
-        return tuple(function for expression in self.expressions for function in expression.functions)
+        """The user's functions that it calls. By default, those of its arguments."""
+        callers = [one for one in self._arguments() if isinstance(one, Expression | Key | Projection | Operator)]
+        return tuple(function for caller in callers for function in caller.functions)
 
     @property
     def policies(self) -> tuple[ErrorPolicy, ...]:
         """The policies of those functions that have one."""
-        return ()
+        return tuple(policy for one in self._arguments() if isinstance(one, Operator) for policy in one.policies)
 
     def for_branch(self, branch: int) -> Self:
         """Return the operator for one of the stages whose outputs, in order, make up a dataset."""
+        if "branch" in self.__struct_fields__:
+            return msgspec.structs.replace(self, branch=branch)
         return self
-
-    @property
-    def expressions(self) -> tuple["Expression", ...]:
-        """The expressions that it evaluates."""
-        return ()
 
     @property
     def on_records(self) -> "Operator | None":
@@ -592,9 +593,6 @@ class ByPosition(Operator, frozen=True):
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
         return zip(run_positions(self.branch, _RUN_RECORDS), items, strict=False)
-
-    def for_branch(self, branch: int) -> "ByPosition":
-        return ByPosition(branch)
 
 
 # --- to the output ---------------------------------------------------------------------------------------------------

@@ -233,6 +233,10 @@ class Projection(msgspec.Struct, frozen=True, eq=False):
         names = [name for expression in self.computed.values() for name in expression.columns]
         return tuple(dict.fromkeys([*names, *self.dropped, *self.renamed, *self.unnested]))
 
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return tuple(function for expression in self.computed.values() for function in expression.functions)
+
     def outputs(self, schema: "pa.Schema") -> dict[str, Expression]:
         """Return each column that it makes of a table. Raises ExpressionError."""
         if not self.keeps_others:

@@ -29,15 +29,11 @@ class ProjectFields(Operator, frozen=True):
 
     takes = gives = "chunks"
 
-    @property
-    def expressions(self) -> tuple[Expression, ...]:
-        return tuple(self.projection.computed.values())
-
     def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
         from jobrunner.dataset.records.evaluation import ChunkEvaluator
 
         projection = self.projection
-        evaluator = ChunkEvaluator(self.method, self.expressions)
+        evaluator = ChunkEvaluator(self.method, list(projection.computed.values()))
         fields = FieldReader(self.method, projection.reads)
         for chunk in items:
             if not chunk.are_dicts:
@@ -91,10 +87,6 @@ class Where(Operator, frozen=True):
 
     takes = gives = "chunks"
     only_filters = True
-
-    @property
-    def expressions(self) -> tuple[Expression, ...]:
-        return (self.condition,)
 
     def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
         from jobrunner.dataset.expressions.arrays import is_true

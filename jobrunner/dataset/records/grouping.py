@@ -39,10 +39,6 @@ class Keyed(Operator, frozen=True):
 
     key: Key
 
-    @property
-    def functions(self) -> tuple[object, ...]:
-        return self.key.functions
-
 
 class ByKey(Keyed, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[Pair]:
@@ -77,9 +73,6 @@ class ByOrder(Keyed, frozen=True):
     count: int = 0
     breaks_ties: bool = False
     branch: int = 0
-
-    def for_branch(self, branch: int) -> "ByOrder":
-        return msgspec.structs.replace(self, branch=branch)
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
         encode = sort_encoder(self.descending)
@@ -119,13 +112,6 @@ class ByKeyThenOrder(Keyed, frozen=True):
     order: Key
     descending: bool | tuple[bool, ...] = False
     branch: int = 0
-
-    @property
-    def functions(self) -> tuple[object, ...]:
-        return *self.key.functions, *self.order.functions
-
-    def for_branch(self, branch: int) -> "ByKeyThenOrder":
-        return msgspec.structs.replace(self, branch=branch)
 
     def run(self, items: Iterator[object]) -> Iterator[Pair]:
         from jobrunner.engine.functions.pickling import RowPickler
@@ -221,12 +207,6 @@ class Project(Keyed, frozen=True):
     """Pairs of a key and the fields that the reducers read. If they read none, the value is None."""
 
     inputs: Key | None
-
-    @property
-    def functions(self) -> tuple[object, ...]:
-        if self.inputs is None:
-            return self.key.functions
-        return *self.key.functions, *self.inputs.functions
 
     def run(self, items: Iterator[object]) -> Iterator[Pair]:
         keys = KeyReader(self.key)

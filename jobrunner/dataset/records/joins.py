@@ -32,7 +32,6 @@ from jobrunner.dataset.plan import How, JoinSpec, Key
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.context import refute, suspect, task
 from jobrunner.support.errors import Fatal
-from jobrunner.support.spec.error_policy import ErrorPolicy
 
 Kind = tuple[int, str]  # The index of an element in a tuple key, or -1 for the key itself, and its kind of value.
 Match = tuple[object, Fields | None]  # A right record, and the fields that it adds to a row if it is one.
@@ -102,14 +101,6 @@ class Filtered(Operator, frozen=True):
     """The filters at the end of a side whose fields the plan does not know."""
 
     filters: tuple[Operator, ...]
-
-    @property
-    def functions(self) -> tuple[object, ...]:
-        return tuple(function for one in self.filters for function in one.functions)
-
-    @property
-    def policies(self) -> tuple[ErrorPolicy, ...]:
-        return tuple(policy for one in self.filters for policy in one.policies)
 
     def start(self, items: Iterator[object], closings: list[Iterator[object]]) -> Iterator[object]:
         summary = Summary()
@@ -366,10 +357,6 @@ class JoinSide(Operator, frozen=True):
     how: How
     is_left: bool
     wanted: tuple[str, ...] | None  # If they are known, the only fields that later operators use.
-
-    @property
-    def functions(self) -> tuple[object, ...]:
-        return self.key.functions
 
     def run(self, items: Iterator[Any]) -> Iterator[Pair]:
         from jobrunner.engine.functions.keys import LastKey

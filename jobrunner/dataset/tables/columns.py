@@ -60,7 +60,6 @@ from jobrunner.dataset.tables.keys import comparable, encoded_keys, is_comparabl
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.support.errors import Fatal
-from jobrunner.support.spec.error_policy import ErrorPolicy
 
 T = TypeVar("T")
 
@@ -110,10 +109,6 @@ class ProjectColumns(OnBatches, frozen=True):
     projection: Projection
     method: str = ""
 
-    @property
-    def expressions(self) -> tuple[Expression, ...]:
-        return tuple(self.projection.computed.values())
-
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         computed = {name: one for name, one in self.projection.computed.items() if not isinstance(one, Column)}
         evaluator = Evaluator(computed.values())
@@ -145,10 +140,6 @@ class RowsWhere(OnBatches, frozen=True):
     condition: Expression
     columns: tuple[str, ...] | None = None
     method: str = ""
-
-    @property
-    def functions(self) -> tuple[object, ...]:
-        return self.condition.functions
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         evaluator = Evaluator([self.condition])
@@ -317,14 +308,6 @@ class FilterRows(OnBatches, frozen=True):
     filter: Filter
 
     @property
-    def functions(self) -> tuple[object, ...]:
-        return self.filter.functions
-
-    @property
-    def policies(self) -> tuple[ErrorPolicy, ...]:
-        return self.filter.policies
-
-    @property
     def on_records(self) -> Operator:
         return self.filter
 
@@ -358,10 +341,6 @@ class EncodeKey(OnBatches, frozen=True):
     name: str
     key: Key
     descending: bool | None = None
-
-    @property
-    def functions(self) -> tuple[object, ...]:
-        return self.key.functions
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch, keys in _with_results(items, self._encoded_keys):

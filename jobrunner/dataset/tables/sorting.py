@@ -180,9 +180,6 @@ class SampleKeys(Partitioner, frozen=True):
     keys: tuple[SortKey, ...]
     branch: int = 0
 
-    def for_branch(self, branch: int) -> "SampleKeys":
-        return SampleKeys(self.keys, branch)
-
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         own = task()
         wanted = task_keys(
