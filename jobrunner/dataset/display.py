@@ -15,6 +15,8 @@ import pyarrow as pa
 from rich.cells import cell_len, set_cell_size
 
 from jobrunner.data.columns.arrow import NoPythonValue, python_values
+from jobrunner.data.columns.rows import column_of
+from jobrunner.data.columns.types import ColumnTypeError
 
 _GAP = "  "
 _VALUE_WIDTH_MAX = 40
@@ -39,6 +41,14 @@ def format_table(table: pa.Table, *, width: int = 0) -> str:
     for block in _blocks(columns, width):
         blocks.append("\n".join(_GAP.join(cells).rstrip() for cells in zip(*block, strict=True)))
     return "\n\n".join(blocks)
+
+
+def shown_column(values: Sequence[object]) -> pa.Array:
+    """Convert any Python values to a column of such a table."""
+    try:
+        return column_of(values)
+    except ColumnTypeError:  # They have several types.
+        return column_of(list(map(repr, values)))
 
 
 def _column_lines(field: pa.Field, column: pa.ChunkedArray, *, width: int, value_width: int) -> list[str]:

@@ -11,8 +11,7 @@ from jobrunner.client.job import Input
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.commit.lakehouse.maintenance import find_table
 from jobrunner.commit.reader import NoOutput, Output, open_output
-from jobrunner.data.columns.arrow import text_column
-from jobrunner.data.columns.rows import column_of, decode_arrow_schema
+from jobrunner.data.columns.rows import decode_arrow_schema
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.database.address import is_database_url, parse_address
 from jobrunner.data.formats.detection import is_zip
@@ -22,8 +21,10 @@ from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.data.storage.filesystem import use_config_dir
 from jobrunner.data.storage.listing import list_first, list_sources, refuse_inputs
 from jobrunner.data.storage.urls import compression_of, is_local, local_path, shown_url
+from jobrunner.dataset.display import shown_column
 from jobrunner.dataset.scans.factory import open_scan
-from jobrunner.dataset.scans.interface import Scan, local_context
+from jobrunner.dataset.scans.interface import local_context
+from jobrunner.dataset.tables.exchange import HeadRows
 from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError, TaskError
 from jobrunner.support.settings.structs import Settings
 
@@ -53,7 +54,8 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
         scan = open_scan(Input(url, resolved), settings)
         if scan is None:
             return _table_of_records(_records(url, resolved, settings), count, is_pair=False)
-        return _table_of_scan(scan, count)
+        batches = scan.narrow(scan.schema.names, []).read()
+        return pa.Table.from_batches(HeadRows(count).run(batches), scan.schema)
     except TaskError as error:  # There is no job that could have failed.
         raise SpecError(error.message) from error
     except OSError as error:
@@ -106,18 +108,6 @@ def _detect_format(url: str, output: Output | None) -> str:
     return "text"
 
 
-def _table_of_scan(scan: Scan, count: int) -> pa.Table:
-    batches = []
-    left = count
-    if left:
-        for batch in scan.narrow(scan.schema.names, []).read():
-            batches.append(batch.slice(0, left))
-            left -= len(batches[-1])
-            if not left:
-                break
-    return pa.Table.from_batches(batches, scan.schema)
-
-
 def _records(url: str, format: InputFormat, settings: Settings) -> Iterator[object]:
     require_extras([format])
     context = local_context(settings.input)
@@ -139,7 +129,7 @@ def _table_of_records(records: Iterable[object], count: int, *, is_pair: bool) -
     untyped = {name for name, column in values.items() if all(value is None for value in column)}
     for name, value in _first_values(untyped, unread).items():
         values[name].append(value)
-    columns = [_column(column).slice(0, min(count, len(rows))) for column in values.values()]
+    columns = [shown_column(column).slice(0, min(count, len(rows))) for column in values.values()]
     return pa.Table.from_arrays(columns, [str(name) for name in values])
 
 
@@ -164,10 +154,3 @@ def _as_row(record: object, *, is_pair: bool) -> dict[object, object]:
     if isinstance(record, str):
         return {"line": record}
     return {"record": record}
-
-
-def _column(values: list[object]) -> pa.Array:
-    try:
-        return column_of(values)
-    except ColumnTypeError:  # They have several types.
-        return text_column([repr(value) for value in values])

@@ -47,6 +47,7 @@ from jobrunner.protocol.run_options import (
     declared,
     select_options,
 )
+from jobrunner.support.error_text import counted
 from jobrunner.support.errors import JobrunnerError, SpecError, TaskError
 
 if TYPE_CHECKING:
@@ -257,17 +258,11 @@ def _stage_lines(compiled: CompiledPlan, result: JobResult | None) -> Iterator[s
             yield f"    reads {', '.join(stage.broadcasts)} (broadcast)"
         if result is not None:
             status = statuses[stage.name]
-            yield f"    {_counted(status.tasks, 'task')}; {status.describe_totals()}"
+            yield f"    {counted(status.tasks, 'task')}; {status.describe_totals()}"
             yield from (f"    {function}" for function in status.functions)
         elif stage.sources and not notes and (files := local_files(stage.sources[0], stage.sources[0].incremental)):
             size = sum(max(0, file.bytes) for file in files)
-            yield f"    reads {size} bytes in {_counted(len(files), 'file')}"
-
-
-def _counted(count: int, noun: str) -> str:
-    if count == 1:
-        return f"1 {noun}"
-    return f"{count} {noun}s"
+            yield f"    reads {size} bytes in {counted(len(files), 'file')}"
 
 
 def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[object, object]]]:
@@ -283,20 +278,12 @@ def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[obje
 
 def as_text(first_rows: pa.Table | list[object]) -> str:
     """Return the result of `Runs.first_rows` as a table for a terminal."""
-    from jobrunner.data.columns.rows import column_of
-    from jobrunner.data.columns.types import ColumnTypeError
-    from jobrunner.dataset.display import format_table
+    from jobrunner.dataset.display import format_table, shown_column
 
     if isinstance(first_rows, pa.Table):
         return format_table(first_rows)
     names, rows = _as_rows(first_rows)
-    columns = []
-    for name in names:
-        values = [row.get(name) for row in rows]
-        try:
-            columns.append(column_of(values))
-        except ColumnTypeError:
-            columns.append(column_of(list(map(repr, values))))
+    columns = [shown_column([row.get(name) for row in rows]) for name in names]
     return format_table(pa.Table.from_arrays(columns, names=list(map(str, names))))
 
 

@@ -1,12 +1,26 @@
 """Parts of the error messages about keys and values that a user gave."""
 
 import difflib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 _SHOWN_CHARACTERS_MAX = 80
 
 DURATION_FIX = "use its total_seconds(), or in a dataset col(name) / timedelta(seconds=1)"
 AMBIGUOUS_FLOAT = 'the type "float" has 32 bits in Arrow but 64 in Python; write "float64" or "float32"'
+
+
+def first_few(items: Sequence[object], count: int, separator: str = ", ") -> str:
+    """Return a text such as "a, b and 3 more", which names up to `count` items."""
+    shown = separator.join(map(str, items[:count]))
+    if len(items) <= count:
+        return shown
+    return f"{shown}{separator.removeprefix(',')}and {len(items) - count} more"
+
+
+def counted(number: int, noun: str) -> str:
+    if number == 1:
+        return f"{number} {noun}"
+    return f"{number} {noun}s"
 
 
 def nearest(path: str, known: Iterable[str]) -> str:

@@ -7,6 +7,7 @@ import typer
 
 from jobrunner.cli.discovery import ClusterOptions, open_client
 from jobrunner.cli.options import JsonOpt, takes_cluster
+from jobrunner.support.error_text import counted
 
 _ACCESS = {
     "read": "all workers can read it",
@@ -42,7 +43,7 @@ def doctor(
       jobrunner doctor /mnt/shared/books /mnt/shared/counts --dir /etc/jobrunner
       jobrunner doctor 's3://bucket/logs/*.gz' --json | jq -r '.problems[].fix'
     """
-    from jobrunner.cli.output.formatting import counted, to_json
+    from jobrunner.cli.output.formatting import to_json
 
     with open_client(where) as client:
         report = client.doctor(urls or [], timeout=timeout)

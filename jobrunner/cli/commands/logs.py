@@ -17,6 +17,7 @@ import typer
 from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, find_path, from_daemon, locate, open_client
 from jobrunner.cli.options import takes_cluster
 from jobrunner.protocol.status import WorkerState
+from jobrunner.support.error_text import first_few
 from jobrunner.support.ids import AttemptId, TaskId
 
 if TYPE_CHECKING:
@@ -94,9 +95,7 @@ class LogPrinter(msgspec.Struct):
             return
         first = self.tracebacks.setdefault(info.traceback, info.attempt)
         names = [str(one.attempt) for one in alike if (one.attempt, "traceback") not in self.offsets]
-        shown = ", ".join(names[:_NAMED_MAX])
-        if len(names) > _NAMED_MAX:
-            shown += f" and {len(names) - _NAMED_MAX} more"
+        shown = first_few(names, _NAMED_MAX)
         self.offsets |= {(one.attempt, "traceback"): 0 for one in alike}
         if first != info.attempt:
             self._head(f"{shown} traceback ({info.state}): the same as that of {first}")

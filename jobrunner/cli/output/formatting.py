@@ -29,6 +29,7 @@ from jobrunner.protocol.status import (
 )
 from jobrunner.protocol.values import DEFAULT_QUEUE, EndCause, Priority
 from jobrunner.support.encoding.terminal import escape_controls
+from jobrunner.support.error_text import counted
 from jobrunner.support.ids import AttemptId, RecordPosition
 from jobrunner.support.spec.file_counts import describe_calls
 from jobrunner.support.system.clock import parse_rfc3339
@@ -468,12 +469,6 @@ def _stage_text(stage: StageStatus, *, named: bool = True) -> str:
     if named:
         return f"{stage.name} {text}"
     return text
-
-
-def counted(number: int, noun: str) -> str:
-    if number == 1:
-        return f"{number} {noun}"
-    return f"{number} {noun}s"
 
 
 # --- locks and keys --------------------------------------------------------------------------------------------------

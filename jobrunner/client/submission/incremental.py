@@ -27,6 +27,7 @@ from jobrunner.data.storage.urls import canonical_url, shown_url
 from jobrunner.engine.graph.stages import Source
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.run_options import parse_urls
+from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import InputFile
@@ -207,7 +208,4 @@ def _describe(changed: dict[str, str], address: TableAddress) -> str:
     text = f"{shown_url(first)} has changed since it was loaded into {address} ({changed[first]})"
     if not others:
         return text
-    text += f"; also changed: {', '.join(map(shown_url, others[:_NAMED_MAX]))}"
-    if len(others) > _NAMED_MAX:
-        text += f" and {len(others) - _NAMED_MAX} more"
-    return text
+    return f"{text}; also changed: {first_few(list(map(shown_url, others)), _NAMED_MAX)}"

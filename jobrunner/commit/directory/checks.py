@@ -13,6 +13,7 @@ from jobrunner.commit.directory.paths import staging_paths
 from jobrunner.commit.directory.publish import OutputState, find_foreign_files, inspect_output
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.data.storage.urls import is_local, is_text, local_path
+from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.spec.plan_values import IfExists
@@ -86,11 +87,9 @@ def describe_existing(shown: str, current: OutputState) -> str:
 def refuse_foreign_files(names: Sequence[str], output: str) -> None:
     """Raise SpecError if an output contains files that its manifest does not list."""
     if names:
-        more = ""
-        if len(names) > 1:
-            more = f" and {len(names) - 1} more"
+        found = first_few(names, 1)
         raise SpecError(
-            f"output: {output} holds {names[0]}{more}, which no job wrote there and --if-exists replace would delete; "
+            f"output: {output} holds {found}, which no job wrote there and --if-exists replace would delete; "
             "move it away, or choose another output"
         )
 

@@ -27,6 +27,7 @@ from jobrunner.data.storage.blobs import read_stored
 from jobrunner.data.storage.filesystem import is_file_server, open_input, read_exactly, read_head, stat_input
 from jobrunner.data.storage.partition_columns import file_column_types, file_columns
 from jobrunner.data.storage.urls import compression_of, is_local, shown_url
+from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import BadInput, JobrunnerError, SpecError, TaskError
 from jobrunner.support.extras import Extra
 from jobrunner.support.ids import RecordPosition
@@ -422,9 +423,7 @@ def refuse_files(problems: list[str], allowed: str) -> None:
     """Raise one SpecError for all problems, if there are any."""
     if not problems:
         return
-    shown = "; ".join(problems[:_PROBLEMS_SHOWN])
-    if len(problems) > _PROBLEMS_SHOWN:
-        shown += f"; and {len(problems) - _PROBLEMS_SHOWN} more"
+    shown = first_few(problems, _PROBLEMS_SHOWN, "; ")
     raise SpecError(f"input: {shown} (allowed: {allowed})", problems=problems)
 
 

@@ -53,6 +53,7 @@ from jobrunner.data.storage.urls import (
     server_of,
     shown_url,
 )
+from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
@@ -233,9 +234,7 @@ def refuse_inputs(problems: list[str]) -> None:
     """Raise one SpecError for all problems, if there are any."""
     if not problems:
         return
-    shown = "; ".join(problems[:_PROBLEMS_SHOWN])
-    if len(problems) > _PROBLEMS_SHOWN:
-        shown += f"; and {len(problems) - _PROBLEMS_SHOWN} more"
+    shown = first_few(problems, _PROBLEMS_SHOWN, "; ")
     raise SpecError(f"input: {shown}", problems=problems)
 
 

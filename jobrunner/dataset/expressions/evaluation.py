@@ -37,6 +37,7 @@ from jobrunner.dataset.expressions.tree import (
 )
 from jobrunner.engine.functions.context import OutsideTask, refute, suspect
 from jobrunner.engine.functions.user_function import UserFunction, prepare_callable
+from jobrunner.support.error_text import first_few
 
 __all__ = ["Evaluator", "ExpressionError", "RowError", "result_type", "to_float64"]
 
@@ -443,9 +444,7 @@ def _index_of(name: str, schema: pa.Schema) -> int:
 def _alternatives(name: str, names: Sequence[str]) -> str:
     by_lowercase = {known.lower(): known for known in names}
     nearest = get_close_matches(name.lower(), by_lowercase, n=1)
-    shown = ", ".join(map(repr, names[:_SHOWN_NAMES])) or "none"
-    if len(names) > _SHOWN_NAMES:
-        shown += f" and {len(names) - _SHOWN_NAMES} more"
+    shown = first_few(list(map(repr, names)), _SHOWN_NAMES) or "none"
     if nearest:
         return f"did you mean {by_lowercase[nearest[0]]!r}? The names are {shown}"
     return f"the names are {shown}"

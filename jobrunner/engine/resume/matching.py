@@ -41,6 +41,7 @@ from jobrunner.engine.resume.stores import WORKER, WorkStore
 from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.values import OutputFile, TaskKind
 from jobrunner.protocol.worker import OutputResult
+from jobrunner.support.error_text import first_few
 from jobrunner.support.spec.file_counts import KEPT
 from jobrunner.support.spec.plan_values import (
     UNSIZED,
@@ -420,11 +421,7 @@ def _widened(task: KeptTask) -> set[tuple[str, str]]:
 
 
 def _changed(names: Iterable[str]) -> str:
-    names = sorted(names)
-    more = ""
-    if len(names) > _NAMED_MAX:
-        more = f" and {len(names) - _NAMED_MAX} more"
-    return f"{', '.join(names[:_NAMED_MAX])}{more} changed"
+    return f"{first_few(sorted(names), _NAMED_MAX)} changed"
 
 
 def match(run: RunRecord, history: History, *, ignores_code: bool) -> dict[str, StageMatch]:

@@ -28,6 +28,7 @@ from jobrunner.protocol.client import NO_ACCESS_ERROR, UNKNOWN_OUTCOME_ERROR, Jo
 from jobrunner.protocol.status import ExcludedWorker
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, EndCause, InputPath, TaskKind
 from jobrunner.protocol.worker import Denial
+from jobrunner.support.error_text import first_few
 from jobrunner.support.ids import AttemptId, SessionId, StageName
 
 OUTPUT = 1 << OUTPUT_PATH
@@ -423,10 +424,7 @@ def describe_ineligible(state: MasterState, job: JobRecord, needed: Requirement)
     rows += [_denied_row(job, worker, denial) for worker, denial in _denials_of(job, needed)]
     if needed.fetches or needed.serves:
         rows += _network_rows(job)
-    more = ""
-    if len(rows) > _NAMED_MAX:
-        more = f"; and {len(rows) - _NAMED_MAX} more"
-    return "; ".join(map(str, rows[:_NAMED_MAX])) + more
+    return first_few(rows, _NAMED_MAX, "; ")
 
 
 def describe_requirement(job: JobRecord, needed: Requirement) -> str:
@@ -484,8 +482,5 @@ def unreachable_row(job: JobRecord, source: SessionId) -> ExcludedWorker:
 
 
 def _names(sessions: Collection[WorkerSession]) -> str:
-    names = [f"worker {one.name} on {one.host.hostname} ({one.address})" for one in islice(sessions, _NAMED_MAX)]
-    text = ", ".join(names)
-    if len(sessions) > _NAMED_MAX:
-        text += f" and {len(sessions) - _NAMED_MAX} more"
-    return text
+    names = [f"worker {one.name} on {one.host.hostname} ({one.address})" for one in sessions]
+    return first_few(names, _NAMED_MAX)

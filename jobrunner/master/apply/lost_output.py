@@ -33,6 +33,7 @@ from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRec
 from jobrunner.protocol.client import NO_TASK, EdgeKind, JobError, WorkRetention
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapResult
+from jobrunner.support.error_text import first_few
 from jobrunner.support.ids import AttemptId, SessionId, Token
 
 _NAMED_MAX = 10  # Maximum number of workers listed in a message.
@@ -264,7 +265,7 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
         return
     access.cut_off(state, job, running.session, broken)
     if not access.allows(job, job.stages[reader.stage], reader.partition, running.session):
-        state.drop_attempt(running, EndCause.LOST_INPUT, f"map output was {kind}: {_list_attempts(lost)}")
+        state.drop_attempt(running, EndCause.LOST_INPUT, f"map output was {kind}: {first_few(lost, 3)}")
     evacuate_unreachable(state, job)
 
 
@@ -376,13 +377,6 @@ def _is_lost_too_often(
     message = f"the output of map {attempt.task} was damaged or missing {count} times, last on {owner}: check its disk"
     state.fail_job(job, JobError("corrupt", message, str(attempt.task), str(attempt)))
     return True
-
-
-def _list_attempts(lost: list[AttemptId]) -> str:
-    shown = ", ".join(str(attempt) for attempt in lost[:3])
-    if len(lost) <= 3:
-        return shown
-    return f"{shown} and {len(lost) - 3} more"
 
 
 def _rerun(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int]) -> None:
