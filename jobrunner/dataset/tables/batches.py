@@ -7,7 +7,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import Integers, Mask, array_of, batch_of, number_column, numbers_of
-from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.conversion import as_list, conform
 from jobrunner.data.columns.types import contains_type, without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.dataset.origins import derived, read_ahead, sliced
@@ -85,8 +85,7 @@ def _concatenated_column(parts: Sequence[pa.Array]) -> pa.Array:
 
 def flattened(lists: pa.Array) -> tuple[pa.Array, Integers]:
     """Return the items of all lists, or the entries of all maps, and how many each row has."""
-    if pa.types.is_map(lists.type):
-        lists = lists.cast(pa.list_(pa.struct([lists.type.key_field, lists.type.item_field])))
+    lists = as_list(lists)
     return lists.flatten(), _or_zero(pc.list_value_length(lists))
 
 

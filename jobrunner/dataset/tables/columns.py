@@ -11,9 +11,8 @@ from typing import TypeVar
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import NoPythonValue, batch_of, binary_column, numbers_of, python_values
+from jobrunner.data.columns.arrow import NoPythonValue, batch_of, binary_column, python_values
 from jobrunner.data.columns.conversion import conform, conform_batch
 from jobrunner.data.columns.types import (
     NO_CATEGORY_ORDER,
@@ -24,6 +23,7 @@ from jobrunner.data.columns.types import (
     value_type,
 )
 from jobrunner.data.formats.values.batches import batch_of_rows
+from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator, result_type
 from jobrunner.dataset.expressions.tree import Column, Expression
@@ -151,9 +151,7 @@ class RowsWhere(OnBatches, frozen=True):
                 continue
             if results.type != pa.bool_():
                 results = self._as_booleans(results)
-            if results.null_count:
-                results = pc.and_kleene(results, results.is_valid())
-            yield from kept_rows(batch, numbers_of(results).view(np.bool_), self.columns)
+            yield from kept_rows(batch, is_true(results), self.columns)
 
     def _as_booleans(self, results: pa.Array) -> pa.Array:
         if not is_condition(results.type):

@@ -14,7 +14,7 @@ import pyarrow.csv as pa_csv
 
 from jobrunner.data.columns.arrow import python_values, text_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import decimal_with, is_list, is_nested, misfit
+from jobrunner.data.columns.types import Family, decimal_with, family, is_list, is_nested, misfit
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 
@@ -56,9 +56,9 @@ def new_type(kind: pa.DataType, name: str) -> str:
         return f"{new_type(kind.value_type, name)}[]"
     if is_nested(kind):  # An array of several dimensions would have to be rectangular.
         return "jsonb"
-    if texts.is_string(kind):
+    if family(kind) is Family.TEXT:
         return "text"
-    if texts.is_bytes(kind):
+    if family(kind) is Family.BYTES:
         return "bytea"
     if pa.types.is_decimal(kind):
         return f"numeric({kind.precision - min(kind.scale, 0)},{max(kind.scale, 0)})"
@@ -66,10 +66,10 @@ def new_type(kind: pa.DataType, name: str) -> str:
         if kind.tz:
             return "timestamp with time zone"
         return "timestamp without time zone"
-    family = str(kind).partition("[")[0]
-    if family not in _NEW_TYPES:
+    type_name = str(kind).partition("[")[0]
+    if type_name not in _NEW_TYPES:
         raise misfit(name, f"PostgreSQL has no type for {kind}")
-    return _NEW_TYPES[family]
+    return _NEW_TYPES[type_name]
 
 
 def source_type(column: TargetColumn) -> pa.DataType | None:
@@ -89,17 +89,17 @@ def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
         return pa.nulls(len(values), pa.string())
     if column.type.endswith("[]"):
         return _array_texts(values, TargetColumn(name, column.type.removesuffix("[]")))
-    family = _MODIFIERS.sub("", column.type)
+    type_name = _MODIFIERS.sub("", column.type)
     modifiers = []
     if found := _MODIFIERS.search(column.type):
         modifiers = list(map(int, found[1].split(",")))
-    if family in _ARROW_TYPES:
-        return conform(values, _ARROW_TYPES[family], name)
-    if family in _PARSED:
+    if type_name in _ARROW_TYPES:
+        return conform(values, _ARROW_TYPES[type_name], name)
+    if type_name in _PARSED:
         return _strings(values, name)
-    if family not in _CONVERTERS:
+    if type_name not in _CONVERTERS:
         raise misfit(name, "jobrunner cannot write this type of column")
-    return _CONVERTERS[family](values, name, *modifiers)
+    return _CONVERTERS[type_name](values, name, *modifiers)
 
 
 def encode(columns: Sequence[pa.Array]) -> memoryview:
@@ -129,7 +129,7 @@ def _numerics(values: pa.Array, name: str, precision: int | None = None, scale: 
         has_room = scale is None or kind.scale <= scale
     elif pa.types.is_integer(kind):
         has_room = scale is None or scale >= 0
-    elif pa.types.is_floating(kind) or texts.is_string(kind):
+    elif pa.types.is_floating(kind) or family(kind) is Family.TEXT:
         has_room = scale is None
     else:
         raise misfit(name, f"found {kind}, allowed: numbers")

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import number_column, python_values, text_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import decimal_with, is_nested, misfit
+from jobrunner.data.columns.types import Family, decimal_with, family, is_nested, misfit
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 
@@ -39,9 +39,9 @@ def new_type(kind: pa.DataType, name: str) -> str:
         return new_type(kind.value_type, name)
     if is_nested(kind):
         return "JSON TEXT"
-    if texts.is_string(kind):
+    if family(kind) is Family.TEXT:
         return "TEXT"
-    if texts.is_bytes(kind):
+    if family(kind) is Family.BYTES:
         return "BLOB"
     if pa.types.is_integer(kind):
         return "INTEGER"
@@ -51,10 +51,10 @@ def new_type(kind: pa.DataType, name: str) -> str:
         if kind.tz:
             return "TIMESTAMPTZ"
         return "TIMESTAMP"
-    family = str(kind).partition("[")[0]
-    if family not in _NEW_TYPES:
+    type_name = str(kind).partition("[")[0]
+    if type_name not in _NEW_TYPES:
         raise misfit(name, f"SQLite has no type for {kind}")
-    return _NEW_TYPES[family]
+    return _NEW_TYPES[type_name]
 
 
 def source_type(column: TargetColumn) -> pa.DataType | None:
@@ -116,9 +116,9 @@ def _stored(values: pa.Array, name: str) -> pa.Array:
         return doubles
     if pa.types.is_decimal(kind):
         return _decimal_numbers(values, name)
-    if texts.is_string(kind):
+    if family(kind) is Family.TEXT:
         return conform(values, pa.string(), name)
-    if texts.is_bytes(kind):
+    if family(kind) is Family.BYTES:
         return conform(values, pa.binary(), name)
     if is_nested(kind):
         return texts.json_texts(values, name)

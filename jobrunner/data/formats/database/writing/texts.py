@@ -13,8 +13,7 @@ import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, from_numpy, python_values, text_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.rows import row_type
-from jobrunner.data.columns.types import is_list, misfit
+from jobrunner.data.columns.types import Family, family, is_list, misfit
 
 T = TypeVar("T")
 
@@ -23,25 +22,11 @@ _DAY_MICROSECONDS = 86_400_000_000
 _json_encoder = msgspec.json.Encoder(decimal_format="number")
 
 
-def extension_name(kind: pa.DataType) -> str:
-    if isinstance(kind, pa.BaseExtensionType):
-        return str(kind.extension_name)
-    return ""
-
-
-def is_string(kind: pa.DataType) -> bool:
-    return bool(row_type(kind) == "str")
-
-
-def is_bytes(kind: pa.DataType) -> bool:
-    return bool(row_type(kind) == "bytes" or pa.types.is_fixed_size_binary(kind))
-
-
 def plain(values: pa.Array) -> pa.Array:
     """Decode a dictionary, and convert UUIDs and JSON to strings."""
     if pa.types.is_dictionary(values.type):
         return plain(values.dictionary_decode())
-    extension = extension_name(values.type)
+    extension = getattr(values.type, "extension_name", "")
     if extension == "arrow.json":
         return values.storage
     if extension == "arrow.uuid":
@@ -60,7 +45,7 @@ def each_text(values: pa.Array, to_text: Callable[[T], str]) -> pa.Array:
 
 def json_texts(values: pa.Array, name: str) -> pa.Array:
     """Convert values to JSON. Strings are taken to be JSON already."""
-    if is_string(values.type):
+    if family(values.type) is Family.TEXT:
         return conform(values, pa.string(), name)
     kind = values.type
     try:
@@ -129,7 +114,7 @@ def timestamp_texts(values: pa.Array, name: str, digits: int = 6, *, has_zone: b
 
 def _parsed(values: pa.Array, kind: pa.DataType, name: str) -> pa.Array:
     """Like `conform`, but also accept ISO 8601, in which JSON has its dates. Arrow's parser never rounds."""
-    if not is_string(values.type):
+    if family(values.type) is not Family.TEXT:
         return conform(values, kind, name)
     try:
         return conform(values, pa.string(), name).cast(kind)
