@@ -88,7 +88,7 @@ def test_rewrite_of_own_input_notices_commit_during_planning(tmp_path, monkeypat
         return compile_plan(*arguments, **keywords)
 
     monkeypatch.setattr("jobrunner.dataset.planning.deferred.compile_plan", append_then_compile)
-    with pytest.raises(JobrunnerError, match="changed after the job read it|another writer added"):
+    with pytest.raises(JobrunnerError, match=r"changed after the job read it|another writer added"):
         jr.read(lake.name, lake.format()).write(lake.name, lake.format(**options), inline=True)
     assert len(lake.rows()) == 2
 
