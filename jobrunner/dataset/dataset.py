@@ -5,7 +5,7 @@ import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, Unpack, get_args, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
 
 from msgspec.structs import replace
 
@@ -82,6 +82,22 @@ class JobKeywords(TaskOptions, total=False):
     outputs: Mapping[str, OutputFormat | str]
 
 
+class FilterKeywords(TypedDict, total=False):
+    """The keyword arguments of `Dataset.filter`, for its overloads."""
+
+    concurrency: int | None
+    rate_limit: float | None
+    on_error: BadRecordPolicy
+    retries: int
+    retry_delay: float | None
+
+
+class MapKeywords(FilterKeywords, total=False):
+    """The keyword arguments of `Dataset.map` and `Dataset.flat_map`, for their overloads."""
+
+    schema: SchemaLike
+
+
 class Dataset(Generic[T]):
     """A lazy sequence of records, which may be any Python values. Create one with `read_json`, `from_items` and so on.
 
@@ -134,53 +150,13 @@ class Dataset(Generic[T]):
 
     # A function and a class have separate overloads, because mypy cannot infer a lambda against a union.
     @overload
-    def map(
-        self,
-        fn: Callable[[T], Awaitable[U]],
-        *,
-        schema: SchemaLike = None,
-        concurrency: int | None = None,
-        rate_limit: float | None = None,
-        on_error: BadRecordPolicy = "fail",
-        retries: int = 0,
-        retry_delay: float | None = None,
-    ) -> "Dataset[U]": ...
+    def map(self, fn: Callable[[T], Awaitable[U]], **options: Unpack[MapKeywords]) -> "Dataset[U]": ...
     @overload
-    def map(
-        self,
-        fn: Callable[[], Callable[[T], Awaitable[U]]],
-        *,
-        schema: SchemaLike = None,
-        concurrency: int | None = None,
-        rate_limit: float | None = None,
-        on_error: BadRecordPolicy = "fail",
-        retries: int = 0,
-        retry_delay: float | None = None,
-    ) -> "Dataset[U]": ...
+    def map(self, fn: Callable[[], Callable[[T], Awaitable[U]]], **options: Unpack[MapKeywords]) -> "Dataset[U]": ...
     @overload
-    def map(
-        self,
-        fn: Callable[[T], U],
-        *,
-        schema: SchemaLike = None,
-        concurrency: int | None = None,
-        rate_limit: float | None = None,
-        on_error: BadRecordPolicy = "fail",
-        retries: int = 0,
-        retry_delay: float | None = None,
-    ) -> "Dataset[U]": ...
+    def map(self, fn: Callable[[T], U], **options: Unpack[MapKeywords]) -> "Dataset[U]": ...
     @overload
-    def map(
-        self,
-        fn: Callable[[], Callable[[T], U]],
-        *,
-        schema: SchemaLike = None,
-        concurrency: int | None = None,
-        rate_limit: float | None = None,
-        on_error: BadRecordPolicy = "fail",
-        retries: int = 0,
-        retry_delay: float | None = None,
-    ) -> "Dataset[U]": ...
+    def map(self, fn: Callable[[], Callable[[T], U]], **options: Unpack[MapKeywords]) -> "Dataset[U]": ...
     def map(
         self,
         fn: Callable[..., Any],
@@ -211,25 +187,13 @@ class Dataset(Generic[T]):
     def flat_map(
         self,
         fn: Callable[[T], AsyncIterable[U] | Awaitable[Iterable[U] | None] | Iterable[U] | None],
-        *,
-        schema: SchemaLike = None,
-        concurrency: int | None = None,
-        rate_limit: float | None = None,
-        on_error: BadRecordPolicy = "fail",
-        retries: int = 0,
-        retry_delay: float | None = None,
+        **options: Unpack[MapKeywords],
     ) -> "Dataset[U]": ...
     @overload
     def flat_map(
         self,
         fn: Callable[[], Callable[[T], AsyncIterable[U] | Awaitable[Iterable[U] | None] | Iterable[U] | None]],
-        *,
-        schema: SchemaLike = None,
-        concurrency: int | None = None,
-        rate_limit: float | None = None,
-        on_error: BadRecordPolicy = "fail",
-        retries: int = 0,
-        retry_delay: float | None = None,
+        **options: Unpack[MapKeywords],
     ) -> "Dataset[U]": ...
     def flat_map(
         self,
@@ -250,27 +214,9 @@ class Dataset(Generic[T]):
     @overload
     def filter(self, fn: Expression) -> "Dataset[T]": ...
     @overload
-    def filter(
-        self,
-        fn: Callable[[T], object],
-        *,
-        concurrency: int | None = None,
-        rate_limit: float | None = None,
-        on_error: BadRecordPolicy = "fail",
-        retries: int = 0,
-        retry_delay: float | None = None,
-    ) -> "Dataset[T]": ...
+    def filter(self, fn: Callable[[T], object], **options: Unpack[FilterKeywords]) -> "Dataset[T]": ...
     @overload
-    def filter(
-        self,
-        fn: Callable[[], Callable[[T], object]],
-        *,
-        concurrency: int | None = None,
-        rate_limit: float | None = None,
-        on_error: BadRecordPolicy = "fail",
-        retries: int = 0,
-        retry_delay: float | None = None,
-    ) -> "Dataset[T]": ...
+    def filter(self, fn: Callable[[], Callable[[T], object]], **options: Unpack[FilterKeywords]) -> "Dataset[T]": ...
     def filter(
         self,
         fn: Callable[..., Any] | Expression,

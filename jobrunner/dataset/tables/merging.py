@@ -48,6 +48,7 @@ from jobrunner.data.formats.lakehouse.table import Footprint, Interval, KeyRange
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.formats.tabular.value_ranges import bounds_of
 from jobrunner.data.formats.values.known_columns import KnownColumns
+from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator, own_rows
 from jobrunner.dataset.plan import HIDDEN
@@ -124,11 +125,6 @@ def _comparable_rows(batch: pa.RecordBatch, rule: MergeRule) -> pa.RecordBatch:
         # NaN often stands for a missing value, so like null it must lose against every real sequence.
         sequence = pc.if_else(pc.is_nan(sequence), pa.nulls(len(batch), sequence.type), sequence)
     return with_columns(batch, {_SEQUENCE: sequence})
-
-
-def _flags(column: pa.Array) -> Mask:
-    """Return booleans with False for null."""
-    return numbers_of(pc.and_kleene(column, column.is_valid())).view(np.bool_)
 
 
 # --- the new rows ----------------------------------------------------------------------------------------------------
@@ -437,11 +433,11 @@ class _Contest:
 
     def decide(self, batch: pa.RecordBatch) -> tuple[pa.RecordBatch, pa.RecordBatch]:
         """Return the new rows to write, and the _FILE and _ROW of the old rows."""
-        is_old = _flags(batch.column(_FILE).is_valid())
+        is_old = is_true(batch.column(_FILE).is_valid())
         self._ties.check(where(batch, ~is_old))
         is_first = self._keys.are_first(batch)
         is_replaced = is_old & self._new_wins.of(~is_old, is_first=is_first)
-        is_stored = self._is_stored.of(~is_old & ~_flags(batch.column(_DELETES)), is_first=is_first)
+        is_stored = self._is_stored.of(~is_old & ~is_true(batch.column(_DELETES)), is_first=is_first)
         stored_names = [name for name in batch.schema.names if not name.startswith(HIDDEN)]
         winners = where(selected(batch, stored_names), is_first & is_stored)
 
