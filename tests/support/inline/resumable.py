@@ -119,7 +119,7 @@ class Project:
         )
         built = prepare(request, resolved, slots=lambda: slots, kept=lambda *_: KeptWork([self.store]))
         self._spools = built.spools  # Tasks read piped input from them.
-        return request.graph, decode_plan(built.blobs[built.submit.plan])
+        return built.graph, decode_plan(built.blobs[built.submit.plan])
 
     def run(self, settings: dict[str, Any] | None = None, **options: Any) -> Outcome:
         """Run the job until a task fails. The output is read and deleted, and the finished work stays."""
