@@ -120,7 +120,7 @@ def fail_where(is_bad: Mask, valid: Mask | None, reason: str) -> None:
     if valid is not None:
         is_bad = is_bad & valid
     if is_bad.any():
-        raise NoResult(int(is_bad.argmax()), reason)
+        raise NoResult(int(is_bad.argmax()), reason, is_bad=is_bad)
 
 
 def locating(convert: Callable[[Any], Any], values: pa.Array | list[object]) -> Any:
@@ -152,10 +152,13 @@ def map_distinct(array: pa.Array, convert: Callable[[Any], object], dtype: npt.D
     if valid is not None:
         indices = np.where(valid, indices, len(encoded.dictionary))
     results = []
-    try:
-        for value in python_values(encoded.dictionary):
+    reasons: dict[int, str] = {}
+    for index, value in enumerate(python_values(encoded.dictionary)):
+        try:
             results.append(convert(value))
-    except (ValueError, OverflowError) as error:
-        raise NoResult(int(np.argmax(indices == len(results))), str(error)) from None
+        except (ValueError, OverflowError) as error:
+            reasons[index] = str(error)
+    if reasons:
+        fail_where(np.isin(indices, list(reasons)), None, reasons[min(reasons)])
     by_index = np.array([*results, 0], dtype)
     return by_index.take(indices)

@@ -5,7 +5,6 @@ A result never depends on the size or unit of the value's type, which a Python r
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import time
 from decimal import Decimal
 from fractions import Fraction
@@ -84,9 +83,13 @@ def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array
 
 
 def _cast_or_null(array: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Each failure is slow, so rule out hopeless texts at once, and try each other value only once."""
-    with suppress(NoResult):
+    """Each failure is slow, so rule out many values at once, and try each other value only once."""
+    try:
         return cast(array, type=kind)
+    except NoResult as failure:
+        if failure.is_bad is not None:
+            others = array_of(np.arange(len(array)), pa.int64(), ~np.asarray(failure.is_bad))
+            return _cast_or_null(array.take(others), kind)
     if is_list(array.type) and is_list(kind):
         items = _cast_or_null(plain(array.flatten()), kind.value_type)
         array = with_child_arrays(array, pa.large_list(items.type), [items])

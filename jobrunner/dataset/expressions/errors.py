@@ -23,6 +23,7 @@ class Mismatch(Exception):
 class NoResult(Exception):
     """An operation has no result for the operands in `row`. The evaluator makes it a RowError."""
 
-    def __init__(self, row: int, reason: str) -> None:
+    def __init__(self, row: int, reason: str, *, is_bad: object = None) -> None:
         super().__init__(reason)
+        self.is_bad = is_bad  # A mask of all rows that fail in this way, if those are known.
         self.row = row

@@ -115,7 +115,8 @@ def unstorable(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
             return f"the columns {other!r} and {path!r} differ only in case, which most readers ignore: rename one"
         if field.type in (pa.null(), pa.struct([])):
             if is_final:
-                return f"column {path!r} has no values, so its type is unknown: pass schema= to {format.title()}()"
+                fix = f'pass schema= to {format.title()}(), or schema_mode="merge" to add it once it has a value'
+                return f"column {path!r} has no values, so its type is unknown: {fix}"
         elif not _is_storable(field.type, format):
             return f"{format.title()} has no type for column {path!r} ({field.type}): convert it to a number or text"
     return ""
