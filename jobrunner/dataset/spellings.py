@@ -31,6 +31,7 @@ DATASET_FIXES = {
     "query": "filter(expression)",
     "repartition": "reducers=count in a write method",
     "shape": "count() and schema",
+    "slice": "limit(count, offset=start)",
     "sort_values": "sort(key)",
     "to_csv": "write_csv(url)",
     "to_parquet": "write_parquet(url)",
@@ -40,7 +41,7 @@ DATASET_FIXES = {
 }
 GROUP_FIXES = {
     "apply": "map_groups(function)",
-    **dict.fromkeys(("agg", "count", "max", "mean", "min", "size", "sum"), _REDUCE),
+    **dict.fromkeys(("agg", "count", "max", "mean", "min", "size", "std", "sum"), _REDUCE),
 }
 _KEYWORDS = {
     "ascending": "descending",

@@ -49,7 +49,7 @@ from jobrunner.dataset.expressions.zones import zone_named
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
 _SURE_DIGITS = {16: 3, 32: 6, 64: 15}  # A float of this many bits keeps any number with this many digits.
 _PLAUSIBLE = {  # Every text that can be cast matches.
-    **dict.fromkeys(NUMBERS, r"[+-]?([\d.]+(e[+-]?\d+)?|nan.*|inf.*)"),
+    **dict.fromkeys(NUMBERS, r"[+-]?((\d+\.?\d*|\.\d+)(e[+-]?\d+)?|nan.*|inf.*)"),
     **dict.fromkeys(MOMENTS, r"\d{4}.*"),
     Family.BOOL: "true|false|0|1",
 }
