@@ -31,7 +31,7 @@ from jobrunner.dataset.plan import (
     reads_of,
     topological,
 )
-from jobrunner.dataset.planning.compiler import CompiledPlan, Compiler, compile_plan
+from jobrunner.dataset.planning.compiler import FUSED_OPERATORS_MAX, CompiledPlan, Compiler, compile_plan
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
@@ -202,7 +202,7 @@ def _run(job: Job, options: dict[str, Any]) -> JobResult:
 def _is_scan(node: LimitNode) -> bool:
     """Return whether a limit follows a source with only filters and projections in between."""
     _, *between, _ = topological(node)
-    return all(map(is_plain, between))
+    return len(between) < FUSED_OPERATORS_MAX // 2 and all(map(is_plain, between))
 
 
 @storage_errors("input")

@@ -107,11 +107,15 @@ class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
         if name in self.types:
             with suppress(value_texts.TextParseError):
                 kind = value_texts.parse_texts(texts, self.types[name], is_inferred=not is_lenient).type
-        is_text_sequence = name in self.sequences and kind == pa.string()
-        if is_text_sequence and value_texts.infer_type(texts) in (pa.int64(), pa.float64()):
+        if name not in self.sequences or kind != pa.string():
+            return kind
+        found = value_texts.infer_type(texts)
+        are_utc = (text.endswith(("Z", "+00:00")) for text in texts.to_pylist() if text)
+        has_offsets = getattr(found, "tz", None) and not all(are_utc)
+        if has_offsets or found in (pa.int64(), pa.float64()):
             raise SpecError(
-                f"sequence_by: the numbers in {name!r} would be compared as text, in which 10 precedes 9; give the "
-                f"column a numeric type, also in the table, or accept that order with types={{{name!r}: 'string'}}"
+                f"sequence_by: the values of {name!r} would be compared as text, in which 10 precedes 9; give the "
+                f"column the type {found}, also in the table, or accept that order with types={{{name!r}: 'string'}}"
             )
         return kind
 

@@ -34,6 +34,7 @@ COMPARISONS = ("==", "!=", "<", "<=", ">", ">=")
 ARITHMETIC = ("+", "-", "*", "/", "//", "%", "**")
 
 _INFIX = frozenset({*COMPARISONS, *ARITHMETIC, "&", "|"})
+_SHOWN_PIECES_MAX = 2_000
 _PREFIXES = {"~": "~", "negate": "-"}
 _NEVER_FAILING = frozenset({
     *COMPARISONS, "&", "|", "~", "is_null", "is_not_null", "is_in", "str.contains", "str.starts_with", "str.ends_with",
@@ -300,9 +301,11 @@ class Call(Expression, frozen=True, eq=False):
     options: dict[str, Any] = {}
 
     def __str__(self) -> str:
-        texts = []
+        texts: list[str] = []
         waiting: list[_Piece] = [self]
         while waiting:
+            if len(texts) == _SHOWN_PIECES_MAX:  # Each reuse of a subexpression may double the text.
+                return f"{''.join(texts)} ..."
             piece = waiting.pop()
             if isinstance(piece, Call):
                 waiting += reversed(piece._pieces())

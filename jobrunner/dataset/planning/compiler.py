@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 Sink = Literal["rows", "lines", "count", "pickles"]  # What the output receives.
 
+FUSED_OPERATORS_MAX = 100  # Each adds a few frames to the stack of its task.
 _SHOWN_COLUMNS = 40
 
 
@@ -125,7 +126,8 @@ class Compiler:
         before_functions = {source for node in nodes if node.functions for source in node.inputs}
         for node in nodes:
             self._compile(node)
-            if uses[node] > 1:
+            branches = self._tables[node].branches if node in self._tables else self._branches[node]
+            if uses[node] > 1 or any(len(branch.operators) > FUSED_OPERATORS_MAX for branch in branches):
                 self._store(node, with_splits=isinstance(node, ReadNode) and node in before_functions)
         if self.plan.root not in self._tables:
             return self._branches[self.plan.root]

@@ -54,8 +54,8 @@ from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import InputFile
 
-# For the columns of a node, the column of the output that each is carried to, or None if an operation reads it.
-Targets = dict[str, str | None]
+# For the columns of a node, the type of the output's column that each is carried to, or None if an operation reads it.
+Targets = dict[str, "pa.DataType | None"]
 
 _SEARCHED_BLOCKS_MAX = 32  # Of JSON, for a field that may be absent. Each sampled file gives at least one.
 
@@ -66,8 +66,9 @@ def with_destination_types(root: Node, url: str, table: OutputFormat, settings: 
     if not has_files or not isinstance(table, LakehouseFormat | Database):
         return root
     types = _database_types(url, table) if isinstance(table, Database) else _lakehouse_types(url, table)
-    sequence_by = getattr(table, "sequence_by", None)
-    targets = carried_columns(root, [*types, sequence_by or ""])
+    sequence_by = getattr(table, "sequence_by", None) or ""
+    sequences = _sequence_columns(root, sequence_by, is_text=sequence_by in types and types[sequence_by] == pa.string())
+    targets = carried_columns(root, types)
     named = _named_columns(root, settings)
     known = set(types)  # With the names that those columns have before they are renamed.
     for node in reversed(topological(root)):
@@ -76,13 +77,12 @@ def with_destination_types(root: Node, url: str, table: OutputFormat, settings: 
 
     def informed(node: ReadNode) -> ReadNode:
         format = node.source.format
-        carried = {name: target for name, target in targets[node].items() if target is not None}
         if node.incremental and isinstance(format, ColumnOptions):
             named[node].update(format.columns)
         expected = ExpectedColumns(
-            types={name: types[target] for name, target in carried.items() if target in types},
+            types={name: kind for name, kind in targets[node].items() if kind is not None},
             is_lenient=isinstance(table, Database),
-            sequences=frozenset(name for name, target in carried.items() if target == sequence_by),
+            sequences=frozenset(sequences[node]),
             optional=frozenset(known & named[node]),
         )
         if type(format) is JsonLines:
@@ -179,9 +179,22 @@ def _named_in_input(node: Node, position: int, later: set[str], settings: Settin
     return names
 
 
-def carried_columns(root: Node, names: list[str]) -> dict[Node, Targets]:
-    """Trace the columns `names` of the output back to each node. It needs no schema, so some may not exist."""
-    targets: dict[Node, Targets] = {root: {name: name for name in names}}
+def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set[str]]:
+    """Trace the column of `sequence_by` back to each node. A function may convert it, unless the table's `is_text`."""
+    sequences = {node: set[str]() for node in topological(root)}
+    sequences[root].add(name)
+    for node, names in reversed(sequences.items()):
+        if isinstance(node, ProjectNode):
+            names = set(filter(None, (_copied_column(node.projection, one) for one in names)))
+        if is_text or is_selection(node) or node.reads is not None:
+            for source in node.inputs:
+                sequences[source] |= names
+    return sequences
+
+
+def carried_columns(root: Node, types: Targets) -> dict[Node, Targets]:
+    """Trace the columns of the output back to each node. It needs no schema, so some may not exist."""
+    targets: dict[Node, Targets] = {root: dict(types)}
     read_whole = set[Node]()  # The nodes whose records reach a function.
     for node in reversed(topological(root)):
         if node in read_whole:
@@ -196,7 +209,7 @@ def carried_columns(root: Node, names: list[str]) -> dict[Node, Targets]:
     return targets
 
 
-def _input_targets(node: Node, position: int, targets: Targets) -> list[tuple[str, str | None]]:
+def _input_targets(node: Node, position: int, targets: Targets) -> list[tuple[str, pa.DataType | None]]:
     carried = list(targets.items())
     reads = node.reads
     match node:

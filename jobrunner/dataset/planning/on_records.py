@@ -11,7 +11,9 @@ from typing import TypeVar
 
 from msgspec.structs import asdict, replace
 
+from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.dataset.expressions.tree import Call, Column, Expression, substitute
 from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, Ungroup
 from jobrunner.dataset.plan import (
     AggregateNode,
@@ -118,9 +120,10 @@ class RecordPlanner:
     def _narrow_operator(self, node: Node) -> Operator:
         match node:
             case FilterNode():
-                return Where(node.condition, self._next_call("filter"))
+                return Where(self._retyped(node.condition, node.inputs[0]), self._next_call("filter"))
             case ProjectNode():
-                return ProjectFields(node.projection, self._next_call(node.call.method))
+                computed = {name: self._retyped(one, node.inputs[0]) for name, one in node.projection.computed.items()}
+                return ProjectFields(replace(node.projection, computed=computed), self._next_call(node.call.method))
             case ExplodeNode():
                 return Explode(node.name, self._next_call("explode"))
         assert isinstance(node, MapNode), node
@@ -136,6 +139,14 @@ class RecordPlanner:
         kinds: dict[str, type[Apply]] = {"map": Map, "flat_map": FlatMap, "filter": Filter}
         return kinds[node.method](node.function, limits, policy)
 
+    def _retyped(self, expression: Expression, source: Node) -> Expression:
+        """Return an expression that gives the float32 fields of `source` their type back."""
+        schema = self._plan.schemas.get(source) or self._plan.retained.get(source)
+        if not schema or isinstance(expression, Column):
+            return expression
+        narrow = [field for field in schema if field.type == pa.float32()]
+        return substitute(expression, {field.name: Column(field.name).cast(field.type) for field in narrow})
+
     def _next_call(self, method: str) -> str:
         """Return a name for one call of a method, such as "join #2".
 
@@ -147,16 +158,18 @@ class RecordPlanner:
         name, comma, side = method.partition(",")
         return f"{name} #{self._methods[method]}{comma}{side}"
 
-    def _numbered(self, holder: _Holder) -> _Holder:
+    def _numbered(self, holder: _Holder, node: Node) -> _Holder:
         """Return an operator or a JoinSpec whose keys say which call of their method they belong to."""
         for name, key in asdict(holder).items():
             if isinstance(key, Key):
-                holder = replace(holder, **{name: replace(key, method=self._next_call(key.method))})
+                source = node.inputs[name == "right"]
+                fields = tuple(self._retyped(one, source) if isinstance(one, Call) else one for one in key.fields)
+                holder = replace(holder, **{name: replace(key, fields=fields, method=self._next_call(key.method))})
         return holder
 
     def _shuffle(self, node: KeyedNode, branches: Branches, *, is_ordered: bool) -> Branch:
         before, shuffle, after = _shuffle_steps(node, is_ordered=is_ordered)
-        before = self._numbered(before)
+        before = self._numbered(before, node)
         parents = []
         for position, branch in enumerate(self._stages.few(branches)):
             last = before.for_branch(position)
@@ -178,7 +191,7 @@ class RecordPlanner:
         return self._stages.numbered(self._stages.few(branches), sampling, node.call)
 
     def _join(self, node: JoinNode, left: Branches, right: Branches, *, is_ordered: bool) -> Branches:
-        spec = self._numbered(node.spec)
+        spec = self._numbered(node.spec, node)
         left_node, right_node = node.inputs
         if spec.how in ("left", "outer") and spec.right_fields is None:
             spec = replace(spec, right_fields=self._estimates.fields(right_node))

@@ -193,12 +193,15 @@ class TablePlanner:
         outputs = dict(outputs)
         order = tuple(replace(key, name=self._name_in(outputs, Column(key.name))) for key in table.order)
         table = replace(table, branches=[branch.named(call) for branch in table.branches], order=order)
-        are_copies = all(isinstance(output, Column) and output.name == name for name, output in outputs.items())
-        if are_copies and list(outputs) == list(table.types):
-            return table
+        changed = {name: one for name, one in outputs.items() if not (isinstance(one, Column) and one.name == name)}
+        projection = Projection(outputs, keeps_others=False)
+        if list(outputs) == list(table.types | changed):  # A wide table then needs no expression for each column.
+            if not changed:
+                return table
+            projection = Projection(changed)
         schema = table.schema
-        types = {name: type_of(output, schema) for name, output in outputs.items()}
-        return table.then(ProjectColumns(Projection(outputs, keeps_others=False)), types=types)
+        types = table.types | {name: type_of(output, schema) for name, output in changed.items()}
+        return table.then(ProjectColumns(projection), types={name: types[name] for name in outputs})
 
     def _keep(self, table: TypedBranches, names: Sequence[str]) -> TypedBranches:
         return self._project(table, _copies(names))
@@ -532,8 +535,9 @@ def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], l
     operators: list[Operator] = []
     for operator in reversed(branch.operators):
         match operator:
-            case ProjectColumns(projection=Projection(keeps_others=False) as projection) if not operator.functions:
-                projection = replace(projection, computed={name: projection.computed[name] for name in columns})
+            case ProjectColumns(projection=projection) if not operator.functions:
+                computed = {name: projection.computed.get(name, Column(name)) for name in columns}
+                projection = Projection(computed, keeps_others=False)
                 operators.insert(0, replace(operator, projection=projection))
                 columns = list(projection.reads)
             case RowsWhere(condition=condition) if not condition.functions:

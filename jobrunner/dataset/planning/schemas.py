@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
 import msgspec
 from msgspec.structs import replace
 
+from jobrunner.data.formats.lazy_imports import pa, value_texts
+from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.filesystem import storage_errors
+from jobrunner.dataset.expressions.tree import Call
 from jobrunner.dataset.plan import (
     HIDDEN,
     JoinNode,
@@ -22,9 +25,6 @@ from jobrunner.dataset.scans.interface import EmptySourceError, PrunedSource, Sc
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 
-if TYPE_CHECKING:
-    import pyarrow as pa
-
 
 class ResolvedPlan(msgspec.Struct, frozen=True):
     """A plan with what is known about its nodes."""
@@ -32,6 +32,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     root: Node
     schemas: dict[Node, pa.Schema]  # Of the nodes that have one.
     scans: dict[Node, Scan]  # Of the sources that have one.
+    retained: dict[Node, pa.Schema] = {}  # Of the other nodes, if they have any `retained_types`.
     needs_result: bool = True  # False for a count, which uses no column of the root.
     used: Mapping[Node, frozenset[str]] = {}  # The columns that later nodes use, for the nodes that may omit others.
     strategies: Mapping[Node, JoinStrategy] = {}  # Of the joins that have none of their own.
@@ -60,6 +61,8 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
         copy = replace(node, **changes)
         if node in self.schemas:
             self.schemas[copy] = self.schemas[node]
+        if node in self.retained:
+            self.retained[copy] = self.retained[node]
         if node in self.scans:
             self.scans[copy] = self.scans[node]
         return copy
@@ -99,6 +102,8 @@ def resolve(
         if schema is not None:
             _check_names(node, schema)
             plan.schemas[node] = schema
+        elif retained := _retained(plan, node):
+            plan.retained[node] = retained
     return plan
 
 
@@ -114,7 +119,28 @@ def _check_names(node: Node, schema: pa.Schema) -> None:
 def _derived(node: Node, inputs: list[pa.Schema | None]) -> pa.Schema | None:
     from jobrunner.dataset.planning.type_rules import schema_of  # Lazy, because it imports pyarrow.
 
-    try:
+    with _naming_call(node):
         return schema_of(node, inputs)
+
+
+def _retained(plan: ResolvedPlan, node: Node) -> pa.Schema | None:
+    if isinstance(node, ReadNode):
+        declared = node.source.format.types if type(node.source.format) is JsonLines else {}
+        names = [name for name, kind in declared.items() if value_texts.named_type(kind) == pa.float32()]
+        return pa.schema(dict.fromkeys(names, pa.float32())) if names else None
+    inputs = [plan.schemas.get(source) or plan.retained.get(source) for source in node.inputs]
+    has_cast = any(isinstance(one, Call) and str(one.options.get("type")) == "float" for one in node.expressions)
+    if not (any(inputs) or has_cast):
+        return None
+    from jobrunner.dataset.planning.type_rules import retained_types
+
+    with _naming_call(node):
+        return retained_types(node, [schema or pa.schema([]) for schema in inputs])
+
+
+@contextmanager
+def _naming_call(node: Node) -> Iterator[None]:
+    try:
+        yield
     except SpecError as error:
         raise SpecError(f"{node.call.method} at {node.call.place}: {error.message}") from None

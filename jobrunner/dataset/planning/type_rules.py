@@ -1,6 +1,6 @@
 """The schema that each operation makes of the schemas of its inputs. All functions raise SpecError."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 
 import pyarrow as pa
 
@@ -13,12 +13,13 @@ from jobrunner.data.columns.types import (
     NoCommonType,
     family,
     is_list,
+    is_ordered_categorical,
     plain_schema,
     value_type,
     wider_type,
 )
 from jobrunner.dataset.expressions.evaluation import result_type
-from jobrunner.dataset.expressions.tree import Column, Expression
+from jobrunner.dataset.expressions.tree import Call, Column, Expression
 from jobrunner.dataset.plan import (
     AggregateNode,
     DistinctNode,
@@ -36,6 +37,7 @@ from jobrunner.dataset.plan import (
     SortNode,
     UnionNode,
     expression_of,
+    is_selection,
 )
 from jobrunner.dataset.tables.columns import check_order, is_condition, no_condition, no_list
 from jobrunner.dataset.tables.keys import is_comparable
@@ -73,6 +75,48 @@ def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | Non
     if isinstance(node, MapNode | MapGroupsNode) and node.schema is not None:
         return plain_schema(node.schema)
     return derived
+
+
+def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
+    """Return the columns of a node without a schema whose Python values do not tell how they compare.
+
+    These are float32 and ordered categoricals. `inputs` may have only such columns; others get the null type.
+    """
+    names = [name for key in node.keys for name in key.columns or ()]
+    fields: Iterable[pa.Field] = ()
+    if isinstance(node, UnionNode):
+        fields = [one for schema in inputs for one in schema if _is_in_union(one, inputs)]
+    elif isinstance(node, JoinNode):
+        left, right = inputs
+        fields = [one for one in left if node.spec.how != "outer" or one.name not in node.spec.shared]
+        if not node.spec.filters and not node.spec.suffix:  # With a suffix, their names depend on the left side's.
+            fields += [one for one in right if one.name not in node.spec.shared]
+    elif node.reads is not None:
+        if isinstance(node, ProjectNode):
+            names += node.projection.reads
+        known = {field.name: field.type for field in inputs[0]}
+        fields = _after(node, pa.schema(dict.fromkeys(names, pa.null()) | known)) or ()
+        if isinstance(node, ProjectNode):
+            computed = node.projection.computed
+            fields = [one for one in fields if one.name not in computed or _is_certain(computed[one.name], known)]
+        elif isinstance(node, AggregateNode) and not all(_is_certain(one, known) for one in node.expressions):
+            fields = [one for one in fields if one.name in known and one.name in node.key.names]
+    elif is_selection(node):
+        fields = inputs[0]
+    return pa.schema({field.name: field.type for field in fields if _is_retained(field)})
+
+
+def _is_retained(field: pa.Field) -> bool:
+    return field.type == pa.float32() or is_ordered_categorical(field.type)
+
+
+def _is_in_union(field: pa.Field, inputs: Sequence[pa.Schema]) -> bool:
+    return is_ordered_categorical(field.type) or all(field in list(schema) for schema in inputs)
+
+
+def _is_certain(expression: Expression, known: Container[str]) -> bool:
+    is_cast = isinstance(expression, Call) and expression.name in ("cast", "apply")
+    return is_cast or all(name in known for name in expression.columns)
 
 
 def _after(node: Node, schema: pa.Schema) -> pa.Schema | None:
@@ -196,6 +240,8 @@ def _reduced_type(name: str, reducer: Reducer, schema: pa.Schema) -> pa.DataType
 
 
 def _computed_type(name: str, reducer: Sum | Mean | Std | Quantile, kind: pa.DataType) -> pa.DataType:
+    if pa.types.is_null(kind) and isinstance(reducer, Sum | Mean):  # On other days it may be a duration or a decimal.
+        return kind
     if pa.types.is_duration(kind) and isinstance(reducer, Sum | Mean):
         if isinstance(reducer, Mean) and kind.unit != "ns":
             return pa.duration("us")

@@ -30,8 +30,8 @@ _Error = TypeVar("_Error", bound=BaseException)
 
 _FIRST_CHUNK_ROWS = 16
 _CHUNK_ROWS_MAX = 2_048
-_CHUNK_BYTES = 8 << 20  # Estimated from a few rows of the previous chunk.
-_SAMPLED_ROWS = 8
+_CHUNK_BYTES = 8 << 20
+_MEASURED_EVERY = 17  # Records. An odd number does not miss those of which every second is large.
 
 
 class Chunk(msgspec.Struct):
@@ -134,15 +134,18 @@ def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
         splits = []
         marks = []
         copies = []
+        size = 0
         for record in islice(records, rows):
             splits.append(current.split)
             marks.append(cursor.mark())
             copies.append(own_copy(record))
+            if len(copies) % _MEASURED_EVERY == 1:
+                size += item_bytes(record) * _MEASURED_EVERY
+                if size > _CHUNK_BYTES:
+                    break
         if not copies:
             return
-        sample = copies[:: len(copies) // _SAMPLED_ROWS + 1]
-        fitting_rows = _CHUNK_BYTES // max(1, *map(item_bytes, sample))
-        rows = max(1, min(4 * rows, _CHUNK_ROWS_MAX, fitting_rows))
+        rows = min(4 * rows, _CHUNK_ROWS_MAX)
         split_before = current.split
         pinned_before = cursor.pinned
         start = 0

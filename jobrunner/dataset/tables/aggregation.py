@@ -142,6 +142,8 @@ def reducing(reducer: Reducer, *, source: str | None, source_type: pa.DataType, 
     folds: dict[type, Fold] = {
         Count: "count", Min: "min", Max: "max", First: "first", Collect: "list", Distinct: "distinct",
     }  # fmt: skip
+    if pa.types.is_null(result.type):
+        reducer = First()
     match reducer:
         case Sum() | Mean():
             state = StateColumn("sum", source, folding.sum_type(source_type))

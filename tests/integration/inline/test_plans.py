@@ -51,6 +51,22 @@ def test_stages_grow_linearly_with_rounds_of_split_and_union() -> None:
     assert len(rows.to_job().graph.compiled().stages) < 15 * 30
 
 
+@pytest.mark.parametrize(
+    "rows", [jr.from_arrow(pa.table({"n": [0]})), jr.from_items([{"n": 0}])], ids=["table", "items"]
+)
+def test_long_chain_does_not_overflow_the_stack(rows: jr.Dataset[Any]) -> None:
+    for _ in range(1_000):
+        rows = rows.with_columns(n=c("n") + 1)
+    assert collect(rows) == [{"n": 1_000}]
+
+
+def test_expression_may_reuse_its_parts_many_times() -> None:
+    doubled = c("n")
+    for _ in range(40):
+        doubled = doubled + doubled
+    assert collect(jr.from_arrow(pa.table({"n": [1]})).select(n=doubled)) == [{"n": 2**40}]
+
+
 def test_plan_is_compiled_once_for_a_run(tmp_path: Path) -> None:
     with mock.patch.object(deferred, "compile_plan", wraps=deferred.compile_plan) as compile_plan:
         job = jr.read_csv(tmp_path / "in.csv", incremental=True).to_job(jr.Delta(mode="append"))

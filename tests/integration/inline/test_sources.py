@@ -161,13 +161,41 @@ def test_table_types_directories(load, kind, known, name, expected):
     assert load(READERS[kind]("in").distinct("id").rename({"day": "d"}))[1] == {"id": 2, "d": expected}
 
 
+def test_column_that_is_copied_takes_the_type_of_both_targets(load):
+    load(jr.from_items([{"id": 1, "x": "a", "y": "a"}]))
+    put("a.csv", {"id": 2, "x": 5})
+    assert load(jr.read_csv("a.csv").with_columns(y="x"))[1] == {"id": 2, "x": "5", "y": "5"}
+
+
+def test_sum_of_a_blank_column_fits_every_type():
+    put("a.csv", {"id": 1, "took": None})
+    totals = jr.read_csv("a.csv").aggregate(total=jr.Sum("took"), mean=jr.Mean("took"))
+    assert rows_of(totals.select(hours=(c("total") + c("mean")) / timedelta(hours=1))) == [{"hours": None}]
+
+
+def test_float32_and_ordered_columns_compare_alike_without_a_schema():
+    put("a.json", {"id": 1, "x": 4.7})
+    level = pa.DictionaryArray.from_arrays([0], ["low"], ordered=True)
+    table = jr.from_arrow(pa.table({"id": [1], "x": pa.array([4.7], pa.float32()), "level": level}))
+    joined = table.join(jr.from_items([{"id": 1}]), on="id")
+    cast = jr.read_json("a.json").with_columns(x=c("x").cast("float32"))
+    for rows in (joined, cast, jr.read_json("a.json", types={"x": "float32"})):
+        assert rows.sort("id").rename({"x": "y"}).filter(c("y") == 4.7).count(inline=True) == 1
+        assert rows_of(rows.limit(1).groupby(c("x") >= 4.7).aggregate()) == [{"key": True}]
+        assert rows.map(dict).filter(c("x") == 4.7).count(inline=True) == 0
+    with pytest.raises(jr.SpecError, match="ordered categorical"):
+        rows_of(joined.sort("level"))
+
+
 def test_numbers_in_text_sequence_are_refused(load):
     merge = {"mode": "merge", "on": "id", "sequence_by": "n"}
     put("a.csv", {"id": 1, "n": None})
     assert load(jr.read_csv("a.csv"), **merge) == [{"id": 1, "n": None}]
     put("b.csv", {"id": 1, "n": 9})
     put("in/n=9/a.json", {"id": 1})
-    for source in (jr.read_csv("b.csv"), jr.read_json("in")):
+    put("c.csv", {"id": 1, "n": "2026-01-01T10:00:00+02:00"})
+    named = jr.read_json("in")
+    for source in (jr.read_csv("b.csv"), jr.read_csv("c.csv"), named, named.sort("n"), named.map(dict)):
         with pytest.raises(jr.SpecError, match="compared as text"):
             load(source, **merge)
     assert load(jr.read_csv("b.csv", types={"n": "string"}), **merge) == [{"id": 1, "n": "9"}]

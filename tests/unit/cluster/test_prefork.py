@@ -27,7 +27,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The pids of the fork servers that are started."""
     pids = []
 
-    def start(*, one_job: bool, may_fork: bool) -> ForkServerHandle:
+    def start(*, one_job: bool, may_fork: bool, preload: object) -> ForkServerHandle:
         fork_server = start_fork_server(one_job=one_job)
         pids.append(fork_server.pid)
         return fork_server

@@ -25,13 +25,23 @@ from types import BuiltinFunctionType, FunctionType, MethodDescriptorType, Metho
 from typing import Any
 
 from jobrunner.engine.functions import reducers
-from jobrunner.engine.functions.decorators import user_functions
+from jobrunner.engine.functions.decorators import FunctionTraits, user_functions
 from jobrunner.engine.functions.random_numbers import global_generator_name
 from jobrunner.engine.shipping.loading.fingerprint import ATOMS, global_names, look_up, operations
 from jobrunner.engine.shuffle import repartition
 
 _IMMUTABLE = ATOMS | {
-    *(range, Decimal, Fraction, re.Pattern, struct.Struct, PosixPath, PurePosixPath, MethodDescriptorType),
+    *(
+        range,
+        Decimal,
+        Fraction,
+        re.Pattern,
+        struct.Struct,
+        PosixPath,
+        PurePosixPath,
+        MethodDescriptorType,
+        FunctionTraits,
+    ),
     *(datetime.date, datetime.datetime, datetime.time, datetime.timedelta, datetime.timezone),
 }
 _STATELESS_MODULES = frozenset(  # Includes submodules. The global RNGs are reseeded for each task.

@@ -251,6 +251,7 @@ def _hash_values(values: pa.Array) -> Words:
 _WHOLE_ROWS = 512
 _SAMPLE_MAX = 4096
 _KEPT_MAX = 1024
+_KEPT_BYTES = 2 << 20  # Of a sample, and of the keys that are kept.
 _HELD_ROWS = 32_768  # Pending samples are aggregated once they reach either limit.
 _HELD_BYTES = 1 << 20
 _SHARE_MIN = 1_000  # Keys with less than a thousandth of the rows are too rare to estimate from a sample.
@@ -277,6 +278,8 @@ class HeavyHitters:
             size = rows
         else:
             size = min(_SAMPLE_MAX, max(_WHOLE_ROWS, rows // 32))
+        if isinstance(keys, KeyColumns):
+            size = min(size, 1 + _KEPT_BYTES * rows // (keys.bytes + 1))
         some = keys.take(number_column(_sample_rows(rows, size)))  # A slice would keep all of `keys` in memory.
         sample = encode(some)
         self._rows += rows
@@ -317,6 +320,8 @@ class HeavyHitters:
         weights = np.bincount(groups, np.concatenate(self._weights))
         heaviest = np.argsort(-weights, kind="stable")[:_KEPT_MAX]
         firsts = np.flatnonzero(np.diff(np.maximum.accumulate(groups), prepend=-1))  # Groups are numbered in order.
+        bytes_so_far = np.cumsum(held.sizes()[firsts[heaviest]])
+        heaviest = heaviest[: 1 + np.searchsorted(bytes_so_far, _KEPT_BYTES)]
         self._keys = [held.take(number_column(firsts[heaviest]))]
         self._weights = [weights[heaviest]]
         self._held_rows = 0  # Only pending samples count towards the limits.

@@ -109,3 +109,10 @@ def test_heavy_hitter_in_last_rows_is_found() -> None:
     heavy.add(key_columns([*range(600), *["last"] * 400]))
     first = heavy.heaviest()[0]
     assert first.key == "'last'" and abs(first.rows - 400) < 5
+
+
+def test_long_keys_take_bounded_memory() -> None:
+    hitters = HeavyHitters()
+    for start in range(0, 400, 100):
+        hitters.add(key_columns([str(number).ljust(50_000) for number in range(start, start + 100)]))
+    assert sum(keys.bytes for keys in hitters._keys) < 3 << 20
