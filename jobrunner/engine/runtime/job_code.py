@@ -12,7 +12,7 @@ from importlib.util import find_spec
 
 import msgspec
 
-from jobrunner.data.formats.registry import load_format, require_extras
+from jobrunner.data.formats.registry import is_built_in, load_format, require_extras
 from jobrunner.data.storage.blobs import use_blobs
 from jobrunner.data.storage.filesystem import preload, use_config_dir
 from jobrunner.engine.functions.decorators import PAIR_TABLES, traits_of
@@ -223,9 +223,16 @@ def _functions_of(stage: StagePlan, functions: JobFunctions) -> StageFunctions:
     return functions.stages[stage.name]
 
 
+def _is_built_in_scan(format: object) -> bool:
+    """Return True for the wrapper with which a dataset reads some columns of a built-in format."""
+    underlying = getattr(format, "underlying", format)
+    return underlying is not format and is_built_in(underlying)
+
+
 def _stateful_stages(plan: JobPlan, functions: JobFunctions) -> range:
     """Return the positions of the first stateful stage and all later stages, which may call methods on its values."""
-    if functions.formats:  # A custom format is an object with attributes, and any stage may read or write with it.
+    # A custom format is an object with attributes, and any stage may read or write with it.
+    if not all(map(_is_built_in_scan, functions.formats.values())):
         return range(len(plan.stages))
     for position, stage in enumerate(plan.stages):
         own = _functions_of(stage, functions)

@@ -431,6 +431,19 @@ def test_state_is_isolated_per_task_unless_job_reuses_processes(project: Project
     assert len(set(project.output("stateless")["pid"])) < TASKS
 
 
+def test_scan_of_some_columns_does_not_cost_a_process_per_task(project: Project) -> None:
+    main = """
+        import jobrunner as jr, pyarrow as pa, pyarrow.parquet as pq
+        for number in range(12):
+            pq.write_table(pa.table({"a": [number], "b": [0]}), f"{number}.parquet")
+        pids = jr.read_parquet("*.parquet").select("a").map(lambda row: os.getpid())
+        found = pids.collect(workers=1, mappers=12)
+        assert len(set(found)) < len(found) == 12, found
+        submit(Job(map=lambda line: [("done", 1)]))
+    """
+    assert project.run("", main)["done"]
+
+
 @pytest.mark.parametrize("style", ["guard", "cell"])
 def test_random_numbers_differ_between_tasks_repeat_on_retry_and_follow_the_seed(project: Project, style: str) -> None:
     project.write("lazy.py", "import random\nOWN = random.Random(1)")
