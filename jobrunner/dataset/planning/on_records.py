@@ -178,6 +178,7 @@ class RecordPlanner:
             elif node.reads is not None and (node.expressions or not branch.gives_single_records):
                 assert isinstance(shuffle.combine, Aggregation)
                 last = FoldChunks(last.key, last.inputs, shuffle.combine)
+                shuffle = replace(shuffle, combine=replace(shuffle.combine, gets_partials=True))
             parents.append(self._stages.close(branch.then(last, node.call)))
         return Branch(parents=tuple(parents), shuffle=shuffle).then(after, node.call)
 

@@ -8,6 +8,7 @@ in a failure report are those of the input record that it came from.
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import lru_cache
 from itertools import chain, groupby, islice, repeat
 from operator import attrgetter, countOf, setitem
 from typing import Any, TypeVar
@@ -32,6 +33,7 @@ _FIRST_CHUNK_ROWS = 16
 _CHUNK_ROWS_MAX = 2_048
 _CHUNK_BYTES = 8 << 20
 _MEASURED_EVERY = 17  # Records. An odd number does not miss those of which every second is large.
+_struct_fields = lru_cache(msgspec.structs.fields)
 
 
 class Chunk(msgspec.Struct):
@@ -114,7 +116,7 @@ def chunk_of_list(records: list[object]) -> Chunk:
     if not isinstance(records[0], JsonStruct):
         return Chunk(records, numbers, mark)
     columns = {}
-    for field in msgspec.structs.fields(records[0]):
+    for field in _struct_fields(type(records[0])):
         columns[field.encode_name] = MixedColumn(values=list(map(attrgetter(field.name), records)))
     return Chunk([{}] * len(records), numbers, mark, computed=columns, are_dicts=True)
 

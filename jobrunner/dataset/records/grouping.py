@@ -262,6 +262,7 @@ class Aggregation(msgspec.Struct, frozen=True):
 
     results: tuple[AggregateField, ...]
     has_tuples: bool  # Each value of `Project` has several inputs.
+    gets_partials: bool = False  # Some pairs come from `FoldChunks`.
 
     __jobrunner__ = FunctionTraits(functions=())
 
@@ -274,13 +275,14 @@ class Aggregation(msgspec.Struct, frozen=True):
         return "aggregate"
 
     def __call__(self, key: object, values: Iterable[Any]) -> Iterator[tuple[object, Partials]]:
-        for partials in self._gathered(key, iter(values)):
+        gathered = self._with_partials if self.gets_partials else self._gathered
+        for partials in gathered(key, iter(values)):
             yield key, partials
 
     def reduce(self, key: object, values: Iterable[Any]) -> list[object]:
         """Return the result of each reducer. The shuffle may or may not have combined any of the values."""
         total: Partials | None = None
-        for partials in self._gathered(key, iter(values)):
+        for partials in self._with_partials(key, iter(values)):
             if total is None:
                 total = partials
             else:
@@ -295,13 +297,16 @@ class Aggregation(msgspec.Struct, frozen=True):
                 finished.append(empty_result(result.fold))
         return finished
 
-    def _gathered(self, key: object, values: Iterator[Any]) -> Iterator[Partials]:
+    def _with_partials(self, key: object, values: Iterator[Any]) -> Iterator[Partials]:
         for are_combined, run in groupby(values, Partials.__instancecheck__):
             if are_combined:
                 yield from run
-                continue
-            while chunk := list(islice(run, _CHUNK_VALUES)):
-                yield self._gather(key, chunk)
+            else:
+                yield from self._gathered(key, run)
+
+    def _gathered(self, key: object, values: Iterator[object]) -> Iterator[Partials]:
+        while chunk := list(islice(values, _CHUNK_VALUES)):
+            yield self._gather(key, chunk)
 
     def _gather(self, key: object, values: list[Any]) -> Partials:
         """Return the partial results for values from `Project`. Raises Fatal."""
