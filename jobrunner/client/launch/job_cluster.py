@@ -4,8 +4,10 @@ Ctrl-C kills the job before the cluster stops, so that the job's files are clean
 """
 
 import contextlib
+import gc
 import logging
 import shlex
+import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import CancelledError
@@ -47,8 +49,11 @@ def prepare_embedded(
 ) -> "BuiltJob":
     """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or IdleRun."""
     kept = partial(_cached_work, settings)
+    modules = len(sys.modules)
     with unless_repeated(request, settings):
         built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, kept=kept)
+    if len(sys.modules) > modules:
+        gc.freeze()  # Planning can import large libraries, such as PyIceberg, whose collection would delay the exit.
     _check_fits(built, settings, workers=workers, slots=slots)
     cluster.begin_job(request.job, built.plan.output.url)
     cluster.wait_for_masters()
