@@ -1,13 +1,13 @@
 """One answer to each question about types, whichever way the data takes."""
 
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import pyarrow as pa
 import pytest
-from dateutil import tz
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -35,8 +35,8 @@ SCALARS = [
     np.float32(1),
     datetime(2026, 1, 2),
     datetime(2026, 1, 2, tzinfo=timezone(timedelta(hours=5.5))),
-    datetime(2026, 1, 2, tzinfo=tz.tzutc()),
-    datetime(2026, 1, 2, tzinfo=tz.gettz("Europe/Oslo")),
+    datetime(2026, 1, 2, tzinfo=UTC),
+    datetime(2026, 1, 2, tzinfo=ZoneInfo("Europe/Oslo")),
 ]
 
 
@@ -63,7 +63,13 @@ def test_batches_have_the_types_of_an_output():
 
 
 def test_zone_of_dateutil_keeps_its_name():
-    assert column_of(SCALARS[-1:]).type.tz == "Europe/Oslo"
+    tz = pytest.importorskip("dateutil.tz")
+    for zone, name in ((tz.tzutc(), "UTC"), (tz.gettz("Europe/Oslo"), "Europe/Oslo")):
+        moment = datetime(2026, 1, 2, tzinfo=zone)
+        column = column_of([moment])
+        (batch,) = batches_of([{"moment": moment}])
+        assert column.type.tz == name
+        assert batch["moment"] == column
 
 
 def test_signed_and_unsigned_integers_meet_as_decimals():
