@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from jobrunner.data.storage.filesystem import REQUESTS_MAX
+from jobrunner.data.storage.traffic import REQUESTS_MAX
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -18,7 +18,7 @@ _ARROW_27 = ("pyarrow>=27", "numpy>=2")
 REQUIREMENTS = {
     "tls": ("cryptography>=42",),
     "ray": ("ray>=2.61",),
-    "s3": ("s3fs>=2024.12",),
+    "s3": ("botocore>=1.36", "urllib3>=2.2.1"),
     "gcs": ("gcsfs>=2024.12",),
     "azure": ("adlfs>=2026.8",),
     "hdfs": ("hdfs-native>=0.14.7", "requests>=2.31"),

@@ -42,7 +42,7 @@ from jobrunner.worker.inspection import CreateMarker, DeleteMarkers, SampleUrl
 
 # These packages serialize the code, plans and map output that machines exchange, so their versions must match.
 _PACKAGES = ("pyarrow", "numpy", "cloudpickle", "msgspec", "fsspec")
-_STORE_PACKAGES = {"s3": "s3fs", "gs": "gcsfs", "abfs": "adlfs", "sftp": "paramiko", "ssh": "paramiko"}
+_STORE_PACKAGES = {"s3": "botocore", "gs": "gcsfs", "abfs": "adlfs", "sftp": "paramiko", "ssh": "paramiko"}
 _CHECKS_MAX = 32  # Concurrent checks.
 _SAMPLE_MAX = 7
 _GRACE_MS = 5_000  # Grace period for the response to a check that timed out.

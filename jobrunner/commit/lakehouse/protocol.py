@@ -59,7 +59,7 @@ from jobrunner.data.formats.lakehouse.table import (
     describe_error,
     table_errors,
 )
-from jobrunner.data.storage.filesystem import REQUESTS_MAX
+from jobrunner.data.storage.traffic import REQUESTS_MAX
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.values import BAD_RECORDS, FOOTPRINT

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
 
 RANGE_BYTES = 4 << 20
-REQUESTS_MAX = 64  # Concurrent requests of one process that publishes many files.
 _COPY_BYTES = 1 << 20
 _SFTP = ("sftp", "ssh")
 _HDFS = ("hdfs", "viewfs")
@@ -39,11 +38,16 @@ FILE_SERVERS = ("ftp", *_SFTP)
 ABSENT = (FileNotFoundError, NotADirectoryError)  # Unlike other errors, these tell something about the path.
 
 # These loggers print tracebacks of errors that are raised anyway.
-_SILENCED_LOGGERS = ("adlfs", "aiobotocore", "botocore", "fsspec", "gcsfs", "s3fs")
+_SILENCED_LOGGERS = ("adlfs", "botocore", "fsspec", "gcsfs")
 _HEADER_LOGGER = "azure.core.pipeline.policies.http_logging_policy"  # Logs every header of every request.
 _EXTRAS = {"s3": "s3", "gs": "gcs", "abfs": "azure", "sftp": "sftp", "ssh": "sftp"}
 _EXTRAS |= dict.fromkeys((*_HDFS, "webhdfs"), "hdfs")
-_LIBRARIES = {"s3": "s3fs", "gs": "gcsfs", "hdfs": "jobrunner.data.storage.native_hdfs", "abfs": "adlfs"}
+_LIBRARIES = {
+    "s3": "jobrunner.data.storage.s3",
+    "gs": "gcsfs",
+    "hdfs": "jobrunner.data.storage.native_hdfs",
+    "abfs": "adlfs",
+}
 _MTIMES = ("mtime", "LastModified", "last_modified", "updated", "created")
 
 
@@ -82,10 +86,12 @@ def open_filesystem(url: str) -> tuple[AbstractFileSystem, str]:
 
             server = server_of(plain_url(url))
             return NativeHdfs(server), plain_url(url).removeprefix(server) or "/"
+        if scheme_of(url) == "s3":
+            from jobrunner.data.storage.s3_filesystem import open_s3
+
+            return open_s3(), url.partition("://")[2].rstrip("/")
         if scheme_of(url) in _SFTP:
             filesystem, path = _open_sftp(url)
-        elif scheme_of(url) == "s3":
-            filesystem, path = url_to_fs(url, use_listings_cache=False, config_kwargs=_s3_client_options())
         else:
             filesystem, path = url_to_fs(url, use_listings_cache=False)
     except ImportError as error:
@@ -98,16 +104,6 @@ def open_filesystem(url: str) -> tuple[AbstractFileSystem, str]:
     if scheme_of(url) == "gs":
         filesystem = without_grpc(filesystem)
     return filesystem, path
-
-
-def _s3_client_options() -> dict[str, Any]:
-    """Return the user's options for botocore, with more connections than its default of 10."""
-    from fsspec import config
-
-    options: dict[str, Any] = {"max_pool_connections": REQUESTS_MAX}
-    for protocol in ("s3", "s3a"):
-        options |= config.conf.get(protocol, {}).get("config_kwargs") or {}
-    return options
 
 
 def _check_webhdfs_read(response: Any, **_: Any) -> None:

@@ -11,15 +11,11 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain, takewhile
-from typing import TYPE_CHECKING, Any
 
 from jobrunner.data.storage.filesystem import ABSENT, exists, is_file_server, open_filesystem
+from jobrunner.data.storage.object_store import Info
 from jobrunner.data.storage.urls import is_http, scheme_of
 
-if TYPE_CHECKING:
-    from fsspec import AbstractFileSystem
-
-Info = dict[str, Any]  # An entry of a listing by fsspec. Its keys vary by store.
 PathFilter = Callable[[str], bool]  # A path that it rejects is neither matched nor searched.
 
 _REQUESTS_MAX = 16
@@ -75,9 +71,7 @@ def expand_remote(url: str, pattern: str, is_wanted: PathFilter = bool) -> dict[
     from fsspec.utils import glob_translate
 
     filesystem, _ = open_filesystem(url)
-    if scheme_of(url) == "s3":
-        pattern = _without_directory_prefix(filesystem, pattern)
-    if _takes_one_listing(url, pattern):
+    if scheme_of(url) in ("gs", "abfs"):
         return {path: info for path, info in filesystem.glob(pattern, detail=True).items() if is_wanted(path)}
     if is_http(url):
         pattern = pattern.replace("?", "[?]")
@@ -110,28 +104,3 @@ def expand_remote(url: str, pattern: str, is_wanted: PathFilter = bool) -> dict[
                 if is_directory and any(parent.match(path) for parent in parents):
                     level.append(path)
     return found
-
-
-def _takes_one_listing(url: str, pattern: str) -> bool:
-    """Return True if the library lists the keys by a prefix. That needs fewer requests, and hides no error."""
-    if scheme_of(url) != "s3":
-        return scheme_of(url) in ("gs", "abfs")
-    directory, _, name = pattern.rpartition("/")
-    return "**" in pattern or not glob.has_magic(directory + name[:1])
-
-
-def _without_directory_prefix(filesystem: "AbstractFileSystem", pattern: str) -> str:
-    """Return an equivalent pattern whose literal prefix is not a directory: in/log[s]* for in/logs*.
-
-    s3fs lists keys by that prefix. If a page ends inside a directory of that name, some servers omit all keys after the
-    directory; see findings/seaweedfs_listings_lose_keys.sh.
-    """
-    prefix = re.split(r"[*?\[]", pattern)[0]
-    rest = pattern.removeprefix(prefix)
-    try:
-        while "/" in prefix and prefix[-1] not in "/!" and filesystem.isdir(prefix):  # In brackets, ! would negate.
-            rest = f"[{prefix[-1]}]{rest}"
-            prefix = prefix[:-1]
-    except PermissionError:  # The user's permissions may cover this prefix but not a shorter one.
-        return pattern
-    return prefix + rest

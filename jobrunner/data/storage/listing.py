@@ -39,8 +39,8 @@ from jobrunner.data.storage.filesystem import (
     stat_info,
     stat_input,
 )
-from jobrunner.data.storage.globs import Info, expand_local, expand_remote
-from jobrunner.data.storage.object_store import find_files, is_denial, to_os_error
+from jobrunner.data.storage.globs import expand_local, expand_remote
+from jobrunner.data.storage.object_store import Info, find_files, is_denial, to_os_error
 from jobrunner.data.storage.partition_columns import file_columns, path_columns
 from jobrunner.data.storage.urls import (
     canonical_url,
@@ -192,7 +192,11 @@ def list_names(url: str) -> list[str]:
         if is_local(url):
             return os.listdir(url or "/")
         filesystem, path = open_filesystem(url)
-        paths = [entry["name"].rstrip("/") for entry in filesystem.ls(path, detail=True)]
+        if scheme_of(url) == "s3":
+            entries = filesystem.list_prefix(f"{path}/", is_flat=False)
+        else:
+            entries = filesystem.ls(path, detail=True)
+        paths = [entry["name"].rstrip("/") for entry in entries]
         return [one.rpartition("/")[2] for one in paths if one != path.rstrip("/")]
     except Exception as error:  # Each library has its own exception types.
         if isinstance(error, ABSENT) or is_denial(error):

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
 
 Kind = Literal["multipart", "move", "manifest"]
+Info = dict[str, Any]  # An entry of a listing by fsspec. Its keys vary by store.
 
 # On these stores, fsspec creates a file with one conditional request. Elsewhere it checks first and then writes.
 _ATOMIC_CREATE = frozenset({"abfs", "memory"})
@@ -177,7 +178,7 @@ def os_errors(path: str) -> Iterator[None]:
 
 def find_files(filesystem: AbstractFileSystem, path: str) -> list[str]:
     """Return the paths of all files below a directory. Propagates the client library's errors."""
-    if filesystem.async_impl:  # An object store, which lists all keys with a prefix at once.
+    if filesystem.async_impl or "s3" in filesystem.protocol:  # An object store lists all keys with a prefix at once.
         return list(filesystem.find(path))
     files = []
     directories = [path]

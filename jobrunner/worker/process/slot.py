@@ -22,6 +22,7 @@ from types import FrameType
 import msgspec
 
 from jobrunner.data.formats.textual.text import TextWriter
+from jobrunner.data.storage.traffic import REQUEST_THREAD
 from jobrunner.engine.functions.context import PROGRESS_S, task
 from jobrunner.engine.functions.rate_limit import CallLimits, Reservation
 from jobrunner.engine.functions.reducers import Sum
@@ -275,8 +276,8 @@ def _refuse_without_access(start: Start, plan: JobPlan) -> AttemptFailure | None
 
 
 def _count_threads_and_children() -> int:
-    """Count this process's threads and child processes."""
-    return threading.active_count() + len(children())
+    """Count this process's threads and child processes, except the threads of the storage layer."""
+    return sum(thread.name != REQUEST_THREAD for thread in threading.enumerate()) + len(children())
 
 
 def wait_for_reader() -> None:

@@ -251,7 +251,6 @@ def test_bad_input_gives_one_line_error_and_status_2(cluster: Deployment, argume
 @pytest.mark.extended
 def test_object_store_with_wrong_endpoint_or_no_credentials_is_reported(cluster: Deployment, undo: ExitStack) -> None:
     pytest.importorskip("moto")
-    pytest.importorskip("s3fs")
     for name in "ab":  # Two stores with the same bucket and object.
         server = cluster[name].popen([sys.executable, "-c", S3_SERVER], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         undo.enter_context(server)

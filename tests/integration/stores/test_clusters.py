@@ -14,6 +14,7 @@ from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.data.storage.capabilities import probe
 from jobrunner.data.storage.object_store import ObjectStore
 from jobrunner.data.storage.s3 import S3Store
+from jobrunner.data.storage.s3_filesystem import S3FileSystem
 from jobrunner.protocol.worker import Winners
 from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, StageGone
 from tests.support.commits.commit_fixtures import open_location, prepare, run_job
@@ -25,16 +26,8 @@ ROUNDS = 12  # Without the lock, both win in a third of the rounds.
 
 
 def store_at(endpoint: str, kind: type[S3Store] = S3Store) -> ObjectStore:
-    """Return a separate client with its own connections and no retries."""
-    import s3fs
-
-    options = {"retries": {"max_attempts": 0}, "read_timeout": 90}
-    return kind(
-        s3fs.S3FileSystem(
-            key=KEY, secret=SECRET, endpoint_url=endpoint, config_kwargs=options, skip_instance_cache=True,
-            use_listings_cache=False,
-        )
-    )  # fmt: skip
+    """Return a separate client with its own connections."""
+    return kind(S3FileSystem(key=KEY, secret=SECRET, endpoint_url=endpoint, config_kwargs={"read_timeout": 90}))
 
 
 @pytest.fixture

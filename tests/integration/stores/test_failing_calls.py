@@ -59,7 +59,7 @@ class Outage:
 
         def call(*arguments: Any, **options: Any) -> Any:
             if self._number is not None:
-                self.check(f"{name} {arguments}")
+                self.check(f"{name} {arguments} {options}")
             return original(*arguments, **options)
 
         self._monkeypatch.setattr(owner, name, call)
@@ -93,15 +93,11 @@ def memory(outage: Outage, monkeypatch: pytest.MonkeyPatch) -> str:
 def s3(outage: Outage, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Any:
     from s3fs import S3FileSystem
 
+    from jobrunner.data.storage import s3_filesystem
+
     for variable, value in request.getfixturevalue("seaweed_server").env.items():
         monkeypatch.setenv(variable, value)
-    original = S3FileSystem._call_s3
-
-    async def call(self: S3FileSystem, method: str, *arguments: Any, **options: Any) -> Any:
-        outage.check(f"{method} {options}")
-        return await original(self, method, *arguments, **options)
-
-    monkeypatch.setattr(S3FileSystem, "_call_s3", call)
+    outage.watch(s3_filesystem.S3FileSystem, "request")
     S3FileSystem.clear_instance_cache()
     yield f"s3://test/{outage.marker}"
     S3FileSystem.clear_instance_cache()

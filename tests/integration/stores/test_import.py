@@ -10,7 +10,7 @@ from jobrunner.data.storage.filesystem import use_config_dir
 
 
 def test_store_libraries_are_imported_only_when_needed() -> None:
-    """s3fs alone costs half a second and 40 MB in every agent and slot process."""
+    """Each library costs time and memory in every agent and slot process."""
     code = (
         "import sys\n"
         "import jobrunner.worker.daemon.agent\n"
@@ -22,7 +22,7 @@ def test_store_libraries_are_imported_only_when_needed() -> None:
         "preload(['/local/file', 'file:///another'])\n"
         "assert not [name for name in ('s3fs', 'gcsfs', 'botocore', 'aiobotocore') if name in sys.modules]\n"
         "preload(['s3://bucket/x'])\n"
-        "assert 's3fs' in sys.modules and 'gcsfs' not in sys.modules\n"
+        "assert 'botocore' in sys.modules and 'gcsfs' not in sys.modules\n"
         "import threading\n"
         "assert threading.active_count() == 1\n"
     )

@@ -10,7 +10,7 @@ from jobrunner.client.submission.input_check import check_directories
 from jobrunner.commit.object_store.checks import check_store_output
 from jobrunner.data.formats.inputs import InputChanged
 from jobrunner.data.storage.capabilities import open_store, probe
-from jobrunner.data.storage.filesystem import open_filesystem, open_input, stat_input
+from jobrunner.data.storage.filesystem import open_input, stat_input
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.object_store import GenericStore, ManifestStore, ObjectStore
 from jobrunner.support.errors import SpecError, StageGone
@@ -27,6 +27,7 @@ NAMES = ["fake multipart", "fake move", "fake manifest", "seaweed", "moto", "gcs
 @pytest.fixture(params=NAMES)
 def store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[ObjectStore]:
     name = request.param
+    monkeypatch.setattr("jobrunner.data.storage.retries.TRIES_MAX", 2)
     if name.startswith("fake"):
         yield FakeStore(name.split()[1])
     elif name in ("seaweed", "moto", "kept"):
@@ -52,6 +53,12 @@ def store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
 def path(request: pytest.FixtureRequest) -> str:
     """A unique path per test."""
     return f"test/{abs(hash(request.node.name))}/out"
+
+
+@pytest.fixture
+def consumed(request: pytest.FixtureRequest) -> type[OSError]:
+    """The error for a staged file that is gone. moto answers with 500 instead of 404."""
+    return OSError if "moto" in request.node.name else FileNotFoundError
 
 
 def test_create_is_exclusive_and_readable(store: ObjectStore, path: str) -> None:
@@ -81,7 +88,7 @@ def test_replace_and_delete_are_conditional_on_version(store: ObjectStore, path:
 
 
 @pytest.mark.parametrize("size", [0, 5, 9_000_000])
-def test_staged_file_is_released_once(store: ObjectStore, path: str, size: int) -> None:
+def test_staged_file_is_released_once(store: ObjectStore, path: str, size: int, consumed: type[OSError]) -> None:
     """The file appears atomically, and a delayed release or one after withdrawal does not resurrect it."""
     target, source = f"{path}/part", f"{path}/_stage/part"
     sink = store.stage(target, source, {"jr-job": "j"})
@@ -98,12 +105,12 @@ def test_staged_file_is_released_once(store: ObjectStore, path: str, size: int) 
     store.withdraw(sink.staged)  # Cleanup also withdraws winners.
     assert store.head(target) is not None
     store.delete(target)
-    with pytest.raises(FileNotFoundError):
+    with pytest.raises(consumed):
         store.release(sink.staged)
     assert store.head(target) is None and store.list_files(path) == []
 
 
-def test_withdrawn_file_cannot_be_released(store: ObjectStore, path: str) -> None:
+def test_withdrawn_file_cannot_be_released(store: ObjectStore, path: str, consumed: type[OSError]) -> None:
     """Neither a stale losing attempt nor a retracted job may become visible."""
     target = f"{path}/_SUCCESS"
     reserved = store.reserve(target, f"{path}/_stage/SUCCESS", {"jr-job": "j"})
@@ -120,9 +127,9 @@ def test_withdrawn_file_cannot_be_released(store: ObjectStore, path: str) -> Non
     filled = store.fill(target, again, b"content")
     store.withdraw(filled)
     store.withdraw(filled)
-    with pytest.raises(FileNotFoundError):
+    with pytest.raises(consumed):
         store.release(filled, if_absent=True)
-    with pytest.raises(FileNotFoundError):
+    with pytest.raises(consumed):
         store.fill(target, again, b"content")
     assert store.head(target) is None
 
@@ -191,7 +198,7 @@ def test_objects_are_records_but_folder_markers_are_not(
     store.put("test/records/a/large", data)
     store.put("test/records/empty", b"")
     for marker in ("a/", "none/", "a_$folder$"):
-        open_filesystem("s3://test")[0].call_s3("put_object", Bucket="test", Key=f"records/{marker}")
+        store.put(f"test/records/{marker}", b"")
     large, empty = map(File, list_inputs(["s3://test/records"], as_records=True).files)
     assert (large.read(), empty.read(), empty.path) == (data, b"", "s3://test/records/empty")
     with large.open() as file:
@@ -224,21 +231,20 @@ def test_upload_listing_is_paginated(seaweed_server: StoreServer, monkeypatch: p
         monkeypatch.setenv(variable, value)
     store, path = open_store("s3://test/pages")
     reserved = [store.reserve(f"{path}/{number}", "", {}) for number in range(5)]
-    filesystem = open_filesystem("s3://test/pages")[0]
-    call, pages = filesystem._call_s3, []
+    send, pages = store._request, []
 
-    def with_small_pages(method: str, **arguments: Any) -> Any:
-        pages.append(method)
-        return call(method, MaxUploads=2, **arguments)
+    def with_small_pages(operation: str, bucket: str, query: dict[str, str]) -> Any:
+        pages.append(operation)
+        return send(operation, bucket, query=query | {"max-uploads": "2"})
 
-    monkeypatch.setattr(filesystem, "_call_s3", with_small_pages)
+    monkeypatch.setattr(store, "_request", with_small_pages)
     assert sorted(upload.source for upload in store.uploads(path)) == sorted(reserved)
     assert len(pages) >= 3
 
-    def without_marker(method: str, **arguments: Any) -> Any:
-        return call(method, MaxUploads=2, Bucket=arguments["Bucket"], Prefix=arguments["Prefix"])
+    def without_marker(operation: str, bucket: str, query: dict[str, str]) -> Any:
+        return with_small_pages(operation, bucket, {"uploads": "", "prefix": query["prefix"]})
 
-    monkeypatch.setattr(filesystem, "_call_s3", without_marker)
+    monkeypatch.setattr(store, "_request", without_marker)
     with pytest.raises(OSError, match="repeats a page"):
         store.uploads(path)
 

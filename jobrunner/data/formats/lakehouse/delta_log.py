@@ -58,6 +58,7 @@ from jobrunner.data.formats.lakehouse.table import (
 )
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
 from jobrunner.data.storage.filesystem import open_filesystem
+from jobrunner.data.storage.listing import list_names
 from jobrunner.data.storage.urls import is_local, scheme_of
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
@@ -471,25 +472,10 @@ def _sync_log(location: str, version: int) -> None:
 
 
 def _storage_options(url: str) -> dict[str, str]:
-    """Return this host's fsspec options for S3 in deltalake's terms. It reads the standard variables by itself."""
+    """Return the endpoint and current credentials with which files are read, in deltalake's terms."""
     if scheme_of(url) != "s3":
         return {}
-    filesystem, _ = open_filesystem(url)
-    given = {**filesystem.storage_options, **filesystem.client_kwargs}
-    endpoint = filesystem.s3.meta.endpoint_url
-    options = {
-        "aws_access_key_id": filesystem.key or given.get("aws_access_key_id"),
-        "aws_secret_access_key": filesystem.secret or given.get("aws_secret_access_key"),
-        "aws_session_token": filesystem.token or given.get("aws_session_token"),
-        "aws_profile": given.get("profile"),
-    }
-    if endpoint.endswith(".amazonaws.com"):  # The client's endpoint may then be that of another region.
-        options["aws_region"] = given.get("region_name")
-    else:
-        options["aws_region"] = filesystem.s3.meta.region_name
-        options["aws_endpoint_url"] = endpoint
-    if filesystem.anon:
-        options["aws_skip_signature"] = "true"
-    if endpoint.startswith("http://"):
-        options["aws_allow_http"] = "true"
-    return {name: value for name, value in options.items() if value}
+    filesystem, path = open_filesystem(url)
+    if not filesystem.access.endpoint:
+        list_names(f"{url}/_delta_log/none")  # Finds the bucket's region. deltalake follows no redirect.
+    return dict(filesystem.access.delta_options(bucket=path.partition("/")[0]))

@@ -1,0 +1,161 @@
+"""The retry policy for all requests to remote stores, in the submitter and on workers.
+
+    busy      429, 503, a restarting server       repeated for `PATIENCE_S`, with fewer concurrent requests
+    broken    other 5xx, a lost or cut answer     tried `TRIES_MAX` times, so that a wrong address fails in seconds
+    other     such as 403 and 404                 raised at once
+
+Pauses double, with jitter, and last at least as long as `Retry-After` asks. A request whose answer was lost may have
+been carried out, so a conditional write can fail on its own earlier result.
+"""
+
+import logging
+import os
+import random
+import threading
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+from jobrunner.data.storage.traffic import REQUESTS, REQUESTS_MAX, RETRIES, traffic
+from jobrunner.data.storage.urls import server_of, shown_url
+from jobrunner.support.backoff import Backoff
+from jobrunner.support.system.portability import REMOTE_IO_ERROR
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+PATIENCE_S = 180.0  # Less than the default attempt.timeout_ms.
+TRIES_MAX = 8
+BUSY_STATUSES = frozenset({429, 503})
+TRANSIENT_STATUSES = BUSY_STATUSES | {408, 500, 502, 504}
+
+_BACKOFF = Backoff(first_s=0.04, max_s=5.0)
+_QUIET_S = 2.0  # A shorter delay is not reported.
+_REPORT_EVERY_S = 15.0
+# The limit on concurrent requests is multiplied after each refusal, and grows after each success.
+_DECREASE = 0.7
+_INCREASE = 0.5
+_jitter = random.SystemRandom()  # The shared generator belongs to the user's code, and forks would pause in step.
+
+
+class TransientError(OSError):
+    """A failure that a repeated request may not meet. `retry_after` is the value of that header, if any."""
+
+    def __init__(self, text: str, *, is_busy: bool = False, retry_after: str | None = None) -> None:
+        super().__init__(REMOTE_IO_ERROR, text)
+        self.is_busy = is_busy
+        self.retry_after_s = _seconds_of(retry_after or "0")
+
+
+class _ServerLoad:
+    """The requests of this process to one server or bucket."""
+
+    def __init__(self, name: str) -> None:
+        self.reason = ""
+        self.reason_ends = 0.0
+        self._name = name
+        self._limit = float(REQUESTS_MAX)
+        self._running = 0
+        self._next_report = 0.0
+        self._changed = threading.Condition()
+
+    def call(self, request: Callable[[], T]) -> T:
+        with self._changed:
+            self._changed.wait_for(lambda: self._running < int(self._limit))
+            self._running += 1
+        is_busy = False
+        try:
+            return request()
+        except Exception as error:
+            failure = _as_transient(error)
+            if failure is None:
+                raise
+            is_busy = failure.is_busy
+            raise failure from None
+        finally:
+            with self._changed:
+                self._running -= 1
+                if is_busy:
+                    self._limit = max(1, self._limit * _DECREASE)
+                else:
+                    self._limit = min(REQUESTS_MAX, self._limit + _INCREASE)
+                self._changed.notify(max(0, int(self._limit) - self._running))
+
+    def report(self, failure: TransientError, *, pause_s: float) -> None:
+        state = "is throttling requests or restarting" if failure.is_busy else "does not answer"
+        now = time.monotonic()
+        with self._changed:
+            self.reason = shown_url(f"{self._name} {state}: {failure.strerror}")
+            self.reason_ends = max(self.reason_ends, now + pause_s + _QUIET_S)
+            if now < self._next_report or not failure.is_busy:
+                return
+            self._next_report = now + _REPORT_EVERY_S
+        logger.warning("%s; waiting up to %d s, with fewer requests at a time", self.reason, PATIENCE_S)
+
+
+_servers: dict[str, _ServerLoad] = {}
+os.register_at_fork(after_in_child=_servers.clear)
+
+
+def send(url: str, request: Callable[[], T]) -> T:
+    """Return the result of a request about `url`, which must be safe to repeat and must not call `send` itself.
+
+    Raises OSError when the retries end, and propagates any error that is not transient.
+    """
+    name = server_of(url)
+    server = _servers.get(name) or _servers.setdefault(name, _ServerLoad(name))
+    began = time.monotonic()
+    tries = 0
+    broken = 0
+    with traffic.waiting():
+        while True:
+            traffic.add(REQUESTS)
+            try:
+                return server.call(request)
+            except TransientError as failure:
+                pause_s = failure.retry_after_s + _BACKOFF.pause_s(tries) * _jitter.uniform(0.25, 1)
+                tries += 1
+                broken += not failure.is_busy
+                waited_s = time.monotonic() - began
+                if broken >= TRIES_MAX or waited_s + pause_s > PATIENCE_S:
+                    text = f"{failure.strerror} (try {tries}, after {waited_s:.0f} s)"
+                    raise OSError(REMOTE_IO_ERROR, shown_url(text), shown_url(url)) from None
+                if waited_s + pause_s > _QUIET_S:
+                    server.report(failure, pause_s=pause_s)
+            traffic.add(RETRIES)
+            time.sleep(pause_s)
+
+
+def wait_reason() -> str:
+    """Return why a request of this process is being delayed by retries, or ""."""
+    now = time.monotonic()
+    return next((server.reason for server in list(_servers.values()) if now < server.reason_ends), "")
+
+
+def _as_transient(error: Exception) -> TransientError | None:
+    """Recognize the transient errors of the libraries under fsspec, each of which has its own name for the status."""
+    if isinstance(error, TransientError):
+        return error
+    text = " ".join(f"{type(error).__name__}: {error}".split())
+    for holder in (error, getattr(error, "response", None)):
+        for name in ("status", "status_code", "code"):
+            status = getattr(holder, name, None)
+            if isinstance(status, int) and status in TRANSIENT_STATUSES:
+                headers = getattr(getattr(error, "response", error), "headers", None) or {}
+                return TransientError(text, is_busy=status in BUSY_STATUSES, retry_after=headers.get("Retry-After"))
+    if isinstance(error, ConnectionError | TimeoutError):
+        return TransientError(text)
+    return None
+
+
+def _seconds_of(retry_after: str) -> float:
+    """Parse a number of seconds or a date. Return 0 for anything else."""
+    from email.utils import parsedate_to_datetime  # Slow to import.
+
+    try:
+        if retry_after[0].isdigit():
+            return float(retry_after)
+        return max(0.0, parsedate_to_datetime(retry_after).timestamp() - time.time())
+    except ValueError:
+        return 0.0

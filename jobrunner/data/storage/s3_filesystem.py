@@ -1,0 +1,328 @@
+"""The file system of s3:// URLs: requests that botocore signs and urllib3 sends, under the policy of `retries`.
+
+docs/reference/object-stores.md compares the alternatives. Paths are "bucket/key", and keys are literal. Only a prefix
+that the caller names is ever listed. All methods are thread-safe and raise OSError.
+"""
+
+from __future__ import annotations
+
+import base64
+import errno
+import hashlib
+import json
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
+from functools import lru_cache, partial
+from typing import Any
+from urllib.parse import quote, unquote_plus, urlencode
+from xml.etree import ElementTree
+
+import fsspec.config
+import urllib3
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
+from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
+
+from jobrunner.data.storage.object_store import Info
+from jobrunner.data.storage.retries import BUSY_STATUSES, TRANSIENT_STATUSES, TransientError, send
+from jobrunner.data.storage.s3_access import S3Access
+from jobrunner.data.storage.traffic import READ_BYTES, WRITTEN_BYTES, traffic
+from jobrunner.support.system.portability import REMOTE_IO_ERROR
+
+_METHODS = {
+    "GetObject": "GET",
+    "HeadObject": "HEAD",
+    "HeadBucket": "HEAD",
+    "PutObject": "PUT",
+    "DeleteObject": "DELETE",
+    "DeleteObjects": "POST",
+    "ListObjectsV2": "GET",
+    "ListMultipartUploads": "GET",
+    "CreateMultipartUpload": "POST",
+    "UploadPart": "PUT",
+    "CompleteMultipartUpload": "POST",
+    "AbortMultipartUpload": "DELETE",
+}
+_ERRNOS = {
+    401: errno.EACCES,
+    403: errno.EACCES,
+    404: errno.ENOENT,
+    405: errno.EOPNOTSUPP,
+    409: errno.EEXIST,  # A concurrent conditional request for the same path won.
+    412: errno.EEXIST,
+    416: errno.ERANGE,
+    501: errno.ENOSYS,
+}
+# Any other 400 may come from a gateway. Taking it for a missing capability would choose a weaker commit protocol.
+_UNSUPPORTED = frozenset({"InvalidArgument", "InvalidRequest", "NotImplemented"})
+_TRANSIENT = frozenset({"SlowDown", "InternalError", "RequestTimeout", "BadDigest", "IncompleteBody"})
+_EXPIRED = frozenset({"ExpiredToken", "InvalidToken", "TokenRefreshRequired", "InvalidAccessKeyId"})
+_DELETED_MAX = 1_000  # Keys in one request.
+
+
+def open_s3() -> S3FileSystem:
+    """Return the file system for the current environment and options of fsspec. Raises ValueError."""
+    options = fsspec.config.conf.get("s3", {}) | fsspec.config.conf.get("s3a", {})
+    variables = [(name, os.environ[name]) for name in os.environ if name.startswith("AWS_")]
+    return _cached_filesystem(json.dumps(options, default=str), tuple(variables))
+
+
+@lru_cache(maxsize=4)
+def _cached_filesystem(options: str, variables: object) -> S3FileSystem:
+    return S3FileSystem(**json.loads(options))
+
+
+class S3FileSystem(AbstractFileSystem):  # type: ignore[misc]
+    protocol = ("s3", "s3a")
+    cachable = False  # fsspec would keep an instance, with its connections, for each thread.
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__()
+        self.access = S3Access(options)
+
+    def request(
+        self,
+        operation: str,
+        path: str,
+        *,
+        query: Mapping[str, str] = {},
+        headers: Mapping[str, str] = {},
+        body: bytes = b"",
+    ) -> urllib3.BaseHTTPResponse:
+        """Return the complete, successful response to an operation of the S3 API."""
+        headers = {**self.access.headers(operation), **headers}
+        if body:  # Bulk deletes need it, as do buckets with Object Lock.
+            digest = hashlib.md5(body, usedforsecurity=False).digest()
+            headers["Content-MD5"] = base64.b64encode(digest).decode()
+        return send(f"s3://{path}", partial(self._try, _METHODS[operation], path, query, headers, body))
+
+    def _try(
+        self, method: str, path: str, query: Mapping[str, str], headers: Mapping[str, str], body: bytes
+    ) -> urllib3.BaseHTTPResponse:
+        bucket, _, key = path.partition("/")
+        route = self.access.route(bucket)
+        url = route.url
+        if key or url.count("/") < 3:
+            url += f"/{quote(key)}"
+        if query:
+            url += f"?{urlencode(query, quote_via=quote)}"
+        request = AWSRequest(method, url, headers, body)
+        request.context["has_streaming_input"] = True  # Over TLS, the MD5 digest then spares a second one.
+        if credentials := self.access.credentials():
+            S3SigV4Auth(credentials, "s3", route.region).add_auth(request)
+        if route.pool.proxy is None or url.startswith("https://"):
+            url = "/" + url.split("/", 3)[3]
+        try:
+            response = route.pool.urlopen(
+                method,
+                url,
+                body=body or None,
+                headers=dict(request.headers.raw_items()),
+                retries=False,
+                redirect=False,
+                assert_same_host=False,
+                decode_content=False,
+            )
+        except urllib3.exceptions.HTTPError as error:
+            raise TransientError(f"the connection to {route.url} failed: {error.__cause__ or error}") from error
+        traffic.add(WRITTEN_BYTES, len(body))
+        traffic.add(READ_BYTES, len(response.data))
+        # A completion sends its status before it knows the outcome, and a bulk delete reports errors by key.
+        if response.status < 300 and (method != "POST" or b"<Error>" not in response.data):
+            return response
+        code, text = _explain(response)
+        region = response.headers.get("x-amz-bucket-region", route.region)
+        if response.status in (301, 307, 400) and region != route.region:
+            self.access.route(bucket, region=region)
+            raise TransientError(text)
+        if code in _EXPIRED or (method == "HEAD" and response.status in (400, 403)):
+            self.access.reload()
+            if self.access.credentials() != credentials:
+                raise TransientError(text)
+        raise _error_of(response, path)
+
+    def read_range(self, path: str, start: int = 0, end: int | None = None) -> tuple[bytes, Info]:
+        """Return bytes [start, end) of an object, or fewer at its end, and the version that they are from."""
+        headers = {}
+        if start or end is not None:
+            headers["Range"] = f"bytes={start}-{'' if end is None else end - 1}"
+        try:
+            response = self.request("GetObject", path, headers=headers)
+        except OSError as error:
+            if error.errno != errno.ERANGE:
+                raise
+            info = self.file_info(path)
+            if start >= info["size"]:
+                return b"", info
+            response = self.request("GetObject", path)  # SeaweedFS also rejects some ranges that only end too late.
+        data = response.data
+        if "Content-Range" not in response.headers:
+            return data[start:end], _info_of(response, path, size=len(data))
+        size = response.headers["Content-Range"].rpartition("/")[2]
+        return data, _info_of(response, path, size=int(size))
+
+    def file_info(self, path: str) -> Info:
+        response = self.request("HeadObject", path)
+        return _info_of(response, path, size=int(response.headers.get("Content-Length", 0)))
+
+    def list_prefix(self, prefix: str, *, is_flat: bool, page_size: int = 1_000) -> Iterator[Info]:
+        """Yield the entries whose paths start with `prefix`, a page at a time. A flat listing has no directories."""
+        bucket, _, key = prefix.partition("/")
+        query = {"list-type": "2", "prefix": key, "max-keys": str(page_size), "encoding-type": "url"}
+        if not is_flat:
+            query["delimiter"] = "/"
+        while True:
+            page = parse_xml(self.request("ListObjectsV2", bucket, query=query), root="ListBucketResult")
+            decode = unquote_plus if page.findtext("EncodingType") == "url" else str
+            for entry in page.iterfind("CommonPrefixes"):
+                yield _directory_info(f"{bucket}/{decode(entry.findtext('Prefix', ''))[:-1]}")
+            for entry in page.iterfind("Contents"):
+                yield {
+                    "name": f"{bucket}/{decode(entry.findtext('Key', ''))}",
+                    "type": "file",
+                    "size": int(entry.findtext("Size", "")),
+                    "ETag": entry.findtext("ETag"),
+                    "LastModified": entry.findtext("LastModified"),
+                }
+            if page.findtext("IsTruncated") != "true":
+                return
+            token = page.findtext("NextContinuationToken")
+            if not token or token == query.get("continuation-token"):
+                raise OSError(errno.EPROTO, "the server does not continue its listing", prefix)
+            query["continuation-token"] = token
+
+    def delete_many(self, paths: Sequence[str]) -> None:
+        """Delete objects of one bucket, with one request for a thousand. They need not exist."""
+        for start in range(0, len(paths), _DELETED_MAX):
+            batch = paths[start : start + _DELETED_MAX]
+            body = build_xml("Delete", "Object", [{"Key": path.partition("/")[2]} for path in batch])
+            try:
+                self.request("DeleteObjects", batch[0].partition("/")[0], query={"delete": ""}, body=body)
+            except OSError as error:
+                if error.errno not in (errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP):
+                    raise
+                for path in batch:
+                    self.rm_file(path)
+
+    # --- fsspec's interface ------------------------------------------------------------------------------------------
+
+    def info(self, path: str, **_: object) -> Info:
+        path = self._strip_protocol(path)
+        if "/" not in path:
+            self.request("HeadBucket", path)
+            return _directory_info(path)
+        try:
+            return self.file_info(path)
+        except FileNotFoundError:
+            if next(self.list_prefix(f"{path}/", is_flat=False, page_size=1), None) is None:
+                raise
+        return _directory_info(path)
+
+    def ls(self, path: str, detail: bool = True, **_: object) -> list[Info] | list[str]:
+        path = self._strip_protocol(path)
+        entries = list(self.list_prefix(f"{path}/", is_flat=False))
+        if not entries and "/" in path:
+            entries = [self.file_info(path)]
+        return entries if detail else [entry["name"] for entry in entries]
+
+    def find(self, path: str, *, detail: bool = False) -> dict[str, Info] | list[str]:
+        """Return the objects below a directory."""
+        entries = {entry["name"]: entry for entry in self.list_prefix(f"{self._strip_protocol(path)}/", is_flat=True)}
+        return entries if detail else sorted(entries)
+
+    def cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: object) -> bytes:
+        if end is not None and end <= (start or 0):
+            return b""
+        return self.read_range(path, start or 0, end)[0]
+
+    def pipe_file(self, path: str, value: bytes) -> None:
+        self.request("PutObject", path, body=value)
+
+    def rm_file(self, path: str) -> None:
+        with suppress(FileNotFoundError):
+            self.request("DeleteObject", path)
+
+    def rm(self, path: str, recursive: bool = False) -> None:
+        if recursive:
+            self.delete_many(list(self.find(path)))
+        self.rm_file(path)
+
+    def _open(self, path: str, mode: str = "rb", **options: Any) -> AbstractBufferedFile:
+        return _S3File(self, path, mode, **options)
+
+
+class _S3File(AbstractBufferedFile):  # type: ignore[misc]
+    def _initiate_upload(self) -> None:
+        from jobrunner.data.storage.object_store import ManifestStore
+        from jobrunner.data.storage.s3 import S3Store
+
+        is_complete = self.forced
+        self._sink = None if is_complete else ManifestStore(S3Store(self.fs)).stage(self.path, self.path, {})
+
+    def _upload_chunk(self, final: bool = False) -> None:
+        if self._sink is None:
+            self.fs.pipe_file(self.path, self.buffer.getvalue())
+            return
+        self._sink.write(self.buffer.getbuffer())
+        if final:
+            self._sink.sync()
+
+
+def parse_xml(response: urllib3.BaseHTTPResponse, *, root: str = "") -> ElementTree.Element:
+    """Parse a response without its namespace. Raises OSError, also if it does not have the given `root`."""
+    with suppress(ElementTree.ParseError):
+        document = ElementTree.fromstring(response.data.lstrip())
+        for element in document.iter():
+            element.tag = element.tag.rpartition("}")[2]
+        if root in ("", document.tag):
+            return document
+    raise OSError(REMOTE_IO_ERROR, f"the answer does not come from an S3 server: {response.data[:100]!r}")
+
+
+def build_xml(root: str, child: str, entries: Sequence[Mapping[str, str]]) -> bytes:
+    document = ElementTree.Element(root, xmlns="http://s3.amazonaws.com/doc/2006-03-01/")
+    for entry in entries:
+        element = ElementTree.SubElement(document, child)
+        for name, text in entry.items():
+            ElementTree.SubElement(element, name).text = text
+    # A parser would turn a literal carriage return into a line feed, which names another object.
+    return ElementTree.tostring(document, "unicode").replace("\r", "&#13;").encode()
+
+
+def _explain(response: urllib3.BaseHTTPResponse) -> tuple[str, str]:
+    """Return the error code of a failed request, or "", and a description."""
+    try:
+        document = parse_xml(response)
+    except OSError:
+        return "", f"{response.status} {response.reason}"
+    code = document.findtext(".//Code", "")
+    return code, f"{response.status} {code}: {document.findtext('.//Message', '')}".rstrip(": .")
+
+
+def _error_of(response: urllib3.BaseHTTPResponse, path: str) -> OSError:
+    code, text = _explain(response)
+    if response.status in TRANSIENT_STATUSES or code in _TRANSIENT:
+        is_busy = response.status in BUSY_STATUSES or code == "SlowDown"
+        return TransientError(text, is_busy=is_busy, retry_after=response.headers.get("Retry-After"))
+    if code in _EXPIRED or code == "AccessDenied":
+        return OSError(errno.EACCES, text, path)
+    if code in _UNSUPPORTED:
+        return OSError(errno.EINVAL, text, path)
+    return OSError(_ERRNOS.get(response.status, REMOTE_IO_ERROR), text, path)
+
+
+def _info_of(response: urllib3.BaseHTTPResponse, path: str, *, size: int) -> Info:
+    modified = response.headers.get("Last-Modified")
+    return {
+        "name": path,
+        "type": "file",
+        "size": size,
+        "ETag": response.headers.get("ETag", ""),
+        "LastModified": modified and parsedate_to_datetime(modified),
+    }
+
+
+def _directory_info(path: str) -> Info:
+    return {"name": path, "type": "directory", "size": 0}

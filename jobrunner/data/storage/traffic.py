@@ -1,0 +1,133 @@
+"""What this process has asked of remote stores, and the threads that send requests in the background."""
+
+import os
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from queue import Empty, SimpleQueue
+from typing import Any, Generic, TypeVar
+
+T = TypeVar("T")
+
+REQUESTS_MAX = 64  # Concurrent requests of one process.
+REQUESTS = "storage.requests"
+RETRIES = "storage.retries"
+READ_BYTES = "storage.read_bytes"
+WRITTEN_BYTES = "storage.written_bytes"
+WAIT_MS = "storage.wait_ms"
+
+REQUEST_THREAD = "storage-request"
+_IDLE_S = 1.0
+
+
+class TrafficMeter:
+    """Counters that only grow. `WAIT_MS` is the time in which any thread but a background one waited for a store."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._lock = threading.Lock()
+        self._counts = Counter[str]()
+        self._waiters = 0
+        self._waiting_since = 0.0
+
+    def add(self, name: str, amount: int = 1) -> None:
+        with self._lock:
+            self._counts[name] += amount
+
+    def counts(self) -> Counter[str]:
+        with self._lock:
+            return self._counts.copy()
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        if threading.current_thread().name == REQUEST_THREAD:
+            yield
+            return
+        with self._lock:
+            if not self._waiters:
+                self._waiting_since = time.monotonic()
+            self._waiters += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._waiters -= 1
+                if not self._waiters:
+                    self._counts[WAIT_MS] += round((time.monotonic() - self._waiting_since) * 1000)
+
+
+class BackgroundCall(Generic[T]):
+    """A call that starts as soon as one of `REQUESTS_MAX` threads is free. Callers limit how many they create."""
+
+    def __init__(self, call: Callable[[], T]) -> None:
+        self._call = call
+        self._future = Future[T]()
+        self._claim = threading.Lock()  # Acquired by the thread that makes the call, and never released.
+        _threads.submit(self)
+
+    def run(self) -> None:
+        if not self._claim.acquire(blocking=False):
+            return
+        try:
+            self._future.set_result(self._call())
+        except BaseException as error:  # `result` raises it.
+            self._future.set_exception(error)
+
+    def result(self) -> T:
+        """Wait for the result. This thread makes the call if none has begun it, so nested calls cannot deadlock."""
+        if self._future.done():
+            return self._future.result()
+        with traffic.waiting():
+            self.run()
+            return self._future.result()
+
+    def cancel(self) -> None:
+        """Prevent the call unless it has begun."""
+        if self._claim.acquire(blocking=False):
+            self._future.cancel()
+
+
+class _RequestThreads:
+    """Daemon threads that end when idle. Those of ThreadPoolExecutor would delay Ctrl-C until their retries end."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._lock = threading.Lock()
+        self._calls = SimpleQueue[BackgroundCall[Any]]()
+        self._unfinished = 0
+        self._count = 0
+
+    def submit(self, call: BackgroundCall[Any]) -> None:
+        with self._lock:
+            self._calls.put(call)
+            self._unfinished += 1
+            if self._count >= min(self._unfinished, REQUESTS_MAX):
+                return
+            self._count += 1
+        threading.Thread(target=self._work, name=REQUEST_THREAD, daemon=True).start()
+
+    def _work(self) -> None:
+        while True:
+            try:
+                self._calls.get(timeout=_IDLE_S).run()
+            except Empty:
+                with self._lock:
+                    if self._count > self._unfinished:
+                        self._count -= 1
+                        return
+            else:
+                with self._lock:
+                    self._unfinished -= 1
+
+
+traffic = TrafficMeter()
+_threads = _RequestThreads()
+os.register_at_fork(after_in_child=traffic.reset)
+os.register_at_fork(after_in_child=_threads.reset)
