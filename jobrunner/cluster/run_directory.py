@@ -18,6 +18,7 @@ import stat
 import tempfile
 import time
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import msgspec
@@ -33,6 +34,7 @@ from jobrunner.support.system.files import remove_tree, write_atomically
 from jobrunner.support.system.portability import process_alive
 
 PREFIX = "jobrunner-"
+_RESULT_PREFIX = f"{PREFIX}result-"
 TEMPORARY = "temporary"
 _ENDING_S = 10.0  # A killed run's processes briefly outlive the command.
 _POLL_S = 0.05
@@ -121,10 +123,10 @@ def save_killed_runs(limits: ResumeSection) -> None:
                 save_finished(path, limits)
 
 
-def killed_runs() -> list[Path]:
+def killed_runs(prefix: str = PREFIX) -> list[Path]:
     """Return the directories of this user's killed runs."""
     killed = []
-    for path in sorted(Path(tempfile.gettempdir()).glob(f"{PREFIX}*")):
+    for path in sorted(Path(tempfile.gettempdir()).glob(f"{prefix}*")):
         with _locked_if_killed(path) as is_killed:
             if is_killed:
                 killed.append(path)
@@ -218,11 +220,26 @@ def is_temporary_output(url: str) -> bool:
 @contextlib.contextmanager
 def temporary_output() -> Iterator[str]:
     """Yield a temporary output directory for a job whose result is printed or collected."""
-    directory = Path(tempfile.mkdtemp(prefix=f"{PREFIX}result-"))
+    with held_directory() as directory:
+        yield os.path.join(directory, "out")
+
+
+@cache
+def _delete_killed_results() -> None:
+    """Run once in each process, which may never start the cluster that would delete them."""
+    for path in killed_runs(_RESULT_PREFIX):
+        delete_killed_run(path)
+
+
+@contextlib.contextmanager
+def held_directory() -> Iterator[Path]:
+    """Yield a temporary directory, which a later run deletes if this process is killed."""
+    _delete_killed_results()
+    directory = Path(tempfile.mkdtemp(prefix=_RESULT_PREFIX))
     held = hold(directory)
     try:
         mark_temporary(directory)
-        yield os.path.join(directory, "out")
+        yield directory
     finally:
         shutil.rmtree(directory, ignore_errors=True)
         os.close(held)

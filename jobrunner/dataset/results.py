@@ -37,14 +37,15 @@ from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
 from jobrunner.dataset.scans.factory import may_know_columns
 from jobrunner.dataset.scans.interface import UnreadableSourceError
+from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_cluster, scanned_bytes, unscanned_bytes
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.protocol.client import NO_ACCESS_ERROR
 from jobrunner.protocol.run_options import (
     CollectOptions,
+    RunOptions,
     TaskOptions,
     WriteOptions,
     check_names,
-    declared,
     select_options,
 )
 from jobrunner.support.error_text import counted
@@ -90,6 +91,13 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
     return expecting_run(options, preload)
 
 
+def _expecting_query(root: Node, options: CollectOptions) -> AbstractContextManager[None]:
+    check_names(CollectOptions, options)
+    if needs_cluster(root, options) or looks_large(reads_of(root)):
+        return _expecting_run(root, options)
+    return nullcontext()
+
+
 class Runs:
     """The runs of one dataset. It remembers the last one, for `explain`."""
 
@@ -108,17 +116,17 @@ class Runs:
             return result
 
     def count(self, options: CollectOptions) -> int:
-        with _expecting_run(self._node, options):
+        with _expecting_query(self._node, options):
             plan = _resolved(self._node, options, CollectOptions)
             compiled = compile_plan(plan, "count", "lines")
             return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
 
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
-        with _expecting_run(self._node, options):
+        with _expecting_query(self._node, options):
             return self._records(_resolved(node, options, CollectOptions), options)
 
     def to_arrow(self, options: CollectOptions) -> pa.Table:
-        with _expecting_run(self._node, options):
+        with _expecting_query(self._node, options):
             return self._table(_resolved(self._node, options, CollectOptions), options)
 
     def first_rows(self, node: LimitNode, options: CollectOptions) -> pa.Table | list[object]:
@@ -171,7 +179,10 @@ class Runs:
         job = Job.from_graph(compiled.graph, **select_options(TaskOptions, options))
         with output as url:
             try:
-                result = _run(job, {**options, "output": url})
+                if needs_cluster(self._node, options):
+                    result = _run(job, {**options, "output": url})
+                else:
+                    result = _run_by_size(job, compiled.optimized, {**options, "output": url})
             except TaskError as error:
                 is_unshared = error.fields.get("kind") == NO_ACCESS_ERROR and str(url) in error.message
                 if is_unshared and not options.get("output"):
@@ -193,10 +204,27 @@ class Runs:
         return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
 
 
+def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobResult:
+    """Run a query in this process if it is small, and otherwise on an embedded cluster."""
+    from jobrunner.client.launch.run import run_query
+
+    unscanned = [node for node in reads_of(plan.root) if node not in plan.scans]
+    spare_bytes = SMALL_BYTES_MAX - scanned_bytes(plan)
+    if spare_bytes < 0 or looks_large(unscanned):
+        return _run(job, options)
+    if not unscanned:  # It is certain to run here, where further tasks would only take turns.
+        options = {"mappers": 1, **options, "slots": 1}
+    return run_query(job, _run_options(job, options), lambda inputs: unscanned_bytes(job, inputs) <= spare_bytes)
+
+
 def _run(job: Job, options: dict[str, Any]) -> JobResult:
+    return job.run(**_run_options(job, options))
+
+
+def _run_options(job: Job, options: dict[str, Any]) -> RunOptions:
     if options.get("reducers") and not (job.graph.has_reduce or job.graph.logical_plan):
         del options["reducers"]  # Whether a join needs a shuffle is not the caller's concern.
-    return job.run(**{name: value for name, value in options.items() if name not in declared(TaskOptions)})
+    return select_options(RunOptions, options)
 
 
 def _is_scan(node: LimitNode) -> bool:

@@ -8,19 +8,17 @@ There are no masters and no retries. The input, the shuffle and the commit are t
 
 import bdb
 import logging
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from pathlib import Path
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import msgspec
 
-from jobrunner.client.remote.upload import sentinel
 from jobrunner.client.submission.planning_lock import exclusive
-from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.preparation import prepare, sentinel
 from jobrunner.client.submission.repeats import unless_repeated
+from jobrunner.cluster.run_directory import held_directory
 from jobrunner.commit.committer import OutputCommitter, retract_job
 from jobrunner.commit.directory.disk import RetryPolicy
 from jobrunner.commit.manifest import record_of, report_of
@@ -97,8 +95,12 @@ class LocalJob:
 
         Raises Fatal where the masters would fail the job, and SpecError if a task leaves state behind.
         """
-        with tempfile.TemporaryDirectory(prefix="jobrunner-inline-") as home:
-            attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), Path(home), storage=storage)
+        with held_directory() as home:
+            attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), home, storage=storage)
+            if plan.is_small_query:  # Isolation would also undo what the user's other threads do meanwhile.
+                with new_slot():
+                    self._run_stages(attempts.run, attempts.tasks_of, plan)
+                return
             if self._job.keeps_processes:
                 with self._isolation.process(), new_slot():
                     self._run_stages(attempts.run, attempts.tasks_of, plan)
@@ -173,6 +175,12 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
     with unless_repeated(request, settings), _sample_isolated(request.graph):
         built = prepare(request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
+    return run_planned(built, settings)
+
+
+@exclusive()
+def run_planned(built: BuiltJob, settings: Settings) -> JobStatus:
+    """Run a job that keeps no finished work, and return its final status. Raises the errors of a commit."""
     local = LocalJob(built.graph, snapshot_of(built.graph), built.blobs[built.plan.code])
     committer = committer_for(built.plan)
     # On a cluster, the masters repeat a step that raises OSError.
@@ -206,11 +214,13 @@ def _sample_isolated(job: JobGraph) -> Iterator[None]:
 
 def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError | None:
     try:
-        with local.entered():
+        with nullcontext() if plan.is_small_query else local.entered():
             local.run(plan)
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # SystemExit also fails an attempt.
+        if plan.is_small_query and not isinstance(error, Exception):  # A signal handler has raised it.
+            raise
         if isinstance(original_error(error), bdb.BdbQuit):
             raise KeyboardInterrupt("the debugger was quit; nothing was written") from None
         failure = describe_failure(error)

@@ -31,7 +31,6 @@ from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.support.settings.structs import ClusterSection, Settings
 
 if TYPE_CHECKING:
-    from jobrunner.cluster.embedded import EmbeddedCluster
     from jobrunner.cluster.job_cluster import JobCluster
     from jobrunner.cluster.ray.job import RayJobCluster, RayRequest
     from jobrunner.engine.planner.build import BuiltJob
@@ -44,9 +43,7 @@ _POLL_S = 0.05
 _TOO_LATE = "too late"
 
 
-def prepare_embedded(
-    cluster: "EmbeddedCluster", request: JobRequest, settings: Settings, *, workers: int, slots: int
-) -> "BuiltJob":
+def prepare_embedded(request: JobRequest, settings: Settings, *, workers: int, slots: int) -> "BuiltJob":
     """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or IdleRun."""
     kept = partial(_cached_work, settings)
     modules = len(sys.modules)
@@ -55,8 +52,6 @@ def prepare_embedded(
     if len(sys.modules) > modules:
         gc.freeze()  # Planning can import large libraries, such as PyIceberg, whose collection would delay the exit.
     _check_fits(built, settings, workers=workers, slots=slots)
-    cluster.begin_job(request.job, built.plan.output.url)
-    cluster.wait_for_masters()
     return built
 
 

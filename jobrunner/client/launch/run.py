@@ -4,6 +4,7 @@
              ├─ inline              plan ─► run each task here ─► commit
              ├─ Ray                 plan, and start a cluster ─► send ─► wait ─► stop
              └─ embedded            fork ─► start a cluster, and meanwhile import and plan ─► send ─► wait ─► stop
+    run_query                       plan ─► as inline if it is small, and otherwise as embedded
 
 An embedded cluster is forked before this process has an event loop, threads or the user's code. So this module imports
 nearly everything lazily, and takes the job and the settings as functions, to call them as late as possible.
@@ -12,7 +13,7 @@ nearly everything lazily, and takes the job and the settings as functions, to ca
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING
@@ -39,7 +40,9 @@ if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
     from jobrunner.client.remote.handle import JobHandle, JobResult
     from jobrunner.engine.graph.stages import JobDefinition, JobGraph
+    from jobrunner.engine.planner.build import BuiltJob
     from jobrunner.engine.planner.request import JobRequest
+    from jobrunner.support.spec.plan_values import PlannedInput
 
 # The options that cannot be given together with the first one.
 _EXCLUDED = {
@@ -86,7 +89,26 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
 def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
     """Implement `Job.run`."""
     with expecting_run(given):
-        return _run_from_python(job, given)
+        return _result(run_job(_python_launch(job, given), _notebook_progress))
+
+
+def run_query(
+    job: "JobDefinition", given: RunOptions, is_small: "Callable[[Sequence[PlannedInput]], bool]"
+) -> "JobResult":
+    """Run a job without a user's function here if its input `is_small`, and otherwise on an embedded cluster."""
+    from jobrunner.client.launch.inline import run_planned
+    from jobrunner.client.submission.preparation import prepare
+    from jobrunner.protocol.host import default_slots
+
+    launch = _python_launch(job, given)
+    options = resolve_options(LaunchOptions, launch.options)
+    settings = launch.load_settings()
+    request = msgspec.structs.replace(launch.load_job(), is_small=is_small)
+    built = prepare(request, settings, slots=partial(default_slots, settings, slots=options["slots"]), one_host=True)
+    if built.plan.is_small_query:
+        return _result(Outcome(run_planned(built, settings)))
+    launch = msgspec.structs.replace(launch, load_job=lambda: request)
+    return _result(_run_embedded(launch, options, _notebook_progress, built))
 
 
 @contextmanager
@@ -101,25 +123,34 @@ def expecting_run(given: Mapping[str, object], preload: Sequence[str] = ()) -> I
         yield
 
 
-def _run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
-    from jobrunner.client.remote.client import Client
-    from jobrunner.client.remote.handle import result_for_python
-    from jobrunner.client.remote.notebook import notebook_progress
+def _python_launch(job: "JobDefinition", given: RunOptions) -> Launch:
     from jobrunner.client.submission.preparation import make_request
     from jobrunner.support.settings.loader import checked_settings
 
     check_names(RunOptions, given)
     connect = None
     if (directory := given.get("cluster")) is not None:
+        from jobrunner.client.remote.client import Client
+
         connect = partial(Client.from_dir, directory, settings=given.get("settings"))
-    launch = Launch(
+    return Launch(
         options=select_options(LaunchOptions, given),
         load_settings=partial(checked_settings, given.get("settings")),
         connect=connect,
         load_job=lambda: make_request(job, **select_options(SubmitOptions, given)),
         forks_tasks=partial(_needs_own_hash_seed, job.graph),
     )
-    outcome = run_job(launch, lambda started: nullcontext(notebook_progress()))
+
+
+def _notebook_progress(started: RunStart) -> AbstractContextManager[OnStatus | None]:
+    from jobrunner.client.remote.notebook import notebook_progress
+
+    return nullcontext(notebook_progress())
+
+
+def _result(outcome: Outcome) -> "JobResult":
+    from jobrunner.client.remote.handle import result_for_python
+
     return result_for_python(outcome.status, outcome.cluster_options, is_resumable=outcome.is_resumable)
 
 
@@ -189,7 +220,9 @@ def _run_on_ray(launch: Launch, progress: Progress) -> Outcome:
             return run_built(cluster, built, on_status)
 
 
-def _run_embedded(launch: Launch, options: LaunchOptions, progress: Progress) -> Outcome:
+def _run_embedded(
+    launch: Launch, options: LaunchOptions, progress: Progress, built: "BuiltJob | None" = None
+) -> Outcome:
     from jobrunner.cluster.embedded import prefork_embedded
 
     with exclusive():  # The workers inherit the working directory.
@@ -210,7 +243,9 @@ def _run_embedded(launch: Launch, options: LaunchOptions, progress: Progress) ->
         request = launch.load_job()
         from jobrunner.client.launch.job_cluster import prepare_embedded, run_built
 
-        built = prepare_embedded(cluster, request, settings, workers=workers, slots=slots)
+        built = built or prepare_embedded(request, settings, workers=workers, slots=slots)
+        cluster.begin_job(request.job, built.plan.output.url)
+        cluster.wait_for_masters()
         with progress(RunStart(request, cluster)) as on_status:
             return run_built(cluster, built, on_status)
 

@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import TYPE_CHECKING
 
-from jobrunner.client.remote.cluster_connection import ClusterConnection
 from jobrunner.commit.open_output import open_output
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.urls import compression_of
@@ -34,6 +34,9 @@ from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, Jobrunner
 from jobrunner.support.ids import JobId, RecordPosition, TaskId
 from jobrunner.support.spec.file_counts import BAD_RECORDS, closing_lines
 from jobrunner.support.spec.params import unread_warnings
+
+if TYPE_CHECKING:
+    from jobrunner.client.remote.cluster_connection import ClusterConnection
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +107,7 @@ class JobHandle:
     Use `client.job(ID)` to get a handle for a previously submitted job.
     """
 
-    def __init__(self, connection: ClusterConnection, job: JobId) -> None:
+    def __init__(self, connection: "ClusterConnection", job: JobId) -> None:
         self.id = job
         self._connection = connection
 

@@ -4,10 +4,8 @@ submit ─┬─ submission.prepare ──► BuiltJob
         └─ send ──► JobHandle
 """
 
-import contextlib
 import io
 import logging
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, BinaryIO, Protocol
 
 import msgspec
@@ -15,10 +13,9 @@ import msgspec
 from jobrunner.client.remote.cluster_connection import ClusterConnection
 from jobrunner.client.remote.handle import CLEAN_UP_S, ENDED, JobHandle
 from jobrunner.client.submission.idle_runs import IdleRun
-from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.preparation import prepare, sentinel
 from jobrunner.client.submission.repeats import locate_output, unless_repeated
 from jobrunner.data.storage.blobs import open_blob
-from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.client import (
     GetJob,
@@ -34,7 +31,7 @@ from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.transfer import BlobId
 from jobrunner.protocol.status import JobList, JobStatus
-from jobrunner.support.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
+from jobrunner.support.errors import OutputBusy, Refused, Unknown, UnknownJob
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import Hash, JobId
 from jobrunner.support.settings.structs import Settings
@@ -42,7 +39,6 @@ from jobrunner.support.settings.structs import Settings
 if TYPE_CHECKING:
     from jobrunner.engine.planner.build import BuiltJob
     from jobrunner.engine.resume.submitter.resumption import KeptWork
-    from jobrunner.support.spec.plan_values import CommitPlan
 
 logger = logging.getLogger(__name__)
 
@@ -161,29 +157,6 @@ def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWith
 
 
 # --- submit -----------------------------------------------------------------------------------------------------------
-
-
-@contextlib.contextmanager
-def sentinel(plan: "CommitPlan") -> Iterator[None]:
-    """Write the sentinel with which workers verify that they see the same output (see commit/directory/paths.py).
-
-    Job cleanup deletes the sentinel, unless the body raises a definite rejection. Raises SpecError if writing fails.
-    """
-    from jobrunner.commit.registry import committer_for
-
-    committer = committer_for(plan)
-    try:
-        committer.write_sentinel()
-    except OSError as error:
-        reason = shown_url(error.strerror or str(error))
-        raise SpecError(f"output: cannot write to {shown_url(plan.output.url)}: {reason}") from error
-    try:
-        yield
-    except JobrunnerError as error:
-        if not isinstance(error, Unknown):
-            with contextlib.suppress(OSError):
-                committer.delete_sentinel()
-        raise
 
 
 def _submit_uploaded(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> SubmitResponse:

@@ -10,6 +10,7 @@ Most imports are lazy: commands that submit no job do not need them, and in `job
 startup.
 """
 
+import contextlib
 import getpass
 import logging
 import os
@@ -17,7 +18,7 @@ import re
 import secrets
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache
 from itertools import chain
 from typing import TYPE_CHECKING, Unpack, cast
@@ -46,7 +47,7 @@ from jobrunner.protocol.run_options import SubmitOptions, check_utf8, parse_urls
 from jobrunner.protocol.secret_masking import program_command
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.error_text import shown_value
-from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.support.errors import JobrunnerError, SpecError, Unknown
 from jobrunner.support.ids import new_job_id
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import refuse_read_outside
@@ -146,7 +147,10 @@ def prepare(
 
     snapshot = snapshot_of(graph)
     bundle = pack_job(graph, spools, snapshot=snapshot, bytes_max=settings.limits.job_bytes_max)
-    resumption.read_code(graph, snapshot, bundle)
+    has_user_classes = bool(snapshot.classes)  # Even without a function, a task may call the methods of items.
+    is_small_query = request.is_small is not None and not has_user_classes and request.is_small(division.files)
+    if not is_small_query:
+        resumption.read_code(graph, snapshot, bundle)
 
     reducers = request.options["reducers"] or 0
     if graph.has_reduce and not reducers:
@@ -159,9 +163,11 @@ def prepare(
     if graph.has_reduce and not request.options["reducers"]:
         shuffling = msgspec.structs.replace(shuffling, slots=planned_slots())
 
-    code = ShippedCode(bundle=bundle, spools=spools, seeds=draw_seeds())
+    code = ShippedCode(bundle=bundle, spools=spools, seeds=() if is_small_query else draw_seeds())
     plan = resumption.complete(build_plan(request, settings, target, division, code, shuffling))
-    if len(plan.inputs) + len(plan.splits) > settings.limits.plan_entries_max:
+    if is_small_query:
+        plan = msgspec.structs.replace(plan, is_small_query=True)
+    elif len(plan.inputs) + len(plan.splits) > settings.limits.plan_entries_max:
         from jobrunner.client.submission.stored_listing import with_stored_listing
 
         plan = with_stored_listing(plan, spools)
@@ -351,6 +357,29 @@ def _check_partitioning(graph: JobGraph, url: str) -> None:
     dropped = [name for (output, key), name in old.items() if list(path_columns(key)) != columns.get(output)]
     if dropped:
         raise SpecError(f"output: {describe_dropped(shown_url(url), dropped)}")
+
+
+@contextlib.contextmanager
+def sentinel(plan: "JobPlan") -> Iterator[None]:
+    """Write the sentinel with which workers verify that they see the same output (see commit/directory/paths.py).
+
+    Job cleanup deletes the sentinel, unless the body raises a definite rejection. Raises SpecError if writing fails.
+    """
+    from jobrunner.commit.registry import committer_for
+
+    committer = committer_for(plan)
+    try:
+        committer.write_sentinel()
+    except OSError as error:
+        reason = shown_url(error.strerror or str(error))
+        raise SpecError(f"output: cannot write to {shown_url(plan.output.url)}: {reason}") from error
+    try:
+        yield
+    except JobrunnerError as error:
+        if not isinstance(error, Unknown):
+            with contextlib.suppress(OSError):
+                committer.delete_sentinel()
+        raise
 
 
 def _resumption(

@@ -42,6 +42,7 @@ _SHOWN_COLUMNS = 40
 class CompiledPlan(msgspec.Struct, frozen=True):
     graph: JobGraph
     notes: Mapping[str, Sequence[str]]  # For each stage, the lines that `explain` adds.
+    optimized: ResolvedPlan
 
 
 @storage_errors("input")
@@ -72,7 +73,7 @@ def compile_plan(
         stages.builder.write(stage, format=format, schema=schema)
     graph = msgspec.structs.replace(stages.builder.build(), recipe=summary(plan.root))
     check_loop_variables(graph.user_functions())
-    return CompiledPlan(graph, stages.notes)
+    return CompiledPlan(graph, stages.notes, compiler.plan)
 
 
 def _in_parts(compiler: Compiler, parts: int | None, *, is_collected: bool) -> Branches:

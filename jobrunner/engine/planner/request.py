@@ -1,6 +1,6 @@
 """JobRequest: one run of a stage graph. `client.submission.preparation.make_request` validates and creates it."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -11,7 +11,7 @@ from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.job_key import JobKey
-from jobrunner.support.spec.plan_values import NewFiles
+from jobrunner.support.spec.plan_values import NewFiles, PlannedInput
 
 if TYPE_CHECKING:
     from jobrunner.protocol.run_options import SubmitOptions
@@ -32,6 +32,8 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     command: str  # Displayed by `status`, so it has no secrets.
     new_files: NewFiles | None = None  # Those of incremental sources, once `prepare` has found them.
     is_printed: bool = False  # The output is temporary: the caller prints or returns its records.
+    # Set for a query that calls none of the user's functions. It runs in the submitter if this holds for its input.
+    is_small: Callable[[Sequence[PlannedInput]], bool] | None = None
 
     def sources(self) -> Iterator[tuple[tuple[str, ...], InputFormat]]:
         """Yield the URLs and the format of each source."""

@@ -61,7 +61,8 @@ class StageCode(msgspec.Struct, frozen=True):
         storage: TaskStorage = FILES,
     ) -> MapResult | OutputResult:
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
-        seed_task(run.start.attempt.task, self.plan.seeds)
+        if not self.plan.is_small_query:
+            seed_task(run.start.attempt.task, self.plan.seeds)
         pickle_by_value(is_on=self.reuse_processes)
         if self.plan.resume is None or storage is not FILES:
             return self._compute(run, progress, tracker, storage)

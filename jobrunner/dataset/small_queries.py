@@ -1,0 +1,101 @@
+"""The rule by which a query runs in the calling process: it needs nothing from a cluster, and it reads little.
+
+A source with a schema is measured when the query is compiled. Any other is measured in the job's plan, so that it is
+listed only once.
+"""
+
+import glob
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+
+from jobrunner.client.job import Job
+from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.data.formats.registry import input_format, is_built_in, is_database
+from jobrunner.data.formats.values.arrow_data import ArrowData
+from jobrunner.data.formats.values.items import Items
+from jobrunner.data.storage.urls import compression_of, is_local, local_path
+from jobrunner.dataset.plan import Node, ReadNode, reads_of, topological
+from jobrunner.dataset.planning.estimates import RECORDS_MAX
+from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.scans.interface import PrunedSource
+from jobrunner.engine.functions.context import IN_TASK
+from jobrunner.protocol.run_options import CollectOptions, parse_urls
+from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile, PlannedInput
+
+SMALL_BYTES_MAX = 32 << 20  # One CPU processes this much in about the time that a cluster takes to start.
+_LARGE = SMALL_BYTES_MAX + 1
+_FILE_BYTES = 8 << 10  # The work of opening a file.
+_COMPRESSION_RATIO = 4
+_LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_error_rate", "name"}
+_CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")
+
+
+@exclusive()  # IN_TASK is also set while another thread runs a task.
+def needs_cluster(root: Node, options: CollectOptions) -> bool:
+    """Return whether a query must run where its options say, however little it reads. Raises SpecError."""
+    given = {name for name, value in options.items() if value is not None}
+    if given - _LOCAL_OPTIONS or IN_TASK in os.environ or any(node.functions for node in topological(root)):
+        return True
+    for node in reads_of(root):
+        format = input_format(node.source.format)
+        if is_database(format) or not (is_built_in(format) or type(format) in (Items, ArrowData)):
+            return True
+    settings = resolve_settings(options.get("settings"))
+    has_changes = any(getattr(settings, name) != getattr(Settings(), name) for name in _CLUSTER_SECTIONS)
+    return has_changes or bool(settings.output.external_lock)
+
+
+def looks_large(reads: Iterable[ReadNode]) -> bool:
+    """Return whether the items and local files of these sources are too many to read whole. It imports no Arrow."""
+    size = 0
+    for node in reads:
+        if isinstance(node.source.format, Items) and len(node.source.format.items) > RECORDS_MAX:
+            return True
+        for path in _local_paths(node):
+            with suppress(OSError):  # Planning reports it.
+                size += _FILE_BYTES + os.path.getsize(path)
+            if size > SMALL_BYTES_MAX:
+                return True
+    return False
+
+
+def _local_paths(node: ReadNode) -> Iterator[str]:
+    for url in filter(is_local, parse_urls("input", node.source.urls)):
+        for match in glob.iglob(local_path(url)):
+            yield match
+            for directory, _, names in os.walk(match):
+                yield from (os.path.join(directory, name) for name in names)
+
+
+def scanned_bytes(plan: ResolvedPlan) -> int:
+    """Return the bytes that an optimized plan reads of its sources with a schema."""
+    return sum(_source_bytes(plan.pruned_source(node)) for node in reads_of(plan.root) if node in plan.scans)
+
+
+def _source_bytes(source: PrunedSource) -> int:
+    opening_bytes = source.files * _FILE_BYTES
+    if opening_bytes > SMALL_BYTES_MAX:
+        return _LARGE
+    if source.size is not None:
+        return opening_bytes + max(source.size.bytes, source.size.rows)  # A count reads no column.
+    if listing := input_format(source.input.format).scan_listing:
+        return sum(map(_input_bytes, listing.files))
+    return _LARGE
+
+
+def unscanned_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
+    """Return the bytes that a planned job reads of its sources without a schema."""
+    is_scanned = [source.format.underlying is not source.format for source in job.graph.sources]
+    return sum(_input_bytes(one) for one in inputs if not is_scanned[one.source])
+
+
+def _input_bytes(one: PlannedInput) -> int:
+    if not isinstance(one, InputFile):
+        return _LARGE if one.is_stored else len(one.data) + one.data_bytes
+    if one.bytes == UNSIZED:
+        return _LARGE
+    ratio = _COMPRESSION_RATIO if compression_of(one.url) else 1
+    return _FILE_BYTES + max(one.data_bytes, ratio * one.bytes)

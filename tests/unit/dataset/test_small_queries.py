@@ -1,0 +1,179 @@
+"""Which queries run in the calling process, and what they leave untouched there."""
+
+import asyncio
+import gzip
+import os
+import random
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import fsspec
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import jobrunner as jr
+from jobrunner.client.launch import run
+from jobrunner.dataset import results
+from jobrunner.engine.functions.context import IN_TASK
+from jobrunner.engine.runtime import job_code
+from jobrunner.engine.runtime.map_task import run_map
+
+
+class ClusterStarted(Exception):
+    pass
+
+
+class Point(NamedTuple):
+    x: int
+
+
+@pytest.fixture(autouse=True)
+def _no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*arguments: object) -> None:
+        raise ClusterStarted
+
+    monkeypatch.setattr(run, "_run_embedded", refuse)
+    monkeypatch.setattr(results, "SMALL_BYTES_MAX", 100_000)
+
+
+def numbers() -> Any:
+    return jr.from_arrow(pa.table({"x": [2, 0, 1]}))
+
+
+def test_each_result_needs_no_cluster(capsys: pytest.CaptureFixture[str]) -> None:
+    rows = numbers().sort("x")
+    assert rows.count(cluster=None) == 3
+    assert rows.take(1) == [{"x": 0}]
+    assert rows.collect() == rows.to_arrow().to_pylist() == [{"x": 0}, {"x": 1}, {"x": 2}]
+    rows.show()
+    assert "int64" in capsys.readouterr().out
+    assert jr.from_items([1, 1]).distinct().collect() == [1]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"slots": 1}, {"inline": False}, {"memory": "1GiB"}, {"resume": True}, {"settings": {"worker.slots": 1}}],
+)
+def test_options_ask_for_cluster(options: dict[str, Any]) -> None:
+    with pytest.raises(ClusterStarted):
+        numbers().count(**options)
+
+
+def test_user_code_needs_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    for rows in (numbers().map(str), numbers().sort(len), jr.from_items([Point(1)])):
+        with pytest.raises(ClusterStarted):
+            rows.collect()
+    monkeypatch.setenv(IN_TASK, "1")
+    with pytest.raises(ClusterStarted):
+        numbers().count()
+
+
+def test_only_needed_partitions_and_columns_count(tmp_path: Path) -> None:
+    table = pa.table({"day": [*range(8)] * 1_500, **dict.fromkeys("abcdefgh", [1] * 12_000)})
+    pq.write_to_dataset(table, tmp_path, partition_cols=["day"])
+    rows = jr.read_parquet(tmp_path)
+    day = rows.filter(jr.col("day") == 1)
+    assert day.aggregate(a=jr.Sum("a")).collect() == [{"a": 1_500}]
+    for large in (day, rows.select("a")):
+        with pytest.raises(ClusterStarted):
+            large.collect()
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        {"large": b"line\n" * 20_000},
+        {"large.gz": gzip.compress(b"line\n" * 6_000, compresslevel=0)},
+        dict.fromkeys("abcdefghijklm", b"line\n"),
+    ],
+)
+def test_remote_files_without_schema_are_measured(tmp_path: Path, more: dict[str, bytes]) -> None:
+    store = fsspec.filesystem("memory")
+    url = f"memory://{tmp_path.name}"
+    store.pipe(f"{url}/small", b"line\n")
+    assert jr.read_text(url).count() == 1
+    store.pipe({f"{url}/{name}": data for name, data in more.items()})
+    with pytest.raises(ClusterStarted):
+        jr.read_text(url).count()
+    store.rm(url, recursive=True)
+
+
+def test_errors_and_warnings_are_those_of_a_job(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(jr.TaskError, match="zero") as caught:
+        numbers().select(y=1 / jr.col("x")).collect()
+    assert "the record was {'x': 0}" in caught.value.__notes__
+    (tmp_path / "a.jsonl").write_text('{"x": 1}\n{\n')
+    assert jr.read_json(tmp_path).count(settings={"input.bad_records": "skip"}) == 1
+    assert "a.jsonl" in caplog.text
+
+
+@pytest.mark.parametrize("interrupt", [KeyboardInterrupt, SystemExit])
+def test_interrupt_leaves_no_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interrupt: type[BaseException]
+) -> None:
+    def interrupted(*arguments: object, **keywords: object) -> None:
+        raise interrupt
+
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(job_code, "run_map", interrupted)
+    with pytest.raises(interrupt):
+        numbers().count()
+    assert not list(tmp_path.iterdir())
+
+
+def test_changes_by_other_threads_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+    drawn = []
+
+    def meanwhile(*arguments: Any, **keywords: Any) -> object:
+        drawn.append(random.random())
+        monkeypatch.setenv("SET_MEANWHILE", "1")
+        return run_map(*arguments, **keywords)
+
+    monkeypatch.setattr(job_code, "run_map", meanwhile)
+    twin = random.Random()
+    twin.setstate(random.getstate())
+    numbers().count()
+    assert [*drawn, random.random()] == [twin.random(), twin.random()]
+    assert "SET_MEANWHILE" in os.environ
+
+
+def test_threads_with_event_loops() -> None:
+    async def cell(count: int) -> int:
+        return jr.from_items(range(count)).distinct().count()
+
+    with ThreadPoolExecutor(3) as pool:
+        assert list(pool.map(asyncio.run, map(cell, range(6)))) == list(range(6))
+
+
+_PROGRAM = """
+import gc, logging, os, random, signal, sys, threading, warnings
+import numpy.random, pyarrow as pa, pyarrow.compute, jobrunner as jr
+
+def state():
+    return (
+        random.getstate(), repr(numpy.random.get_state()), os.getcwd(), dict(os.environ), gc.isenabled(),
+        gc.get_threshold(), gc.get_freeze_count(), pa.cpu_count(), pa.io_thread_count(), logging.root.handlers[:],
+        list(map(signal.getsignal, signal.valid_signals())), warnings.filters[:], threading.active_count(),
+    )
+
+os.fork = os.posix_spawn = None
+before = state()
+assert jr.read_csv("a.csv").groupby("x").aggregate(n=jr.Count()).collect() == [{"x": 1, "n": 2}]
+assert state() == before
+unwanted = ("jobrunner.master", "jobrunner.worker", "jobrunner.protocol.rpc.client", "aiohttp", "pydantic")
+assert not [name for name in sys.modules if name.startswith(unwanted)]
+"""
+
+
+def test_process_is_untouched_and_killed_queries_are_deleted(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("x\n1\n1\n")
+    (tmp_path / "jobrunner-result-killed").mkdir()
+    (tmp_path / "jobrunner-result-killed" / "temporary").touch()
+    environment = {**os.environ, "TMPDIR": str(tmp_path)}
+    subprocess.run([sys.executable, "-c", _PROGRAM], cwd=tmp_path, env=environment, check=True)
+    assert os.listdir(tmp_path) == ["a.csv"]
