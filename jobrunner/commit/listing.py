@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from jobrunner.commit.concurrency import map_concurrently
+from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
 from jobrunner.support.encoding.checksum import crc32

@@ -20,7 +20,6 @@ from itertools import groupby
 
 import msgspec
 
-from jobrunner.commit.concurrency import map_concurrently
 from jobrunner.commit.directory.disk import Disk, is_directory, rename_unless_occupied
 from jobrunner.commit.directory.paths import (
     PLACEHOLDER,
@@ -51,6 +50,7 @@ from jobrunner.commit.manifest import (
     refuse_same_key,
     with_all_files,
 )
+from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
 from jobrunner.support.errors import CommitRefused, CorruptData

@@ -11,7 +11,6 @@ import uuid
 from itertools import chain, takewhile
 from pathlib import Path
 
-from jobrunner.commit.concurrency import map_concurrently
 from jobrunner.commit.directory.disk import Disk, PosixDisk, is_directory, mkdir_unless_there, rename_unless_occupied
 from jobrunner.commit.directory.paths import (
     HIDDEN_SUFFIX,
@@ -21,6 +20,7 @@ from jobrunner.commit.directory.paths import (
     StagingPaths,
     hidden_name,
 )
+from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.support.errors import CommitRefused, StageGone
 from jobrunner.support.failpoints import failpoint
 

@@ -11,11 +11,11 @@ import uuid
 
 import msgspec
 
-from jobrunner.commit.concurrency import map_concurrently
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.paths import hidden_name, is_inside, is_part_name
 from jobrunner.commit.listing import LISTING, summarize
 from jobrunner.commit.object_store.paths import StorePaths
+from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.data.storage.object_store import ObjectSink, ObjectStore, StagedObject
 from jobrunner.data.storage.urls import scheme_of, shown_url
 from jobrunner.protocol.values import OutputFile

@@ -24,7 +24,6 @@ import contextlib
 import errno
 from typing import NamedTuple
 
-from jobrunner.commit.concurrency import map_concurrently
 from jobrunner.commit.manifest import (
     CommitRecord,
     Part,
@@ -46,6 +45,7 @@ from jobrunner.commit.object_store.staging import (
     read_reservation,
     withdraw_all,
 )
+from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.data.storage.object_store import UNKNOWN_REQUEST, ObjectStatus, ObjectStore, StagedObject, create_or_read
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.values import OutputFile

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from jobrunner.commit.concurrency import map_concurrently
 from jobrunner.commit.directory.publish import OutputState
 from jobrunner.commit.manifest import Part, decode_manifest
 from jobrunner.commit.object_store.attempt import JOB, is_own, withdraw_begun
 from jobrunner.commit.object_store.paths import StorePaths
+from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.data.storage.object_store import ObjectStore, StagedObject
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CommitRefused, CorruptData

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.commit.concurrency import SERIAL_MAX, map_concurrently
 from jobrunner.commit.directory.disk import PosixDisk
+from jobrunner.data.storage.concurrency import SERIAL_MAX, map_concurrently
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.ids import Token
