@@ -17,7 +17,7 @@ Each protocol commits with one atomic operation, and has its own `committer.py` 
     manifest.py, listing.py                     COMMIT.json, _SUCCESS, and the file listings of attempts
     open_output.py, reader.py, bad_records.py   reading and verifying a committed output
     recovery.py                                 the interface of `recover` and `gc`, which need no masters
-    nesting.py, concurrency.py                  the check for nested outputs; operations on many files at once
+    nesting.py                                  the check for nested outputs
 
 May use: `protocol`, `data` and `support`. It knows nothing of worker liveness, the replicated log or planning.
 Start reading at `committer.py`.

@@ -8,7 +8,7 @@ submitter's sentinel or the job's own output. Otherwise the step raises StageGon
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, ClassVar, Protocol
@@ -246,11 +246,3 @@ def proving_refusals(committer: OutputCommitter) -> Iterator[None]:
     except (CommitRefused, CorruptData):
         committer.prove_access()
         raise
-
-
-def set_up_with_proof(committer: OutputCommitter, action: Callable[[], None]) -> None:
-    """Run setup between two proofs of access, because a mount can disappear while it runs."""
-    committer.prove_access()
-    with proving_refusals(committer):
-        action()
-    committer.prove_access()

@@ -58,7 +58,8 @@ def is_summarized(winner: Winner) -> bool:
 
 def expand(winners: Sequence[Winner], read_listing: Callable[[Winner], bytes]) -> list[Winner]:
     """Return the winners with all their files. Raises CorruptData, and propagates errors from `read_listing`."""
-    listings = iter(map_concurrently(read_listing, [winner for winner in winners if is_summarized(winner)]))
+    summarized = [winner for winner in winners if is_summarized(winner)]
+    listings = iter(map_concurrently(read_listing, summarized, serial_max=1))
     expanded = []
     for winner in winners:
         if is_summarized(winner):

@@ -5,9 +5,11 @@ output, or vacuuming an outer table, would delete them.
 """
 
 import contextlib
+from functools import partial
 
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import decode_manifest
+from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.filesystem import ABSENT, open_input
 from jobrunner.data.storage.listing import is_hidden, list_names
 from jobrunner.data.storage.urls import shown_url
@@ -19,11 +21,16 @@ _TABLE_FIX = 'write to the table itself, as with {}(mode="append"), or choose a 
 
 def refuse_nested(output: str) -> None:
     """Raise SpecError if an ancestor of this canonical URL is an output or a table. Raises OSError."""
+    ancestors = []
+    checks = []
     above, _, child = output.rpartition("/")
     while above and not above.endswith("/"):
-        if owner := _describe_output(above) or _describe_table(above, child):
-            raise SpecError(f"output: {shown_url(output)} is inside {shown_url(above)}, {owner}")
+        ancestors += [above, above]
+        checks += [partial(_describe_output, above), partial(_describe_table, above, child)]
         above, _, child = above.rpartition("/")
+    for ancestor, owner in zip(ancestors, concurrently(output, *checks), strict=True):
+        if owner:
+            raise SpecError(f"output: {shown_url(output)} is inside {shown_url(ancestor)}, {owner}")
 
 
 def _describe_output(url: str) -> str:

@@ -519,7 +519,11 @@ def test_stale_publisher_changes_nothing(output: FaultyOutput, before: str, unti
         assert [output.lines()] == seen
         if until in ("published", "retracted") or output.creates_parents:
             job.clean_up()
-        assert [output.lines()] == seen and output.leftovers() == []
+        assert [output.lines()] == seen
+        leftovers = output.leftovers()
+        if before == OLD and seen == [None]:  # An old part was overwritten during the retraction. The others stay.
+            leftovers = [name for name in leftovers if output.files()[name].decode().strip() not in old]
+        assert leftovers == []
 
 
 @with_faults

@@ -18,7 +18,7 @@ import msgspec
 
 from jobrunner.client.launch.progress import OnStatus, Outcome
 from jobrunner.client.remote.client import Client
-from jobrunner.client.remote.handle import CLEAN_UP_S, JobHandle, add_resume_note, wait_for_end
+from jobrunner.client.remote.handle import CLEAN_UP_S, JobHandle, add_resume_note, wait_for_end, wait_while_cleaning_up
 from jobrunner.client.remote.upload import send
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.repeats import unless_repeated
@@ -187,7 +187,7 @@ def follow_to_clean_up(handle: JobHandle, on_status: OnStatus | None, has_worker
         status = wait_for_end(handle, on_status)
         if not has_workers():
             return status
-        return _wait_for_clean_up(handle) or status
+        return _wait_for_clean_up(handle, is_patient=True) or status
     except SystemExit:  # Ray's handler for SIGTERM raises this.
         handle.kill("interrupted")
         _wait_for_clean_up(handle)
@@ -219,11 +219,11 @@ def _wait_for_notifications(handle: JobHandle) -> None:
         time.sleep(_POLL_S)
 
 
-def _wait_for_clean_up(handle: JobHandle) -> JobStatus | None:
+def _wait_for_clean_up(handle: JobHandle, *, is_patient: bool = False) -> JobStatus | None:
     try:
-        status = handle.ended(CLEAN_UP_S, cleanup=True)
+        status = wait_while_cleaning_up(handle) if is_patient else handle.ended(CLEAN_UP_S, cleanup=True)
     except TimeoutError:
-        logger.warning("job %s: cleanup did not finish within %g s", handle.id, CLEAN_UP_S)
+        logger.warning("job %s: cleanup did not finish; `jobrunner gc` on its output lists what is left", handle.id)
         return None
     if status.lock is not None:
         _wait_for_release(handle)

@@ -28,10 +28,10 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.run_report import RunReport, describe_idle_run
 from jobrunner.protocol.secret_masking import HIDDEN
 from jobrunner.protocol.status import JobHistory, JobStatus, limit_note_of
-from jobrunner.protocol.values import parse_priority
+from jobrunner.protocol.values import TaskKind, parse_priority
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
-from jobrunner.support.ids import JobId, RecordPosition, TaskId
+from jobrunner.support.ids import JobId, RecordPosition, StageName, TaskId
 from jobrunner.support.spec.file_counts import BAD_RECORDS, closing_lines
 from jobrunner.support.spec.params import unread_warnings
 
@@ -41,7 +41,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
-CLEAN_UP_S = 10.0  # The documented bound on deleting a finished job's temporary files.
+CLEAN_UP_S = 10.0  # How long to wait for a cleanup that no worker is busy with.
+_CLEAN_UP_INTERVALS_MAX = 360
+_CLEAN_UP_ATTEMPTS_MAX = 2
 _NO_VERSION = (1 << 63) - 1  # Higher than any real version, so WaitJob returns early only if the job finishes.
 _WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
 _POLL_S = 0.2  # Polling interval of `watch`.
@@ -242,6 +244,23 @@ def _deadline(timeout_s: float | None) -> float:
     if timeout_s is None:
         return math.inf
     return time.monotonic() + timeout_s
+
+
+def wait_while_cleaning_up(handle: JobHandle) -> JobStatus:
+    """Wait for the cleanup of an ended job for as long as a worker is busy with it. Raises TimeoutError.
+
+    An attempt fails if its store stops answering, so one that is still running is making progress.
+    """
+    for interval in range(_CLEAN_UP_INTERVALS_MAX):
+        with contextlib.suppress(TimeoutError):
+            return handle.ended(CLEAN_UP_S, cleanup=True)
+        attempts = handle.attempts(TaskId(handle.id, StageName(TaskKind.CLEANUP.value), 0))
+        is_running = any(attempt.state == "running" for attempt in attempts)
+        if not is_running or len(attempts) > _CLEAN_UP_ATTEMPTS_MAX:
+            break
+        if interval == 0:
+            logger.warning("job %s: has ended, and is still deleting its temporary files", handle.id)
+    return handle.ended(0, cleanup=True)
 
 
 def wait_for_end(

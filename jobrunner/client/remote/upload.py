@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, BinaryIO, Protocol
 import msgspec
 
 from jobrunner.client.remote.cluster_connection import ClusterConnection
-from jobrunner.client.remote.handle import CLEAN_UP_S, ENDED, JobHandle
+from jobrunner.client.remote.handle import ENDED, JobHandle, wait_while_cleaning_up
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.preparation import prepare, sentinel
 from jobrunner.client.submission.repeats import locate_output, unless_repeated
@@ -178,6 +178,6 @@ def _wait_for_clean_up(cluster: Destination, refusal: Refused) -> bool:
         return False
     holder = JobHandle(cluster.connection, JobId(refusal.fields["job"]))
     try:
-        return holder.status().state in ENDED and bool(holder.ended(CLEAN_UP_S, cleanup=True))
+        return holder.status().state in ENDED and bool(wait_while_cleaning_up(holder))
     except (TimeoutError, UnknownJob):
         return False

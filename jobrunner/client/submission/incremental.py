@@ -20,7 +20,7 @@ from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.commit.lakehouse.loaded_files import LoadedFiles, encode_files, file_key, read_loaded_files
 from jobrunner.commit.lakehouse.maintenance import location_of
 from jobrunner.data.formats.inputs import FileInputFormat
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, planned_snapshot
 from jobrunner.data.formats.lakehouse.table import TableAddress, TableSnapshot, table_errors
 from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
 from jobrunner.data.storage.urls import canonical_url, shown_url
@@ -105,7 +105,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         [_ListingArguments.of(source) for source in graph.sources if source.incremental], settings
     )
     with table_errors("write to", address):
-        snapshot = open_table(address).load()
+        snapshot = planned_snapshot(address)
     loaded = LoadedFiles()
     if format.mode != "overwrite":
         loaded = read_loaded_files(address, snapshot)

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.preparation import choose_output
+from jobrunner.data.formats.lakehouse.snapshot_cache import forget_snapshots, sharing_snapshots
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.run_report import Commit
@@ -34,14 +35,16 @@ def unless_repeated(
     """
     from jobrunner.client.submission.leftovers import clean_up_leftovers
 
-    commit = _find_commit(request, settings)
-    clean_up_leftovers(request.output, request.job, settings, is_active, format=request.graph.output_format)
-    _end_if_committed(request, commit)
-    try:
-        yield
-    except (SpecError, IdleRun):  # Another run may have committed meanwhile, and so created the output.
-        _end_if_committed(request, _find_commit(request, settings))
-        raise
+    with sharing_snapshots():
+        commit = _find_commit(request, settings)
+        clean_up_leftovers(request.output, request.job, settings, is_active, format=request.graph.output_format)
+        _end_if_committed(request, commit)
+        try:
+            yield
+        except (SpecError, IdleRun):  # Another run may have committed meanwhile, and so created the output.
+            forget_snapshots()
+            _end_if_committed(request, _find_commit(request, settings))
+            raise
 
 
 def locate_output(request: JobRequest, settings: Settings) -> str:

@@ -9,19 +9,25 @@ An attempt writes only to its own directory, from which the publisher moves the 
 import contextlib
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Self
 
 from jobrunner.commit.directory.disk import Disk, FileSink, WritableFile
 from jobrunner.commit.directory.paths import StagingPaths, hidden_name, is_part_name
 from jobrunner.commit.directory.staging import staging_gone
 from jobrunner.commit.listing import LISTING, summarize
+from jobrunner.data.storage.concurrency import map_requests
+from jobrunner.data.storage.traffic import REQUESTS_MAX
 from jobrunner.protocol.values import OutputFile
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import Refused
 from jobrunner.support.failpoints import failpoint
 
 _BUFFER_BYTES = 1 << 18  # Larger writes bypass the buffer.
+_SYNCS_MAX = 8  # Local files that are synced in the background.
+_UPLOAD_BYTES_MAX = 32 << 20  # The total size of remote files in the background, unless there is only one.
 
 
 class OutputWriter:
@@ -117,6 +123,29 @@ class OutputWriter:
         )
 
 
+@contextlib.contextmanager
+def finishing_in_background() -> Iterator[Callable[[OutputWriter], None]]:
+    """Yield a function that finishes a file while the next ones are written. The exit waits for all. Raises OSError."""
+    pending = deque[tuple[Future[None], int]]()
+
+    def has_room(file: OutputWriter) -> bool:
+        if file.path:
+            return len(pending) < _SYNCS_MAX
+        held_bytes = sum(size for _, size in pending)
+        return len(pending) < REQUESTS_MAX and held_bytes + file.bytes <= _UPLOAD_BYTES_MAX
+
+    def finish(file: OutputWriter) -> None:
+        while pending and not has_room(file):
+            oldest, _ = pending.popleft()
+            oldest.result()
+        pending.append((pool.submit(file.finish), file.bytes))
+
+    with ThreadPoolExecutor(REQUESTS_MAX, "sync") as pool:  # It starts threads only as they are needed.
+        yield finish
+        for future, _ in pending:
+            future.result()
+
+
 class AttemptWriters(ABC):
     """Base class of the built-in `AttemptFiles`. Leaving the context discards the files unless they were sealed."""
 
@@ -124,13 +153,12 @@ class AttemptWriters(ABC):
         self._writers: dict[str, tuple[str, OutputWriter]] = {}  # Each with the name of its output, by file name.
         self._is_sealed = False
 
-    def _finish_files(self) -> list[OutputFile]:
-        """Close all files and make their content durable. Raises OSError."""
+    def _finish_files(self, url: str = "/") -> list[OutputFile]:
+        """Close all files and make their content durable, concurrently if `url` is remote. Raises OSError."""
         for _, writer in self._writers.values():
             writer.flush()
         failpoint("commit.attempt.written")
-        for _, writer in self._writers.values():
-            writer.finish()
+        map_requests(url, OutputWriter.finish, [writer for _, writer in self._writers.values()])
         return [writer.describe(output) for _, (output, writer) in sorted(self._writers.items())]
 
     @abstractmethod

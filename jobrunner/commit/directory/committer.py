@@ -13,7 +13,6 @@ from jobrunner.commit.committer import (
     find_in_directory,
     own_commit,
     proving_refusals,
-    set_up_with_proof,
 )
 from jobrunner.commit.directory import staging
 from jobrunner.commit.directory.attempt import DirectoryAttempt, open_attempt
@@ -131,7 +130,10 @@ class DirectoryCommitter(OutputCommitter):
         def action() -> None:
             staging.set_up(self.paths, self._disk, self._tested)
 
-        set_up_with_proof(self, lambda: self._retry.run(action, what="set up", url=self.paths.output))
+        self.prove_access()
+        with proving_refusals(self):
+            self._retry.run(action, what="set up", url=self.paths.output)
+        self.prove_access()  # A mount can disappear during the setup.
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> DirectoryAttempt:
         return open_attempt(self.paths, self._disk, partition=partition, attempt=attempt, token=token)

@@ -18,7 +18,7 @@ from jobrunner.commit.listing import summarize
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.paths import ROOT
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table, require_library
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table, planned_snapshot, require_library
 from jobrunner.data.formats.lakehouse.table import (
     OVERWRITING,
     JobOutcome,
@@ -61,14 +61,13 @@ class LakehouseCommitter(OutputCommitter):
         assert isinstance(format, LakehouseFormat)
         address = format.address(request.url)
         with table_errors("write to", address):
-            table = open_table(address)
-            snapshot = table.load()
+            snapshot = planned_snapshot(address)
             if snapshot and format.mode in (*OVERWRITING, "merge"):
                 snapshot = _as_read(snapshot, request)
             if snapshot:
                 location = snapshot.location
             else:
-                location = table.new_location()
+                location = open_table(address).new_location()
             mode = format.mode
             if request.is_trial:  # It must not change a table, even one that appears while it runs.
                 mode = "error"
@@ -278,7 +277,7 @@ class LakehouseAttempt(AttemptWriters):
         return writer
 
     def seal(self) -> list[OutputFile]:
-        files = self._finish_files()
+        files = self._finish_files(self._job.directory.url)
         self._job.directory.sync_names(self._paths)
         files = summarize(files, lambda data: self._job.directory.put(self._job.listing_path(self._token), data))
         self._job.check_gate()  # Cleanup may be over, in which case nobody else deletes the files.
@@ -287,8 +286,7 @@ class LakehouseAttempt(AttemptWriters):
         return files
 
     def _delete_files(self) -> None:
-        for path in self._paths:
-            self._job.directory.delete(path)
+        self._job.directory.delete(*self._paths)
         if not self._job.directory.exists(self._job.gate):
             self._job.directory.delete(self._job.listing_path(self._token))
             self._job.directory.prune(self._job.staging)
@@ -310,7 +308,7 @@ def _input_locations(request: OutputRequest) -> Iterator[str]:
     """Yield the directories of the tables that the job reads, which identify them however they were named."""
     for url, format in request.sources:
         if isinstance(format.underlying, LakehouseFormat):
-            snapshot = open_table(format.underlying.address(url)).load()
+            snapshot = planned_snapshot(format.underlying.address(url))
             if snapshot:
                 yield snapshot.location
 
@@ -330,8 +328,8 @@ def _check_location(address: TableAddress, location: str, request: OutputRequest
     else:
         from jobrunner.commit.object_store.checks import probe_location
 
-        found = probe_location(location, request.inputs)
-        if address.kind == "delta" and not found.create:
+        can_create = probe_location(location, request.inputs)
+        if address.kind == "delta" and not can_create:
             raise SpecError(f"output: {address} is on a store without conditional writes, so commits could be lost")
         if is_new:
             refuse_nested(location)

@@ -8,6 +8,7 @@ from typing import Protocol, TypeVar
 
 from jobrunner.commit.directory.disk import PosixDisk, WritableFile
 from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.concurrency import map_requests
 from jobrunner.data.storage.filesystem import raise_unless_absent
 from jobrunner.data.storage.object_store import ManifestStore, create_or_read
 from jobrunner.data.storage.urls import is_local
@@ -44,8 +45,8 @@ class TableDirectory(Protocol):
         """Return the names in a directory, which may not exist. They include those of empty directories."""
         ...
 
-    def delete(self, path: str) -> None:
-        """Delete a file, if it exists."""
+    def delete(self, *paths: str) -> None:
+        """Delete those of the files that exist, in any order."""
         ...
 
     def prune(self, directory: str) -> None:
@@ -120,10 +121,10 @@ class _LocalDirectory:
         except (FileNotFoundError, NotADirectoryError):
             return []
 
-    def delete(self, path: str) -> None:
-        directory, name = os.path.split(path)
-        with contextlib.suppress(FileNotFoundError), self._opened(directory) as descriptor:
-            os.unlink(name, dir_fd=descriptor)
+    def delete(self, *paths: str) -> None:
+        for directory, name in map(os.path.split, paths):
+            with contextlib.suppress(FileNotFoundError), self._opened(directory) as descriptor:
+                os.unlink(name, dir_fd=descriptor)
 
     def prune(self, directory: str) -> None:
         self._refuse_links(directory)
@@ -189,9 +190,8 @@ class _StoreDirectory:
         relative = (path.removeprefix(f"{directory}/") for path in self.files(directory))
         return sorted({path.partition("/")[0] for path in relative})
 
-    def delete(self, path: str) -> None:
-        self._store.delete(f"{self._root}/{path}")
+    def delete(self, *paths: str) -> None:
+        self._store.delete_many([f"{self._root}/{path}" for path in paths])
 
     def prune(self, directory: str) -> None:
-        for upload in self._store.uploads(f"{self._root}/{directory}"):
-            self._store.withdraw(upload)
+        map_requests(self.url, self._store.withdraw, self._store.uploads(f"{self._root}/{directory}"))

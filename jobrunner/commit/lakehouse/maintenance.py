@@ -32,6 +32,7 @@ from jobrunner.data.formats.lakehouse.formats import (
     is_identifier,
     load_snapshot,
     open_table,
+    planned_snapshot,
     stored_address,
     trusted_address,
 )
@@ -97,11 +98,10 @@ def location_of(url: str, format: object = None) -> str:
         return canonical_url(url)
     address = (table_format or Iceberg()).address(url)
     with table_errors("read", address):
-        table = open_table(address)
-        snapshot = table.load()
+        snapshot = planned_snapshot(address)
         if snapshot:
             return snapshot.location
-        return table.new_location()
+        return open_table(address).new_location()
 
 
 def _table_format(format: object) -> LakehouseFormat | None:
@@ -169,7 +169,7 @@ class TableLocation:
     def find_commit(self, address: TableAddress, key: str) -> Commit | None:
         """Return the job that has committed a key to the table. Raises SpecError, StorageFailed or OSError."""
         with table_errors("read", address):
-            snapshot = open_table(address).load()
+            snapshot = planned_snapshot(address)
             if snapshot is None:
                 return None
             number = snapshot.version_of(key_name(key))

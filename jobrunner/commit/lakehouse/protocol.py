@@ -23,8 +23,7 @@ import re
 import time
 import uuid
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from functools import cache
+from functools import cache, partial
 from typing import TypeVar
 
 import msgspec
@@ -45,6 +44,7 @@ from jobrunner.commit.manifest import (
 )
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.lakehouse.formats import ADDRESS_FILE, open_table
+from jobrunner.data.formats.lakehouse.snapshot_cache import forget_snapshots
 from jobrunner.data.formats.lakehouse.table import (
     DataFile,
     Footprint,
@@ -59,7 +59,7 @@ from jobrunner.data.formats.lakehouse.table import (
     describe_error,
     table_errors,
 )
-from jobrunner.data.storage.traffic import REQUESTS_MAX
+from jobrunner.data.storage.concurrency import concurrently, map_requests
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.values import BAD_RECORDS, FOOTPRINT
@@ -108,7 +108,7 @@ class TableManifest(msgspec.Struct, frozen=True):
 def read_json(directory: TableDirectory, path: str, kind: type[T]) -> T | None:
     """Return one of our files, or None if it does not exist. Raises CorruptData."""
     try:
-        if not directory.exists(path):
+        if is_local(directory.url) and not directory.exists(path):  # This refreshes the cache of an NFS client.
             return None
         return msgspec.json.decode(directory.read(path), type=kind)
     except FileNotFoundError:
@@ -151,12 +151,12 @@ class TableJob:
 
     def written_files(self) -> list[str]:
         """Return the files of all attempts."""
-        return [*self.directory.files(self.data), *self.directory.files(self.kept)]
+        data, kept = map_requests(self.directory.url, self.directory.files, (self.data, self.kept))
+        return data + kept
 
     def prune(self) -> None:
         """Remove the empty directories and unfinished uploads of all attempts."""
-        self.directory.prune(self.data)
-        self.directory.prune(self.kept)
+        map_requests(self.directory.url, self.directory.prune, (self.data, self.kept))
 
     def listing_path(self, token: int) -> str:
         return f"{self.staging}/attempts/{token}.files"
@@ -217,15 +217,19 @@ class TableJob:
         def commit(snapshot: TableSnapshot | None, mark: JobMark) -> None:
             nonlocal new_version
             failpoint("table.publish.loaded")
-            self._refuse_if_aborted()
             # Every try repeats these checks on the snapshot that it commits on. The writer that won the previous race
             # may have committed the same key, loaded the same input files or changed the schema.
-            check_key(record.key, snapshot, self.address)
-            layout, files = inspect()
-            footprint = read_footprint()
+            _, _, (layout, files), footprint, has_record = concurrently(
+                self.directory.url,
+                self._refuse_if_aborted,
+                lambda: check_key(record.key, snapshot, self.address),
+                inspect,
+                read_footprint,
+                lambda: self.directory.exists(self.record_path),
+            )
             new_layout = check_table(target, layout, snapshot, self.directory.url, self.job, footprint)
             check_not_loaded(target, record.new_files, snapshot)
-            if not self.directory.exists(self.record_path):
+            if not has_record:
                 table_record = TableRecord(target, record, layout, _version_of(snapshot), footprint)
                 self.directory.put(self.record_path, msgspec.json.encode(table_record))
             versions = {**key_versions(self.job, record.key), **self._write_loaded_files(target, record, snapshot)}
@@ -333,8 +337,7 @@ class TableJob:
                 self.directory.url, part.path, target.address.kind, layout, size=part.bytes, records=part.records
             )
 
-        with self._thread_pool() as pool:
-            return layout, list(pool.map(inspect, manifest.parts))
+        return layout, map_requests(self.directory.url, inspect, manifest.parts)
 
     def _footprint(self, record: CommitRecord) -> Footprint:
         """Read what the winners of a merge have reported. Raises CorruptData, OSError."""
@@ -350,11 +353,11 @@ class TableJob:
                 raise CorruptData(f"{shown_url(self.directory.url)}/{path} is damaged", url=self.directory.url)
             return data
 
-        with self._thread_pool() as pool:
-            return united_footprint(pool.map(read, sizes))
+        return united_footprint(map_requests(self.directory.url, read, list(sizes)))
 
     def _transact(self, commit: Callable[[TableSnapshot | None, JobMark], None], outcome: JobOutcome) -> JobOutcome:
         """Call `commit` on the latest version until the table has a mark of the job, and return that mark."""
+        forget_snapshots()  # A submitter that finishes an earlier job must plan on the result.
         failures = conflicts = 0
         error: Exception | None = None
         tried: int | None = None
@@ -466,18 +469,18 @@ class TableJob:
 
     def clean_up(self) -> bool:
         """Settle the job, and delete its files other than committed ones. Return True if its sentinel existed."""
-        had_sentinel = self.directory.exists(self.sentinel)
-        if had_sentinel:
-            self.prove_access()
+        url = self.directory.url
+        had_sentinel, has_manifest = map_requests(url, self.directory.exists, (self.sentinel, self.manifest_path))
         # Nothing is deleted until the outcome is final, or a delayed commit would add missing files to the table.
-        outcome = self.settle()
+        if has_manifest:
+            self.directory.delete(self.gate)
+            outcome = JobOutcome.COMMITTED
+        else:
+            if had_sentinel:
+                self.prove_access()
+            outcome = self.settle()
         failpoint("table.cleanup.settled")
-        self._delete_unapplied()
-        unlisted = self.unlisted_files()
-        # Without a manifest every file is unlisted, including those that the table refers to.
-        if unlisted and not self._has_lost_manifest():
-            self._delete(unlisted)
-        self.prune()
+        concurrently(url, self._delete_unapplied, self._delete_unlisted, self.prune)
         failpoint("table.cleanup.deleted")
         # The manifest now proves access, and later only the staging files lead here.
         if outcome == JobOutcome.COMMITTED:
@@ -485,6 +488,12 @@ class TableJob:
         self._delete_staging()
         self._delete_catalog_sentinel()
         return had_sentinel
+
+    def _delete_unlisted(self) -> None:
+        unlisted = self.unlisted_files()
+        # Without a manifest every file is unlisted, including those that the table refers to.
+        if unlisted and not self._has_lost_manifest():
+            self.directory.delete(*unlisted)
 
     def _delete_unapplied(self) -> None:
         """Delete the metadata files of the transactions that did not write the mark."""
@@ -498,9 +507,9 @@ class TableJob:
 
     def _delete_staging(self) -> None:
         # The sentinel goes last. A publisher that wakes up late takes its absence to mean that cleanup is over.
-        self._delete([path for path in self.directory.files(self.staging) if path != self.sentinel])
-        self.directory.delete(self.sentinel)
-        self.directory.prune(self.staging)
+        directory = self.directory
+        directory.delete(*(path for path in directory.files(self.staging) if path != self.sentinel))
+        concurrently(directory.url, lambda: directory.delete(self.sentinel), lambda: directory.prune(self.staging))
 
     def _delete_catalog_sentinel(self) -> None:
         if self._catalog_sentinel:
@@ -522,12 +531,13 @@ class TableJob:
 
     def unlisted_files(self) -> list[str]:
         """Return the job's data files that its manifest, if it has one, does not list."""
-        stored = read_json(self.directory, self.manifest_path, TableManifest)
+        read_manifest = partial(read_json, self.directory, self.manifest_path, TableManifest)
+        stored, written = concurrently(self.directory.url, read_manifest, self.written_files)
         if stored:
             kept = {part.path for part in stored.manifest.files}
         else:
             kept = set()
-        return [path for path in self.written_files() if path not in kept]
+        return [path for path in written if path not in kept]
 
     def _has_lost_manifest(self) -> bool:
         """Return True if the job is committed although somebody has deleted its manifest."""
@@ -539,14 +549,6 @@ class TableJob:
             if not snapshot:
                 return None
             return snapshot.outcome(self.job)
-
-    def _delete(self, paths: list[str]) -> None:
-        with self._thread_pool() as pool:
-            list(pool.map(self.directory.delete, paths))
-
-    def _thread_pool(self) -> ThreadPoolExecutor:
-        """Return threads for many small requests. Only a remote store gains from more than one."""
-        return ThreadPoolExecutor(1 if is_local(self.directory.url) else REQUESTS_MAX)
 
 
 def _version_of(snapshot: TableSnapshot | None) -> int | None:

@@ -1,12 +1,12 @@
 """The output files of one attempt on an object store: durable, but not yet released. Runs in slot processes.
 
     open_store_attempt ──► create(file) ──► write ... ──► seal() ──► [OutputFile]   durable; a publisher releases them
-                           <file>.begun                   sealed.json
+                                             <n>.begun    sealed.json
 
 Attempts never release their own files, so a losing attempt's files never become visible.
 """
 
-import contextlib
+import threading
 import uuid
 
 import msgspec
@@ -15,8 +15,8 @@ from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.paths import hidden_name, is_inside, is_part_name
 from jobrunner.commit.listing import LISTING, summarize
 from jobrunner.commit.object_store.paths import StorePaths
-from jobrunner.data.storage.concurrency import map_concurrently
-from jobrunner.data.storage.object_store import ObjectSink, ObjectStore, StagedObject
+from jobrunner.data.storage.concurrency import map_requests
+from jobrunner.data.storage.object_store import DeferredSink, ObjectSink, ObjectStore, StagedObject
 from jobrunner.data.storage.urls import scheme_of, shown_url
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
@@ -28,7 +28,7 @@ JOB = "jr-job"
 TOKEN = "jr-token"
 
 _encode = msgspec.json.Encoder(order="deterministic").encode
-_staged = msgspec.json.Decoder(StagedObject)
+_begun = msgspec.json.Decoder(list[StagedObject])
 _sealed = msgspec.json.Decoder(dict[str, StagedObject])
 
 
@@ -41,26 +41,44 @@ class StoreAttempt(AttemptWriters):
         self._store = store
         self._identity = {"partition": partition, "attempt": attempt, "token": token}
         self._sinks: dict[str, ObjectSink] = {}
+        self._begun: list[StagedObject] = []
+        self._noted = 0  # The number of begun files that are in a note.
+        self._noting = threading.Lock()
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         """Create a file in the named output."""
         assert not self._is_sealed and is_part_name(file_name), file_name
-        name = hidden_name(file_name)
-        source = f"{self._paths.data(**self._identity)}/{name}"
-        metadata = {JOB: self._paths.job, TOKEN: str(self._identity["token"])}
-        sink = self._store.stage(self._paths.part(file_name), source, metadata)
-        # Record the upload before its first byte. If this process is killed, cleanup finds the upload through this
-        # note.
-        self._store.put(f"{self._paths.attempt(**self._identity)}/{name}.begun", _encode(sink.staged))
-        writer = OutputWriter(sink, file_name)
+        writer = OutputWriter(DeferredSink(lambda: self._begin(file_name)), file_name)
         self._writers[file_name] = (output, writer)
-        self._sinks[file_name] = sink
         failpoint("commit.attempt.mkdir")
         return writer
 
+    def _begin(self, file_name: str) -> ObjectSink:
+        source = f"{self._paths.data(**self._identity)}/{hidden_name(file_name)}"
+        metadata = {JOB: self._paths.job, TOKEN: str(self._identity["token"])}
+        sink = self._store.stage(self._paths.part(file_name), source, metadata)
+        self._sinks[file_name] = sink
+        if self._store.kind != "manifest":
+            self._note(sink.staged)
+        return sink
+
+    def _note(self, staged: StagedObject) -> None:
+        """Record an upload before its first byte, so that cleanup finds it if this process is killed. Thread-safe.
+
+        The uploads that begin while one note is being written share the next one.
+        """
+        self._begun.append(staged)
+        needed = len(self._begun)
+        with self._noting:
+            if self._noted < needed:
+                batch = self._begun[self._noted :]
+                end = self._noted + len(batch)
+                self._store.put(f"{self._paths.attempt(**self._identity)}/{end}.begun", _encode(batch))
+                self._noted = end
+
     def seal(self) -> list[OutputFile]:
         """Close all files and make them durable. Any publisher can release them afterwards. Raises OSError."""
-        files = self._finish_files()
+        files = self._finish_files(self._paths.url)
         files = summarize(
             files, lambda data: self._store.put(f"{self._paths.attempt(**self._identity)}/{LISTING}", data)
         )
@@ -71,8 +89,7 @@ class StoreAttempt(AttemptWriters):
         return files
 
     def _delete_files(self) -> None:
-        for sink in self._sinks.values():
-            self._store.withdraw(sink.staged)
+        map_requests(self._paths.url, self._store.withdraw, self._begun)  # Cleanup may have deleted their notes.
         discard_attempt(self._paths, self._store, **self._identity)
 
 
@@ -97,8 +114,8 @@ def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, at
     notes = store.list_files(paths.attempt(**identity))
     # The notes go last. If they went first, a crash would leave uploads that no retry of this step could find.
     withdraw_begun(paths, store, notes)
-    for path in [*store.list_files(paths.data(**identity)), *notes]:
-        store.delete(path)
+    store.delete_many(store.list_files(paths.data(**identity)))
+    store.delete_many(notes)
 
 
 def is_own(paths: StorePaths, store: ObjectStore, staged: StagedObject) -> bool:
@@ -115,14 +132,16 @@ def is_own(paths: StorePaths, store: ObjectStore, staged: StagedObject) -> bool:
 def withdraw_begun(paths: StorePaths, store: ObjectStore, notes: list[str]) -> None:
     """Withdraw the files described by the `.begun` markers among these paths, so that they cannot be released."""
 
-    def withdraw(path: str) -> None:
-        with contextlib.suppress(FileNotFoundError, msgspec.MsgspecError):
-            staged = _staged.decode(store.read(path)[0])
-            is_final = staged.target == staged.source  # Then the file may be committed.
-            if not is_final and is_own(paths, store, staged):
-                store.withdraw(staged)
+    def read(path: str) -> list[StagedObject]:
+        try:
+            return _begun.decode(store.read(path)[0])
+        except (FileNotFoundError, msgspec.MsgspecError):
+            return []
 
-    map_concurrently(withdraw, [path for path in notes if path.endswith(".begun")])
+    batches = map_requests(paths.url, read, [path for path in notes if path.endswith(".begun")])
+    own = [staged for batch in batches for staged in batch if is_own(paths, store, staged)]
+    pending = [staged for staged in own if staged.target != staged.source]  # The others may be committed.
+    map_requests(paths.url, store.withdraw, pending)
 
 
 def read_store_listing(paths: StorePaths, store: ObjectStore, winner: Winner) -> bytes:

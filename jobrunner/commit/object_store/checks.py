@@ -23,7 +23,8 @@ from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import describe_lock_holder, find_lock_holder
 from jobrunner.commit.object_store.staging import inspect_store_output
-from jobrunner.data.storage.capabilities import StoreCapabilities, open_store, probe
+from jobrunner.data.storage.capabilities import StoreCapabilities, capabilities_of, open_store, probe_create
+from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.filesystem import is_file_server
 from jobrunner.data.storage.hdfs import FileTree, RenameResult, open_tree, probe_renames
 from jobrunner.data.storage.object_store import ObjectStore
@@ -45,9 +46,17 @@ def check_store_output(
     """
     with _checking(url, inputs) as output:
         store, path = open_store(output)
-        found = probe(store, f"{path}/{ROOT}/probe-{uuid.uuid4().hex}")
-        _check_existing(StorePaths(output, path, _NO_JOB), store, if_exists, can_swap=found.swap)
-        refuse_nested(output)
+        found, _, _ = concurrently(
+            output,
+            lambda: capabilities_of(store, f"{path}/{ROOT}/probe-{uuid.uuid4().hex}"),
+            lambda: _check_existing(StorePaths(output, path, _NO_JOB), store, if_exists),
+            lambda: refuse_nested(output),
+        )
+    if if_exists != "error" and not found.swap:
+        raise SpecError(
+            f"output: {shown_url(output)}: this store has no conditional overwrite or delete, so --if-exists replace "
+            "could destroy another job's output; choose another output"
+        )
     if as_manifest:
         found = msgspec.structs.replace(found, kind="manifest")
     return OutputTarget(
@@ -60,11 +69,11 @@ def check_store_output(
     )
 
 
-def probe_location(url: str, inputs: Iterable[str]) -> StoreCapabilities:
-    """Probe the store of a directory, whatever it holds. Raises SpecError if a job cannot write there."""
+def probe_location(url: str, inputs: Iterable[str]) -> bool:
+    """Return whether a directory's store has conditional writes. Raises SpecError if a job cannot write there."""
     with _checking(url, inputs) as output:
         store, path = open_store(output)
-        return probe(store, f"{path}/{ROOT}/probe-{uuid.uuid4().hex}")
+        return probe_create(store, f"{path}/{ROOT}/probe-{uuid.uuid4().hex}")
 
 
 def caveats(store: StoreCapabilities) -> list[str]:
@@ -145,7 +154,7 @@ def _check_tree(tree: FileTree, path: str, shown: str, if_exists: IfExists, *, r
         raise SpecError(f"output: {shown} exists; it must not exist, since this store cannot replace it")
 
 
-def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists, *, can_swap: bool) -> None:
+def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists) -> None:
     shown = shown_url(paths.url)
     holder = find_lock_holder(paths, store)
     if holder is not None:
@@ -158,11 +167,6 @@ def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists, 
             raise SpecError(f"output: {shown} is not empty ({name}); expected a directory that is absent or empty")
     elif if_exists == "error":
         raise SpecError(describe_existing(shown, current))
-    if if_exists != "error" and not can_swap:
-        raise SpecError(
-            f"output: {shown}: this store has no conditional overwrite or delete, so --if-exists replace "
-            "could destroy another job's output; choose another output"
-        )
     if current.job is not None:
         files = [path.removeprefix(f"{paths.output}/") for path in store.list_files(paths.output)]
         listed = listed_names(current.data)

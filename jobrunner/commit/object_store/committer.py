@@ -11,7 +11,6 @@ from jobrunner.commit.committer import (
     find_in_directory,
     own_commit,
     proving_refusals,
-    set_up_with_proof,
 )
 from jobrunner.commit.directory.disk import RetryPolicy
 from jobrunner.commit.manifest import record_of, report_of
@@ -106,7 +105,9 @@ class ObjectStoreCommitter(OutputCommitter):
             key = text_of(output.key)
             set_up_store(self.paths, self.store, needs_create=output.can_create, can_withdraw=can_withdraw, key=key)
 
-        set_up_with_proof(self, lambda: self._retry.run(action, what="set up", url=self._shown))
+        self.prove_access()  # Once is enough: unlike a mount, a store cannot disappear without an error.
+        with proving_refusals(self):
+            self._retry.run(action, what="set up", url=self._shown)
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> StoreAttempt:
         return open_store_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)

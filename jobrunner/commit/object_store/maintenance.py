@@ -9,6 +9,7 @@ from jobrunner.commit.object_store.paths import ROOT, StorePaths, job_of_staging
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, find_lock_holder, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, read_marker, withdraw_all
 from jobrunner.commit.recovery import RETRY, Leftover, RecoveryOutcome, RecoveryResult, refuse_older
+from jobrunner.data.storage.concurrency import concurrently, map_requests
 from jobrunner.data.storage.object_store import ManifestStore, ObjectStore
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CommitRefused
@@ -24,9 +25,12 @@ class StoreLocation(msgspec.Struct, frozen=True):
 
     def leftovers(self) -> list[Leftover]:
         """Return the leftovers by job. Files listed in the output's manifest are excluded, whichever job wrote them."""
-        files = self.store.list_files(f"{self.path}/{ROOT}")
-        uploads = self.store.uploads(self.path)
-        counted = self._counted_files()
+        files, uploads, counted = concurrently(
+            self.url,
+            lambda: self.store.list_files(f"{self.path}/{ROOT}"),
+            lambda: self.store.uploads(self.path),
+            self._counted_files,
+        )
         files = [file for file in files if file not in counted]
         jobs = set(filter(None, map(job_of_staging_path, files)))
         leftovers = []
@@ -46,8 +50,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
         """Withdraw and delete a leftover, whose job must not be running. Raises OSError."""
         if leftover.job:
             clean_up_store(self._paths(leftover.job), self.store)
-        for upload in leftover.uploads:
-            self.store.withdraw(upload)
+        map_requests(self.url, self.store.withdraw, leftover.uploads)
 
     def discard(self, job: JobId) -> None:
         def is_undecided() -> bool:

@@ -6,7 +6,7 @@
 <output>/_jobrunner/<job>/                   staging files; readers skip names that start with `_`
     SUBMITTED                                the sentinel; seeing it proves access to the submitter's store
     STAGE.json                               the reservation made by setup; a step that finds it missing is stale
-    attempts/<partition>-<attempt>-<token>/  `claim`; `<file>.begun`, to withdraw a file; `sealed.json`, to release it
+    attempts/<partition>-<attempt>-<token>/  `claim`; `<n>.begun`, to withdraw files; `sealed.json`, to release them
     data/<partition>-<attempt>-<token>/      files with hidden names, until they move; with `manifest` they stay here
     COMMIT.json                              the winners
     REPLACED.json                            manifest of the output that this job replaces

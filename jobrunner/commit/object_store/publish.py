@@ -22,6 +22,7 @@ During a replacement, _SUCCESS is temporarily absent, except with `manifest`.
 
 import contextlib
 import errno
+from itertools import compress
 from typing import NamedTuple
 
 from jobrunner.commit.manifest import (
@@ -40,12 +41,15 @@ from jobrunner.commit.object_store.attempt import JOB, TOKEN, read_sealed, read_
 from jobrunner.commit.object_store.paths import StorePaths, kept_path
 from jobrunner.commit.object_store.staging import (
     StoreOutputState,
+    delete_replaced,
     delete_staging_files,
     inspect_store_output,
     read_reservation,
     withdraw_all,
+    withdraw_losers,
+    withdraw_success,
 )
-from jobrunner.data.storage.concurrency import map_concurrently
+from jobrunner.data.storage.concurrency import concurrently, map_concurrently, map_requests
 from jobrunner.data.storage.object_store import UNKNOWN_REQUEST, ObjectStatus, ObjectStore, StagedObject, create_or_read
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.values import OutputFile
@@ -137,12 +141,17 @@ def _is_void(paths: StorePaths, store: ObjectStore) -> bool:
     if inspect_store_output(paths, store).job != paths.job:
         return False
     # The job is published, so its parts are released. Withdrawing the reservation fences its other publishers.
-    if reserved:
-        store.withdraw(StagedObject(paths.success, reserved))
+    withdraw_success(paths, store, reserved)
     return True
 
 
 # --- publication and retraction --------------------------------------------------------------------------------------
+
+
+class _WinnerFile(NamedTuple):
+    winner: Winner
+    file: OutputFile
+    staged: StagedObject | None
 
 
 class StorePublisher:
@@ -210,10 +219,15 @@ class StorePublisher:
         refuse_dropped_partitions(self._record, current.parts)
         failpoint("commit.record.temp")
         # The record precedes every visible change, so that `recover` can finish the job if its cluster is lost.
-        store.put(paths.record, encode_record(self._record))
+        _, staged, files, present = concurrently(
+            paths.url,
+            lambda: store.put(paths.record, encode_record(self._record)),
+            lambda: self._stage_success(reserved),
+            self._winners_files,
+            lambda: store.list_sizes(paths.output),
+        )
         failpoint("commit.record.after")
         failpoint("commit.success.temp")
-        staged = self._stage_success(reserved)
         failpoint("commit.success.after")
         is_reservation_gone = bool(reserved) and staged is None
         if current.job is not None:
@@ -226,9 +240,9 @@ class StorePublisher:
             if not self._is_manifest and not store.delete_version(paths.success, current.version):
                 return False
             failpoint("commit.replace.moved")
-        self._release_winners()
+        self._release_winners(files, present)
         failpoint("commit.move.all")
-        if not self._is_manifest:
+        if not self._is_manifest and self._record.if_exists != "error":
             # This cannot wait for cleanup. A reader that lists the directory once _SUCCESS is there would take the old
             # parts for results.
             self._delete_replaced()
@@ -306,38 +320,57 @@ class StorePublisher:
         except FileNotFoundError:
             return False
 
-    def _release_winners(self) -> None:
-        files: list[tuple[Winner, OutputFile, StagedObject | None]] = []
+    def _winners_files(self) -> dict[str, _WinnerFile]:
+        """Return the files to publish, by their final paths."""
+        paths = self._paths
 
-        def release(entry: tuple[Winner, OutputFile, StagedObject | None]) -> None:
-            self._release_file(*entry)
-            failpoint("commit.move.one")
-
-        def release_first(winner: Winner) -> None:
+        def read(one: Winner) -> dict[str, StagedObject]:
             try:
-                sealed = read_sealed(
-                    self._paths, self._store, partition=winner.partition, attempt=winner.attempt, token=winner.token
-                )
+                return read_sealed(paths, self._store, partition=one.partition, attempt=one.attempt, token=one.token)
             except FileNotFoundError:
-                sealed = {}
-            own = [(winner, file, sealed.get(file.file)) for file in winner.files]
-            files.extend(own[1:])  # One winner may have most of the files, so they are shared among all threads.
-            for entry in own[:1]:
-                release(entry)
+                return {}
 
-        map_concurrently(release_first, self._record.winners, serial_max=0)
-        map_concurrently(release, files, serial_max=0)
+        files = {}
+        winners = self._record.winners
+        for winner, sealed in zip(winners, map_requests(paths.url, read, winners), strict=True):
+            for file in winner.files:
+                name = kept_path(paths.job, winner, file.file) if self._is_manifest else file.file
+                files[paths.part(name)] = _WinnerFile(winner, file, sealed.get(file.file))
+        return files
 
-    def _release_file(self, winner: Winner, file: OutputFile, staged: StagedObject | None) -> None:
-        target = self._paths.part(file.file)
+    def _release_winners(self, files: dict[str, _WinnerFile], present: dict[str, int]) -> None:
+        """Release the files and check their sizes. `present` is a listing of the output, made under the lock.
+
+        A file whose path is free takes one request, and a second listing confirms all of those. Any other file is
+        examined on its own.
+        """
+        url = self._paths.url
         if self._is_manifest:
-            path = kept_path(self._record.job, winner, file.file)
-            head = self._store.head(self._paths.part(path))
+            confirmed = present
+            failpoint("commit.move.one")
         else:
-            head = self._store.head(target)
-            if not self._is_ours(head, winner):
-                self._refuse_foreign(head, target)
-                head = self._release_to(target, winner, staged)
+            free = [target for target in files if target not in present]
+            results = map_requests(url, lambda target: self._release(files[target].staged), free)
+            released = set(compress(free, results))
+            sizes = self._store.list_sizes(self._paths.output)
+            confirmed = {target: size for target, size in sizes.items() if target in released}
+        others = [target for target, entry in files.items() if confirmed.get(target) != entry.file.bytes]
+        map_requests(url, lambda target: self._release_file(target, *files[target]), others)
+
+    def _release(self, staged: StagedObject | None) -> bool:
+        """Release a file. Return False if its source is gone."""
+        try:
+            is_released = staged is not None and self._store.release(staged)
+        except FileNotFoundError:
+            return False
+        failpoint("commit.move.one")
+        return is_released
+
+    def _release_file(self, target: str, winner: Winner, file: OutputFile, staged: StagedObject | None) -> None:
+        head = self._store.head(target)
+        if not self._is_manifest and not self._is_ours(head, winner):
+            self._refuse_foreign(head, target)
+            head = self._release_to(target, winner, staged)
         if head is None:
             if read_reservation(self._paths, self._store) is None:  # The job was cleaned up, so this is not data loss.
                 raise CommitRefused(f"{shown_url(self._paths.url)}: the job is over", url=self._paths.url)
@@ -349,11 +382,7 @@ class StorePublisher:
 
     def _release_to(self, target: str, winner: Winner, staged: StagedObject | None) -> ObjectStatus | None:
         """Release a file, unless another process has. Return the file at `target`, or None if it is lost."""
-        try:
-            if staged is not None:
-                self._store.release(staged)
-        except FileNotFoundError:
-            pass
+        self._release(staged)
         # A missing source may mean that another publisher has released the file, or that it was withdrawn. Only the
         # metadata of the target tells which, since a part of the old output may have the same name and size.
         head = self._store.head(target)
@@ -394,7 +423,7 @@ def _delete_files_of(job: JobId, files: list[str], store: ObjectStore) -> None:
             # While this process is paused, a later job may write a part with the same name, which must survive.
             store.delete_version(path, head.version)
 
-    map_concurrently(delete, files)
+    map_concurrently(delete, files, serial_max=1)
 
 
 def retract_store(paths: StorePaths, store: ObjectStore, *, can_swap: bool) -> bool:
@@ -431,13 +460,36 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
 
     Raises OSError on failure, or if the staged files are needed to finish a replacement.
     """
-    if _is_half_replaced(paths, store):
-        advice = f"`jobrunner recover {shown_url(paths.url)}` finishes it"
-        raise OSError(errno.EPERM, f"the job has partially replaced the old output; {advice}", paths.output)
-    delete_staging_files(paths, store)
+    current, reserved, sentinel = concurrently(
+        paths.url,
+        lambda: inspect_store_output(paths, store),
+        lambda: read_reservation(paths, store),
+        lambda: store.head(paths.sentinel),
+    )
+    if current.job != paths.job:
+        if _is_half_replaced(paths, store):
+            advice = f"`jobrunner recover {shown_url(paths.url)}` finishes it"
+            raise OSError(errno.EPERM, f"the job has partially replaced the old output; {advice}", paths.output)
+        withdraw_all(paths, store)
+        current = inspect_store_output(paths, store)  # Only now is the outcome final.
+    failpoint("commit.cleanup.trash")
+    kept = {paths.sentinel}
+    if current.job == paths.job:
+        kept |= {paths.part(part.path) for part in current.parts if part.path}
+        # Only the staging files lead to these, so they go first, or a crash would orphan them.
+        concurrently(
+            paths.url,
+            lambda: withdraw_success(paths, store, reserved),
+            lambda: withdraw_losers(paths, store),
+            lambda: delete_replaced(paths, store),
+        )
+    for _ in range(_ROUNDS_MAX):  # Other processes may still be writing.
+        if not delete_staging_files(paths, store, kept):
+            break
+    failpoint("commit.cleanup.after")
     # Unlock only after the staged files are withdrawn, or a delayed release could overwrite a part of the next job.
     unlock_output(paths, store)
-    if store.head(paths.sentinel) is None:
+    if sentinel is None:
         return False
     store.delete(paths.sentinel)
     return True
@@ -490,8 +542,8 @@ def _read_replaced_manifest(paths: StorePaths, store: ObjectStore) -> bytes | No
     except FileNotFoundError:
         return None
     old = decode_manifest(data, where=paths.replaced)
-    is_whole = all(_is_there(store.head(paths.part(part.path or part.name)), part, old.job) for part in old.files)
-    if not is_whole:
+    heads = map_requests(paths.url, store.head, [paths.part(part.path or part.name) for part in old.files])
+    if not all(_is_there(head, part, old.job) for head, part in zip(heads, old.files, strict=True)):
         return None
     return data
 

@@ -5,22 +5,21 @@ the job, and cleanup withdraws the staged files, so a stale step has nothing to 
 """
 
 import contextlib
+import posixpath
 import uuid
 from collections.abc import Sequence
 
 import msgspec
 
 from jobrunner.commit.directory.publish import OutputState
-from jobrunner.commit.manifest import Part, decode_manifest
+from jobrunner.commit.manifest import Part, decode_manifest, decode_record
 from jobrunner.commit.object_store.attempt import JOB, is_own, withdraw_begun
 from jobrunner.commit.object_store.paths import StorePaths
-from jobrunner.data.storage.concurrency import map_concurrently
+from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.object_store import ObjectStore, StagedObject
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.failpoints import failpoint
-
-_ROUNDS_MAX = 20  # Retry limit for deleting files while other processes are still writing.
 
 
 class Marker(msgspec.Struct, frozen=True):
@@ -46,8 +45,10 @@ def set_up_store(
     With `can_withdraw`, reserve _SUCCESS. With `needs_create`, raise CommitRefused if the store ignores this worker's
     conditional requests, on which the plan relies.
     """
-    failpoint("commit.setup.before")
-    if store.head(paths.marker) is None:
+
+    def write_marker() -> None:
+        if store.head(paths.marker) is not None:
+            return
         metadata: dict[str, str] = {JOB: paths.job}
         reserved = ""
         if can_withdraw:
@@ -55,15 +56,21 @@ def set_up_store(
         data = msgspec.json.encode(Marker(paths.job, paths.url, reserved, key))
         # A repeated request fails its own condition, so only the content shows that a concurrent setup won the race.
         has_lost = not store.create(paths.marker, data) and read_reservation(paths, store) != reserved
-        if has_lost and reserved:
-            store.withdraw(StagedObject(paths.success, reserved))
-    if needs_create:
+        if has_lost:
+            withdraw_success(paths, store, reserved)
+
+    def check_conditions() -> None:
+        if not needs_create:
+            return
         probe = f"{paths.staging}/probe-{uuid.uuid4().hex}"
         store.create(probe, b"first")
-        is_honoured = not store.create(probe, b"second") and store.read(probe)[0] == b"first"
+        is_honoured = not store.create(probe, b"second") and store.honours_create
         store.delete(probe)
         if not is_honoured:
             raise CommitRefused(f"{shown_url(paths.url)}: conditional requests are not honoured here", url=paths.url)
+
+    failpoint("commit.setup.before")
+    concurrently(paths.url, write_marker, check_conditions)
     failpoint("commit.setup.after")
 
 
@@ -118,36 +125,41 @@ def withdraw_all(paths: StorePaths, store: ObjectStore) -> None:
 
     Files of a `manifest` output are already at their final paths and are left for cleanup to keep or delete.
     """
-    reserved = read_reservation(paths, store)
-    if reserved:
-        store.withdraw(StagedObject(paths.success, reserved))
+    withdraw_success(paths, store, read_reservation(paths, store))
     if store.kind != "manifest":
         withdraw_begun(paths, store, store.list_files(paths.attempts))
 
 
-def delete_staging_files(paths: StorePaths, store: ObjectStore) -> None:
-    """Delete the job's files other than its sentinel and output, and the remains of any output that it replaced."""
-    withdraw_all(paths, store)
-    failpoint("commit.cleanup.trash")
-    current = inspect_store_output(paths, store)
-    kept = set()
-    if current.job == paths.job:
-        kept = {paths.part(part.path) for part in current.parts if part.path}
-        # Only REPLACED.json lists the old files, so they must go before it does, or a crash would orphan them.
-        _delete_replaced(paths, store)
-    for _ in range(_ROUNDS_MAX):
-        # Delete the marker first, so that no new attempt or publisher can start.
-        left = [path for path in store.list_files(paths.staging) if path not in kept and path != paths.sentinel]
-        if paths.marker in left:
-            store.delete(paths.marker)
-        map_concurrently(store.delete, [path for path in left if path != paths.marker])
-        if not left:
-            break
-    failpoint("commit.cleanup.after")
+def withdraw_success(paths: StorePaths, store: ObjectStore, reserved: str | None) -> None:
+    if reserved:
+        store.withdraw(StagedObject(paths.success, reserved))
 
 
-def _delete_replaced(paths: StorePaths, store: ObjectStore) -> None:
+def withdraw_losers(paths: StorePaths, store: ObjectStore) -> None:
+    """Withdraw the files of a published job's other attempts. Those of the winners were consumed by their release."""
+
+    def winners() -> set[str]:
+        try:
+            record = decode_record(store.read(paths.record)[0], where=paths.record)
+        except (FileNotFoundError, CorruptData):
+            return set()
+        return {paths.attempt(partition=one.partition, attempt=one.attempt, token=one.token) for one in record.winners}
+
+    released, notes = concurrently(paths.url, winners, lambda: store.list_files(paths.attempts))
+    withdraw_begun(paths, store, [path for path in notes if posixpath.dirname(path) not in released])
+
+
+def delete_staging_files(paths: StorePaths, store: ObjectStore, kept: set[str]) -> bool:
+    """Delete the files of a withdrawn or published job, except `kept`. Return True if there were any."""
+    # The marker goes before the other files, so that no new attempt or publisher can start.
+    _, files = concurrently(paths.url, lambda: store.delete(paths.marker), lambda: store.list_files(paths.staging))
+    left = [path for path in files if path not in kept]
+    store.delete_many(left)
+    return bool(left)
+
+
+def delete_replaced(paths: StorePaths, store: ObjectStore) -> None:
     """Delete the files of a replaced `manifest` output. Their paths contain its job id, so no other job uses them."""
     with contextlib.suppress(FileNotFoundError):
         replaced = decode_manifest(store.read(paths.replaced)[0], where=paths.replaced)
-        map_concurrently(store.delete, [paths.part(part.path) for part in replaced.files if part.path])
+        store.delete_many([paths.part(part.path) for part in replaced.files if part.path])

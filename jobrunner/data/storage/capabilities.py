@@ -5,10 +5,15 @@ capability on a uniquely named file, and cleans up afterward.
 """
 
 import contextlib
-from concurrent.futures import ThreadPoolExecutor
+import errno
+import hashlib
+import time
+from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
 
+from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.object_store import (
     UNKNOWN_REQUEST,
@@ -20,7 +25,9 @@ from jobrunner.data.storage.object_store import (
 )
 from jobrunner.data.storage.urls import scheme_of
 from jobrunner.support.errors import CommitRefused
+from jobrunner.support.system.files import user_cache, write_atomically
 
+_REMEMBERED_S = 24 * 3600
 _REFUSALS = 2  # Servers refuse a second release with all kinds of errors, but a single one may be an accident.
 _OTHER_VERSION = {"multipart": '"0123456789abcdef0123456789abcdef"', "move": "1", "manifest": ""}
 
@@ -56,21 +63,73 @@ def open_store(url: str) -> tuple[ObjectStore, str]:
     return GenericStore(filesystem, scheme), path
 
 
+def capabilities_of(store: ObjectStore, path: str) -> StoreCapabilities:
+    """Like `probe`, but reuse a recent result for the same bucket if a short test agrees with it."""
+    if not store.endpoint:
+        return probe(store, path)
+    bucket, _, _ = path.partition("/")
+    name = hashlib.sha256(f"{store.endpoint}/{bucket}".encode()).hexdigest()
+    file = Path(user_cache(), "jobrunner", "stores", name)
+    remembered = None
+    with contextlib.suppress(OSError, msgspec.MsgspecError):
+        if 0 <= time.time() - file.stat().st_mtime < _REMEMBERED_S:
+            remembered = msgspec.json.decode(file.read_bytes(), type=StoreCapabilities)
+    if remembered is not None:  # Permissions depend on the user and the path, so they are never remembered.
+        create, _ = _run_tests(store, path, create=_test_create, reserve=_test_reservation)
+        if create == remembered.create:
+            return remembered
+    found = probe(store, path)
+    with contextlib.suppress(OSError):
+        file.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        file.parent.mkdir(mode=0o700, exist_ok=True)
+        write_atomically(str(file), msgspec.json.encode(found), sync_file=False, sync_name=False)
+    return found
+
+
 def probe(store: ObjectStore, path: str) -> StoreCapabilities:
-    """Probe a store using `path` and its siblings, which must be unused. Raises OSError if it is not writable."""
-    create = _test_create(store, path)
-    swap = create and _test_swap(store, path)
-    store.delete(path)
-    withdraw = store.can_withdraw and _test_release(store, path)
-    create = create and _race_publishers(store, path, can_withdraw=withdraw)
+    """Probe a store using unused names that start with `path`. Raises OSError if it is not writable."""
+    results = _run_tests(store, path, create=_test_create, lock=_test_race, swap=_test_swap, release=_test_release)
+    is_conditional, is_atomic, swap, withdraw = results
+    create = is_conditional and is_atomic
     kind: Kind = "manifest"
     if withdraw:
         kind = store.kind
     return StoreCapabilities(kind, create=create, swap=create and swap, withdraw=withdraw)
 
 
+def probe_create(store: ObjectStore, path: str) -> bool:
+    """Like `probe`, for the capability `create` alone."""
+    return all(_run_tests(store, path, create=_test_create, lock=_test_race))
+
+
+def _run_tests(store: ObjectStore, path: str, **tests: Callable[[ObjectStore, str], bool]) -> list[bool]:
+    """Run tests concurrently, each on a file with its own suffix. A test fails if one of its requests is unknown."""
+
+    def run(suffix: str) -> bool:
+        try:
+            return tests[suffix](store, f"{path}.{suffix}")
+        except OSError as error:
+            if tests[suffix] is _test_create:  # It also proves that the store is writable.
+                raise
+            if error.errno not in (*UNKNOWN_REQUEST, errno.ENOENT):  # Some servers answer unknown requests with 404.
+                raise
+            return False
+        except CommitRefused:
+            return False
+
+    files = [f"{path}.{suffix}" for suffix in tests]
+    try:
+        results = map_concurrently(run, list(tests), serial_max=0)
+    except OSError:
+        with contextlib.suppress(OSError):
+            store.delete_many(files)
+        raise
+    store.delete_many(files)
+    return results
+
+
 def _test_create(store: ObjectStore, path: str) -> bool:
-    """Test create-if-absent. Always leaves a file at `path`, which proves that the store is writable."""
+    """Test create-if-absent. Always leaves a file at `path`."""
     try:
         store.create(path, b"first")  # May return False if the library retried the request.
         if not store.create(path, b"second") and store.read(path)[0] == b"first" and store.honours_create:
@@ -82,30 +141,33 @@ def _test_create(store: ObjectStore, path: str) -> bool:
     return False
 
 
+def _test_reservation(store: ObjectStore, path: str) -> bool:
+    """Begin and abort an upload, which needs its own permission."""
+    reserved = store.reserve(path, path, {})
+    store.withdraw(StagedObject(path, reserved))
+    return True
+
+
 def _test_swap(store: ObjectStore, path: str) -> bool:
     other = _OTHER_VERSION[store.kind]
-    try:
-        if store.replace(path, b"second", other) or store.delete_version(path, other):
-            return False
-        data, version = store.read(path)
-        if data != b"first":
-            return False
-        store.replace(path, b"third", version)
-        data, version = store.read(path)
-        if data != b"third":
-            return False
-        store.delete_version(path, version)
-        return store.head(path) is None
-    except (CommitRefused, FileNotFoundError):
+    store.put(path, b"first")
+    if store.replace(path, b"second", other) or store.delete_version(path, other):
         return False
-    except OSError as error:
-        if error.errno not in UNKNOWN_REQUEST:
-            raise
+    data, version = store.read(path)
+    if data != b"first":
         return False
+    store.replace(path, b"third", version)
+    data, version = store.read(path)
+    if data != b"third":
+        return False
+    store.delete_version(path, version)
+    return store.head(path) is None
 
 
 def _test_release(store: ObjectStore, path: str) -> bool:
     """Test that a staged file is invisible, keeps its metadata, and is not recreated by a second release."""
+    if not store.can_withdraw:
+        return False
     source = f"{path}.staged"
     sink = store.stage(path, source, {"jr-job": "probe"})
     try:
@@ -114,7 +176,7 @@ def _test_release(store: ObjectStore, path: str) -> bool:
         if store.head(path) is not None:
             return False
         with contextlib.suppress(FileNotFoundError):  # The request was repeated, or the server does not know it.
-            store.release(sink.staged)
+            store.release(sink.staged, if_absent=True)
         released = store.head(path)
         store.delete(path)
         for _ in range(_REFUSALS):
@@ -125,50 +187,17 @@ def _test_release(store: ObjectStore, path: str) -> bool:
         if released is None or released.metadata.get("jr-job") != "probe":
             return False
         return store.head(path) is None
-    except FileNotFoundError:  # Some servers respond this way to unsupported requests.
-        return False
-    except OSError as error:
-        if error.errno not in UNKNOWN_REQUEST:
-            raise
-        return False
     finally:
         store.withdraw(sink.staged)
-        store.delete(path)
 
 
-def _race_publishers(store: ObjectStore, path: str, *, can_withdraw: bool) -> bool:
-    """Publish a file from two threads at once. Return True if exactly one wins and its content is published.
+def _test_race(store: ObjectStore, path: str) -> bool:
+    """Create a file from two threads at once. Return True if exactly one wins and its content is stored.
 
     Some stores check a condition and write non-atomically, which no sequential test can detect. The requests mirror two
-    clusters publishing the same _SUCCESS (`commit/object_store/publish.py`). If the store supports withdrawal, creating
-    the lock picks the winner, which alone releases the file. Otherwise, creating the file itself does. Racing two
-    releases would prove nothing: some stores accept both, and publishers never do that.
+    clusters that lock the same output (`commit/object_store/publish.py`). Racing two releases would prove nothing: some
+    stores accept both, and publishers never do that.
     """
-    lock = f"{path}.lock" if can_withdraw else path
-    contents = (b"first", b"second")
-
-    def stage(content: bytes) -> StagedObject:
-        reserved = store.reserve(path, f"{path}.{content.decode()}", {})
-        return store.fill(path, reserved, content)
-
-    def publish(content: bytes) -> bool:
-        winner, _ = create_or_read(store, lock, content)
-        if winner != content:
-            return False
-        if can_withdraw:
-            with contextlib.suppress(FileNotFoundError):  # The library retried the release.
-                store.release(staged[content], if_absent=True)
-        return True
-
-    staged: dict[bytes, StagedObject] = {}
-    with ThreadPoolExecutor(len(contents)) as pool:
-        try:
-            if can_withdraw:
-                staged.update(zip(contents, pool.map(stage, contents), strict=True))
-            winners = [content for content, won in zip(contents, pool.map(publish, contents), strict=True) if won]
-            return len(winners) == 1 and store.read(path)[0] == winners[0]
-        except FileNotFoundError:
-            return False
-        finally:
-            list(pool.map(store.withdraw, staged.values()))
-            list(pool.map(store.delete, {path, lock}))
+    seen = map_concurrently(lambda data: create_or_read(store, path, data)[0], (b"first", b"second"), serial_max=0)
+    stored, _ = store.read(path)
+    return seen == [stored, stored]

@@ -1,14 +1,16 @@
 """Concurrent operations on the many files of one output, so that the latency of a store does not add up."""
 
 import errno
+import operator
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import Any, TypeVar, overload
 
 from jobrunner.data.storage.traffic import REQUESTS_MAX
+from jobrunner.data.storage.urls import scheme_of
 
 T = TypeVar("T")
+U = TypeVar("U")
 R = TypeVar("R")
 
 SERIAL_MAX = 64  # On a local disk, starting threads for so few operations would take longer than they do.
@@ -25,7 +27,7 @@ def map_concurrently(action: Callable[[T], R], items: Sequence[T], *, serial_max
     if len(items) <= serial_max:
         return [action(item) for item in items]
     results: dict[int, R] = {}
-    errors: dict[int, Exception] = {}
+    errors: dict[int, BaseException] = {}
     numbers = iter(range(len(items)))
     lock = threading.Lock()
     is_abandoned = threading.Event()
@@ -38,21 +40,41 @@ def map_concurrently(action: Callable[[T], R], items: Sequence[T], *, serial_max
                 return
             try:
                 results[number] = action(items[number])
-            except Exception as error:
+            except BaseException as error:
                 errors[number] = error
 
-    threads = min(REQUESTS_MAX, len(items))
-    with ThreadPoolExecutor(threads) as pool:
-        try:
-            for worker in [pool.submit(work) for _ in range(threads)]:
-                worker.result()
-        finally:
-            is_abandoned.set()  # After an interrupt, the pool would otherwise wait for all items.
+    # An interrupt must not wait for these threads, which may be waiting for a store for minutes.
+    threads = [threading.Thread(target=work, daemon=True) for _ in range(min(REQUESTS_MAX, len(items)))]
+    try:
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+    finally:
+        is_abandoned.set()
     if errors:
         in_order = [errors[number] for number in sorted(errors)]
         raise next(filter(_is_io_error, in_order), in_order[0])
     return [results[number] for number in range(len(items))]
 
 
-def _is_io_error(error: Exception) -> bool:
+def map_requests(url: str, action: Callable[[T], R], items: Sequence[T]) -> list[R]:
+    """Like `map_concurrently`, for any number of requests to the store of `url`. Without latency, they run in order."""
+    if scheme_of(url) in ("file", "memory"):
+        return [action(item) for item in items]
+    return map_concurrently(action, items, serial_max=1)
+
+
+@overload
+def concurrently(url: str, a: Callable[[], T], b: Callable[[], U], /) -> tuple[T, U]: ...
+@overload
+def concurrently(url: str, a: Callable[[], T], b: Callable[[], U], c: Callable[[], R], /) -> tuple[T, U, R]: ...
+@overload
+def concurrently(url: str, /, *steps: Callable[[], object]) -> tuple[Any, ...]: ...
+def concurrently(url: str, /, *steps: Callable[[], object]) -> tuple[Any, ...]:
+    """Like `map_requests`, for different steps. Each must be safe in any order, and even if another one fails."""
+    return tuple(map_requests(url, operator.call, steps))
+
+
+def _is_io_error(error: BaseException) -> bool:
     return isinstance(error, OSError) and error.errno == errno.EIO

@@ -40,6 +40,7 @@ class GcsStore(GenericStore):
     def __init__(self, filesystem: GCSFileSystem) -> None:
         super().__init__(filesystem, "gs")
         self.honours_create = True
+        self.endpoint = filesystem.base.removesuffix("/storage/v1/")
 
     def call(self, method: str, url: str, *names: str, path: str, **arguments: Any) -> Any:
         """Send a JSON API request and translate its errors. This is the only use of gcsfs's private API."""
@@ -120,8 +121,7 @@ class GcsStore(GenericStore):
     def _upload(self, path: str, data: bytes, **condition: str) -> None:
         """Upload with a multipart request, because fake-gcs-server ignores preconditions on other upload types."""
         bucket, key, _ = self.filesystem.split_path(path)
-        endpoint = self.filesystem.base.removesuffix("/storage/v1/")
-        url = f"{endpoint}/upload/storage/v1/b/{quote(bucket, safe='')}/o"
+        url = f"{self.endpoint}/upload/storage/v1/b/{quote(bucket, safe='')}/o"
         mark = uuid.uuid4().hex
         name = json.dumps({"name": key})
         head = f"--{mark}\r\nContent-Type: application/json; charset=UTF-8\r\n\r\n{name}\r\n--{mark}\r\n"

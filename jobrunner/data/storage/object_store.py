@@ -17,11 +17,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
 
+from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CommitRefused, JobrunnerError
 from jobrunner.support.system.portability import REMOTE_IO_ERROR
@@ -88,6 +89,11 @@ class ObjectStore(Protocol):
     @property
     def kind(self) -> Kind: ...
     @property
+    def endpoint(self) -> str:
+        """The URL of the server, or "" if it is unknown."""
+        ...
+
+    @property
     def honours_create(self) -> bool:
         """True if the library sends `create` as one conditional request. The store may still ignore the condition."""
         ...
@@ -115,7 +121,15 @@ class ObjectStore(Protocol):
         """Delete a file regardless of its version. Does nothing if it does not exist."""
         ...
 
+    def delete_many(self, paths: Sequence[str]) -> None:
+        """Like `delete`, in any order, and in as few requests as the store allows."""
+        ...
+
     def delete_version(self, path: str, version: str) -> bool: ...
+    def list_sizes(self, prefix: str) -> dict[str, int]:
+        """Like `list_files`, with the size of each file, in any order."""
+        ...
+
     def list_files(self, prefix: str) -> list[str]:
         """Return the sorted paths of all files below a directory, given without a trailing slash."""
         ...
@@ -176,17 +190,18 @@ def os_errors(path: str) -> Iterator[None]:
         raise to_os_error(error, path) from error
 
 
-def find_files(filesystem: AbstractFileSystem, path: str) -> list[str]:
-    """Return the paths of all files below a directory. Propagates the client library's errors."""
+def find_files(filesystem: AbstractFileSystem, path: str) -> dict[str, int]:
+    """Return the sizes of all files below a directory, by path. Propagates the client library's errors."""
     if filesystem.async_impl or "s3" in filesystem.protocol:  # An object store lists all keys with a prefix at once.
-        return list(filesystem.find(path))
-    files = []
+        found = filesystem.find(path, detail=True)
+        return {name: found[name]["size"] for name in found if name != path}  # For a file, adlfs returns a list.
+    files = {}
     directories = [path]
     for directory in directories:  # Also visits what this loop appends. fsspec's own walk would hide errors.
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             for info in filesystem.ls(directory, detail=True):
                 if info["type"] != "directory":
-                    files.append(info["name"])
+                    files[info["name"]] = info["size"]
                 elif info["name"].strip("/") != directory.strip("/"):
                     directories.append(info["name"])
     return files
@@ -240,6 +255,7 @@ class GenericStore:
 
     kind: Kind = "manifest"
     can_withdraw = False
+    endpoint = ""
 
     def __init__(self, filesystem: AbstractFileSystem, scheme: str) -> None:
         self.filesystem = filesystem
@@ -285,20 +301,27 @@ class GenericStore:
         with os_errors(path), contextlib.suppress(FileNotFoundError):
             self.filesystem.rm_file(path)
 
+    def delete_many(self, paths: Sequence[str]) -> None:
+        map_concurrently(self.delete, paths, serial_max=1)
+
     def delete_version(self, path: str, version: str) -> bool:
         raise CommitRefused(f"{path}: this kind of store cannot delete one version of a file", url=path)
 
     def list_files(self, prefix: str) -> list[str]:
+        return sorted(self.list_sizes(prefix))
+
+    def list_sizes(self, prefix: str) -> dict[str, int]:
         try:
             self.filesystem.invalidate_cache()
-            names = find_files(self.filesystem, prefix)
+            sizes = find_files(self.filesystem, prefix)
         except FileNotFoundError:
-            return []
+            return {}
         except Exception as error:
             raise to_os_error(error, prefix) from error
         # Some filesystems add a leading slash to the names that they return.
         below = prefix.strip("/")
-        return sorted(f"{prefix}{name.strip('/').removeprefix(below)}" for name in names if name.strip("/") != below)
+        relative = {name.strip("/").removeprefix(below): size for name, size in sizes.items()}
+        return {prefix + name: size for name, size in relative.items() if name}
 
     def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
         return source
@@ -334,6 +357,7 @@ class ManifestStore:
         self._store = store
         self.honours_create = store.honours_create
         self.can_withdraw = store.can_withdraw
+        self.endpoint = store.endpoint
         self.reserve = store.reserve
         self.fill = store.fill
         self.read = store.read
@@ -343,11 +367,13 @@ class ManifestStore:
         self.replace = store.replace
         self.delete = store.delete
         self.delete_version = store.delete_version
+        self.delete_many = store.delete_many
+        self.list_sizes = store.list_sizes
         self.list_files = store.list_files
         self.uploads = store.uploads
 
     def stage(self, target: str, source: str, metadata: dict[str, str]) -> ObjectSink:
-        return _ManifestSink(self._store, StagedObject(source, source), self._store.stage(source, source, metadata))
+        return _ManifestSink(self._store, source)
 
     def release(self, staged: StagedObject, *, if_absent: bool = False) -> bool:
         if staged.target != staged.source:
@@ -363,18 +389,48 @@ class ManifestStore:
             self._store.withdraw(staged)
 
 
-class _ManifestSink:
-    """A sink that releases its file as soon as it is synced."""
+class DeferredSink:
+    """A sink that sends no request for a small file until `sync`, which the writer can leave to another thread."""
 
-    def __init__(self, store: ObjectStore, staged: StagedObject, sink: ObjectSink) -> None:
-        self.staged = staged
-        self._store = store
-        self._sink = sink
+    def __init__(self, begin: Callable[[], ObjectSink]) -> None:
+        self._begin = begin
+        self._sink: ObjectSink | None = None
+        self._data = bytearray()
 
     def write(self, data: memoryview) -> None:
-        self._sink.write(data)
+        if self._sink is None and len(self._data) + len(data) < _WRITE_BYTES:
+            self._data += data
+        else:
+            self._begun().write(data)
 
     def sync(self) -> None:
+        self._begun().sync()
+
+    def close(self) -> None:
+        self._data = bytearray()
+        if self._sink is not None:
+            self._sink.close()
+
+    def _begun(self) -> ObjectSink:
+        if self._sink is None:
+            self._sink = self._begin()
+            self._sink.write(memoryview(self._data))
+            self._data = bytearray()
+        return self._sink
+
+
+class _ManifestSink(DeferredSink):
+    """A sink that releases its file as soon as it is synced. A small file takes one request."""
+
+    def __init__(self, store: ObjectStore, path: str) -> None:
+        super().__init__(lambda: store.stage(path, path, {}))
+        self.staged = StagedObject(path, path)
+        self._store = store
+
+    def sync(self) -> None:
+        if self._sink is None:
+            self._store.put(self.staged.source, bytes(self._data))
+            return
         self._sink.sync()
         if self._sink.staged.source == self.staged.source:
             return
@@ -383,8 +439,9 @@ class _ManifestSink:
         except FileNotFoundError:  # If the request was repeated, the first one has consumed the source.
             if self._store.head(self.staged.source) is None:
                 raise
+        self._sink = None
 
     def close(self) -> None:
-        self._sink.close()
-        if self._sink.staged.source != self.staged.source:
+        super().close()
+        if self._sink is not None and self._sink.staged.source != self.staged.source:
             self._store.withdraw(self._sink.staged)

@@ -36,8 +36,12 @@ class S3Store:
     def __init__(self, filesystem: S3FileSystem) -> None:
         self._filesystem = filesystem
         self._request = filesystem.request
-        self.endpoint = filesystem.access.endpoint
-        self.honours_create = True  # Becomes False once the server rejects conditional requests as unsupported.
+        self.endpoint = filesystem.access.endpoint or "https://s3.amazonaws.com"
+        self._unconditional = set[str]()  # The operations whose condition the server has rejected as unsupported.
+
+    @property
+    def honours_create(self) -> bool:
+        return "create" not in self._unconditional
 
     def read(self, path: str) -> tuple[bytes, str]:
         data, info = self._filesystem.read_range(path)
@@ -60,7 +64,8 @@ class S3Store:
             self.put(path, data)
             return True
 
-        return self._if_absent(path, lambda: self._conditional("PutObject", path, {"If-None-Match": "*"}, data), plain)
+        conditional = partial(self._conditional, "PutObject", path, {"If-None-Match": "*"}, data)
+        return self._if_absent("create", path, conditional, plain)
 
     def replace(self, path: str, data: bytes, version: str) -> bool:
         return self._conditional("PutObject", path, {"If-Match": version}, data)
@@ -76,6 +81,9 @@ class S3Store:
 
     def list_files(self, prefix: str) -> list[str]:
         return list(self._filesystem.find(prefix))
+
+    def list_sizes(self, prefix: str) -> dict[str, int]:
+        return {entry["name"]: entry["size"] for entry in self._filesystem.list_prefix(f"{prefix}/", is_flat=True)}
 
     def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
         headers = {_METADATA + name: value for name, value in metadata.items()}
@@ -112,7 +120,7 @@ class S3Store:
             return True
 
         if if_absent:
-            return self._if_absent(staged.target, lambda: complete({"If-None-Match": "*"}), complete)
+            return self._if_absent("release", staged.target, lambda: complete({"If-None-Match": "*"}), complete)
         return complete()
 
     def withdraw(self, staged: StagedObject) -> None:
@@ -138,15 +146,15 @@ class S3Store:
                 raise OSError(errno.EPROTO, "the server repeats a page of its uploads", prefix)
             query |= markers
 
-    def _if_absent(self, path: str, conditional: Callable[[], bool], plain: Callable[[], bool]) -> bool:
+    def _if_absent(self, operation: str, path: str, conditional: Callable[[], bool], plain: Callable[[], bool]) -> bool:
         """Write only if the file does not exist. Falls back to check-then-write if conditions are unsupported."""
-        if self.honours_create:
+        if operation not in self._unconditional:
             try:
                 return conditional()
             except OSError as error:
                 if error.errno not in UNKNOWN_REQUEST:
                     raise
-                self.honours_create = False
+                self._unconditional.add(operation)
         return self.head(path) is None and plain()
 
     def _conditional(self, operation: str, path: str, condition: Mapping[str, str], data: bytes = b"") -> bool:

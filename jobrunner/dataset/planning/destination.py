@@ -24,7 +24,7 @@ from jobrunner.data.formats.inputs import (
     open_range,
     sample_of,
 )
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, planned_snapshot
 from jobrunner.data.formats.lakehouse.table import table_errors
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
 from jobrunner.data.formats.outputs import OutputFormat
@@ -96,7 +96,7 @@ def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]
     types = {}
     address = table.address(url)
     with table_errors("write to", address):
-        if table.schema_mode != "overwrite" and (snapshot := open_table(address).load()) is not None:
+        if table.schema_mode != "overwrite" and (snapshot := planned_snapshot(address)) is not None:
             types = {field.name: field.type for field in snapshot.layout("append").schema}
     if table.delete_if is not None:  # It is empty on a night without deletions.
         types[table.delete_if] = pa.bool_()

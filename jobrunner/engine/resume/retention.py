@@ -15,7 +15,7 @@ import msgspec
 from jobrunner.engine.resume.records import JOURNAL
 from jobrunner.engine.resume.stores import DirectoryStore
 from jobrunner.support.settings.structs import ResumeSection
-from jobrunner.support.system.files import remove_tree
+from jobrunner.support.system.files import remove_tree, user_cache
 from jobrunner.support.system.ownership import other_writers
 
 FINISHED = "finished"  # The name of the store in a worker's directory, and in the user's cache.
@@ -42,8 +42,7 @@ class _Usage(msgspec.Struct):
 
 def cache_store() -> DirectoryStore:
     """Return the store of this user's embedded runs, which may not exist."""
-    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    return DirectoryStore(os.path.abspath(os.path.join(cache, "jobrunner", FINISHED)))
+    return DirectoryStore(os.path.abspath(os.path.join(user_cache(), "jobrunner", FINISHED)))
 
 
 def stores_in_cluster_directory(directory: Path) -> list[DirectoryStore]:

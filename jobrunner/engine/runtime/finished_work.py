@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 import jobrunner
 from jobrunner.commit.committer import AttemptFiles
-from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.attempt import OutputWriter, finishing_in_background
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.storage.urls import is_local
@@ -283,18 +283,19 @@ class _RecordedAttempt(TaskStorage):
             if _is_narrow(schema, [file for file in files if file.output == output_name]):
                 raise _ReuseError("other parts have wider column types")
         with self.open_attempt(self._plan, self._start) as output:
-            for file, kept in zip(files, record.parts, strict=True):
-                writer = output.create(self._renumbered(file), file.output)
-                for chunk in self._chunks(store, kept):
-                    writer.write(chunk)
-                writer.records = file.records
-                writer.types = file.types
-                writer.schema = file.schema
-                writer.flush()
-                copied = writer.describe(file.output)
-                if (copied.bytes, copied.checksum) != (file.bytes, file.checksum):
-                    raise _ReuseError("their output is damaged")
-                writer.finish()
+            with finishing_in_background() as finish:
+                for file, kept in zip(files, record.parts, strict=True):
+                    writer = output.create(self._renumbered(file), file.output)
+                    for chunk in self._chunks(store, kept):
+                        writer.write(chunk)
+                    writer.records = file.records
+                    writer.types = file.types
+                    writer.schema = file.schema
+                    writer.flush()
+                    copied = writer.describe(file.output)
+                    if (copied.bytes, copied.checksum) != (file.bytes, file.checksum):
+                        raise _ReuseError("their output is damaged")
+                    finish(writer)
             return output.seal()
 
     def _renumbered(self, file: OutputFile) -> str:

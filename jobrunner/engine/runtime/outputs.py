@@ -10,9 +10,7 @@ when those do. Kept bad records are the rows of a reserved named output, BAD_REC
 """
 
 import threading
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from itertools import chain, count
 from pathlib import Path
@@ -22,7 +20,7 @@ import msgspec
 import pyarrow as pa
 
 from jobrunner.commit.committer import AttemptFiles
-from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.attempt import OutputWriter, finishing_in_background
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.data.columns.object_reuse import MIXED_RESULTS, is_pair, is_row
 from jobrunner.data.columns.rows import capture_rows, capture_table
@@ -52,7 +50,6 @@ from jobrunner.support.spec.notes import TallyFunction
 from jobrunner.support.spec.plan_values import OutputPlan
 
 _NOTHING = object()
-_SYNCS_MAX = 8  # Finished parts that are synced in the background while the next one is written.
 _NAMED_ROWS = 256  # Rows of a named output that are captured before they are converted.
 _SIDE_KEY = ""  # All rows of a side partition have the same key, so the merge keeps their order.
 
@@ -373,8 +370,7 @@ class FinalOutputs:
     def _write_parts(self, name: str, buffer: RowBuffer) -> None:
         output = self._row_output(name)
         schema = buffer.file_schema()
-        syncs = deque[Future[None]]()
-        with ThreadPoolExecutor(_SYNCS_MAX, "sync") as pool:  # It starts no thread if there is only one file.
+        with finishing_in_background() as finish:
             files = _files_of(buffer, output.format.file_bytes_max())
             for number, (directory, suffix, division) in enumerate(files):
                 file = self._create(name, directory, suffix + output.extension)
@@ -386,12 +382,8 @@ class FinalOutputs:
                 if number == 0 and name not in RESERVED_OUTPUTS:
                     file.schema = buffer.schema
                     file.types = buffer.types
-                if len(syncs) >= _SYNCS_MAX:
-                    syncs.popleft().result()
                 if directory or suffix:
-                    syncs.append(pool.submit(file.finish))
-            for sync in syncs:
-                sync.result()
+                    finish(file)
 
 
 class _RegroupedOutputs(FinalOutputs):

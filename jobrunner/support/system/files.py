@@ -231,6 +231,11 @@ class RealFileSystem:
         return open_file()
 
 
+def user_cache() -> str:
+    """Return the directory for the caches of this user's programs, which may not exist."""
+    return os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+
+
 def write_atomically(
     path: str,
     *chunks: bytes | bytearray,

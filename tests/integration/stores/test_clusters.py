@@ -197,8 +197,6 @@ def test_probe_races_two_publishers_for_lock(slow: tuple[ObjectStore, Proxy]) ->
             sent.append("lock")
             if sent.count("lock") <= 2:
                 both_sent.wait()
-        elif "lock" in sent and completes("/probe")(request):
-            sent.append("completion")
         return False
 
     proxy.refuses = watch
@@ -206,7 +204,7 @@ def test_probe_races_two_publishers_for_lock(slow: tuple[ObjectStore, Proxy]) ->
         sent.clear()
         found = probe(store, f"test/race/{number}/probe")
         assert (found.kind, found.create, found.withdraw) == ("multipart", True, True)
-        assert sent == ["lock", "lock", "completion"]
+        assert sent == ["lock", "lock"]
         assert store.list_files(f"test/race/{number}") == [] and store.uploads(f"test/race/{number}") == []
 
 

@@ -2,7 +2,7 @@
 
 import errno
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from jobrunner.data.storage.object_store import Kind, ObjectSink, ObjectStatus, StagedObject
@@ -14,6 +14,7 @@ class FakeStore:
     """Objects, pending uploads and moves. `gate` is called before each request, and `after` once it took effect."""
 
     honours_create = True
+    endpoint = ""
 
     def __init__(self, kind: Kind = "multipart") -> None:
         self.kind = kind
@@ -72,6 +73,10 @@ class FakeStore:
     def delete(self, path: str) -> None:
         self._do("delete", path, lambda: self.objects.pop(path, None))
 
+    def delete_many(self, paths: Sequence[str]) -> None:
+        for path in reversed(paths):  # A bulk delete is neither atomic nor ordered.
+            self.delete(path)
+
     def delete_version(self, path: str, version: str) -> bool:
         def action() -> bool:
             if path not in self.objects or self.objects[path][1] != version:
@@ -83,6 +88,9 @@ class FakeStore:
 
     def list_files(self, prefix: str) -> list[str]:
         return self._do("paths", prefix, lambda: sorted(p for p in list(self.objects) if p.startswith(f"{prefix}/")))  # type: ignore[no-any-return]
+
+    def list_sizes(self, prefix: str) -> dict[str, int]:
+        return {path: len(found[0]) for path in self.list_files(prefix) if (found := self.objects.get(path))}
 
     def uploads(self, prefix: str) -> list[StagedObject]:
         return [StagedObject(t, u) for u, (t, _, _) in self.pending.items() if t.startswith(f"{prefix}/")]

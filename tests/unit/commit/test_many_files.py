@@ -2,17 +2,21 @@
 
 import errno
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from jobrunner.commit.directory.attempt import finishing_in_background
 from jobrunner.commit.directory.disk import PosixDisk
 from jobrunner.data.storage.concurrency import SERIAL_MAX, map_concurrently
+from jobrunner.data.storage.object_store import Kind
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.ids import Token
-from tests.support.commits.commit_fixtures import AnyCommit, FaultyDisk, beside, make_commit, prepare, set_up
+from jobrunner.testing.local import wait_until
+from tests.support.commits.commit_fixtures import AnyCommit, FaultyDisk, beside, make_commit, set_up
 from tests.support.stores import jobs
 from tests.support.stores.fakes import FakeStore
 
@@ -106,18 +110,70 @@ def test_one_lost_file_among_many_publishes_nothing(tmp_path: Path) -> None:
 def test_object_store_is_cleaned_up_concurrently_after_its_marker_is_gone() -> None:
     store = FakeStore()
     commit = jobs.make_commit(store, 1)
-    commit.publish(prepare(commit, FILES))
+    write_partitions(commit)
     meeting = Meeting()
 
     def gate(request: str, path: str) -> None:
+        if request == "withdraw" and "part-" in path:
+            meeting.attend()
         if request == "delete" and path.startswith(commit.paths.attempts):
             assert commit.paths.marker not in store.objects
-            meeting.attend()
+            assert not store.pending
 
     store.gate = gate
     commit.clean_up()
     assert meeting.took_place
-    assert len(store.objects) == FILES + 1
+    assert not store.objects
+
+
+def test_uploads_that_begin_together_share_a_note_that_precedes_their_data() -> None:
+    store = FakeStore()
+    commit = jobs.make_commit(store, 1)
+    set_up(commit)
+    attempt = commit.open_attempt(0, 0, 100)
+
+    def notes() -> list[bytes]:
+        return [data for path, (data, _, _) in dict(store.objects).items() if path.endswith(".begun")]
+
+    def gate(request: str, path: str) -> None:
+        if path.endswith(".begun"):
+            wait_until(lambda: len(attempt._begun) == 10, what="the start of all uploads")
+        if request == "fill":
+            assert path.encode() in b"".join(notes())
+
+    store.gate = gate
+    with finishing_in_background() as finish:
+        for name in NAMES[:10]:
+            finish(attempt.create(name))
+    assert len(notes()) <= 2
+
+
+def test_writer_waits_when_background_uploads_exceed_their_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobrunner.commit.directory.attempt._UPLOAD_BYTES_MAX", 25)
+    store = FakeStore()
+    commit = jobs.make_commit(store, 1)
+    set_up(commit)
+    attempt = commit.open_attempt(0, 0, 100)
+    store.gate = lambda request, path: time.sleep(0.005)
+    files = [attempt.create(name) for name in NAMES[:6]]
+    with finishing_in_background() as finish:
+        for count, file in enumerate(files, 1):
+            file.write(bytes(10))
+            finish(file)
+            assert sum(not one.closed for one in files[:count]) <= 2
+
+
+@pytest.mark.parametrize("kind", ["move", "manifest"])
+def test_one_truncated_object_among_many_publishes_nothing(kind: Kind) -> None:
+    store = FakeStore(kind)
+    commit = jobs.make_commit(store, 1)
+    winners = write_partitions(commit)
+    path = next(path for path in store.objects if "/data/" in path)
+    _, version, metadata = store.objects[path]
+    store.objects[path] = (b"day", version, metadata)
+    with pytest.raises(CorruptData, match="has 3 bytes"):
+        commit.publish(winners)
+    assert jobs.seen_by_readers(store) is None
 
 
 def test_results_keep_their_order_and_an_outage_does_not_try_every_item() -> None:

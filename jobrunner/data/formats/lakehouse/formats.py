@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
+from jobrunner.data.formats.lakehouse.snapshot_cache import shared_snapshot
 from jobrunner.data.formats.lakehouse.table import (
     Kind,
     LakehouseTable,
@@ -370,7 +371,7 @@ def stored_address(url: str) -> TableAddress | None:
     if address.kind == "iceberg":
         address = trusted_address(address, f"{url}/{ADDRESS_FILE}")
         with table_errors("read", address):
-            snapshot = open_table(address).load()
+            snapshot = planned_snapshot(address)
         if snapshot is not None and snapshot.location != url:
             place = shown_url(snapshot.location)
             raise SpecError(f"{shown_url(url)} is a copy or an old directory of {address}, which is in {place}")
@@ -403,9 +404,15 @@ def open_table(address: TableAddress) -> LakehouseTable:
     return IcebergCatalog(address)
 
 
+def planned_snapshot(address: TableAddress, version: int | None = None) -> TableSnapshot | None:
+    """Like `LakehouseTable.load`, but all steps that plan one job get the same snapshot."""
+    key = msgspec.json.encode((address, version), order="sorted")
+    return shared_snapshot(key, lambda: open_table(address).load(version))
+
+
 def load_snapshot(address: TableAddress, version: int | None = None) -> TableSnapshot:
     """Return a version of a table that must exist. Raises SpecError, and the library's errors."""
-    snapshot = open_table(address).load(version)
+    snapshot = planned_snapshot(address, version)
     if snapshot is None:
         message = f"{address} does not exist"
         if place := address.catalog_file or address.catalog.get("name"):

@@ -25,7 +25,7 @@ import msgspec
 import jobrunner
 from jobrunner.engine.shipping.bundle import Requirements
 from jobrunner.support.errors import TaskError
-from jobrunner.support.system.files import make_directories
+from jobrunner.support.system.files import make_directories, user_cache
 from jobrunner.support.system.ownership import other_writers
 
 _KEPT = 10  # Maximum number of cached environments. The least recently used is evicted first.
@@ -63,7 +63,7 @@ def enter_environment(requirements: Requirements, worker_directory: str) -> None
 
 def _home(worker_directory: str) -> Path:
     """Return the root directory for environments: in the user's cache if private, else in the worker directory."""
-    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    cache = user_cache()
     with contextlib.suppress(OSError):
         os.makedirs(cache, exist_ok=True)
     for parent in (cache, worker_directory):

@@ -22,7 +22,7 @@ def test_staging_files_cannot_name_a_file_outside(outside: str) -> None:
     paths = StorePaths(url, output, job_id_from_number(1))
     store.put(f"{root}/beside", b"kept")
     staged = StagedObject(paths.part("part-00000.txt"), outside.format(root=root))
-    store.put(f"{paths.attempts}/a.begun", msgspec.json.encode(staged))
+    store.put(f"{paths.attempts}/a.begun", msgspec.json.encode([staged]))
     withdraw_begun(paths, store, [f"{paths.attempts}/a.begun"])
     store.put(paths.sealed(partition=0, attempt=0, token=1), msgspec.json.encode({"part-00000.txt": staged}))
     with pytest.raises(CorruptData, match="outside the output"):
