@@ -122,6 +122,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         item.add_marker(pytest.mark.xdist_group("hdfs" if item.path.name in _ON_HDFS else str(group)))
 
 
+def pytest_runtest_teardown() -> None:
+    """Stop the cluster that a test's `Job.run` has kept, whose threads and processes the next test would see."""
+    if kept := sys.modules.get("jobrunner.cluster.kept"):
+        kept.keeper.stop()
+
+
 @pytest.fixture(scope="session")
 def hdfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     """A real HDFS cluster, which takes several seconds to start."""

@@ -11,6 +11,7 @@ MODULES = {
     "streaming": "benchmarks.jobs.streaming",
     "mrjob": "benchmarks.jobs.mrjob_script",
     "tiny": "benchmarks.jobs.tiny",
+    "second-query": "benchmarks.jobs.second_query",
     "tpch": "benchmarks.tables.tpch.sides",
     "h2o": "benchmarks.tables.h2o",
     "json": "benchmarks.tables.json_lines",

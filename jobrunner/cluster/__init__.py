@@ -7,6 +7,7 @@
     local.py          `cluster up` and `cluster down`: the same daemons in the background on this machine
     job_cluster.py    base class for clusters that exist for a single job
     embedded.py       masters and workers forked from one `jobrunner run`
+    kept.py           keeps it for the next run of a Python program
     prefork.py        starts its fork server before the job is known
     run_directory.py  a run's temporary directory, and cleanup after killed runs
     ray/              the same daemons on a Ray cluster

@@ -1,4 +1,4 @@
-"""The embedded cluster: masters and workers that are forked from one `jobrunner run` and exit with it.
+"""The embedded cluster: masters and workers that are forked from one `jobrunner run` or program, and exit with it.
 
     command ─fork─► fork server: imports Arrow in the meantime (prefork.py)
         │ imports what it shares with masters and workers
@@ -36,8 +36,10 @@ from jobrunner.cluster.job_cluster import JobCluster
 from jobrunner.cluster.prefork import import_for_all, take_fork_server
 from jobrunner.cluster.run_directory import (
     PREFIX,
+    delete_if_idle,
     delete_killed_run,
     finished_directories,
+    forget_job,
     hold,
     killed_runs,
     mark_temporary,
@@ -52,7 +54,7 @@ from jobrunner.support.system import portability
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.signals import signal_handler
 from jobrunner.worker.process.forkserver import ForkServerHandle, open_stdio, start_fork_server
-from jobrunner.worker.process.processes import run_child
+from jobrunner.worker.process.processes import replace_all_but, run_child
 
 if TYPE_CHECKING:
     from jobrunner.cluster.directory import ClusterDir
@@ -63,6 +65,8 @@ _STOP_S = 3.0  # Grace period between SIGTERM and SIGKILL.
 _CHECK_S = 1.0  # Interval for checking that the cluster directory still exists.
 _LISTEN_S = 0.5
 _LISTEN_POLL_S = 0.004
+_JOBS_MAX = 100  # Each leaves records and logs, so the cluster is then replaced.
+_FORKED_BYTES_MAX = 1 << 30  # A kept fork of a larger program would hold on to the memory that the program frees.
 _RESTARTS_MAX = 100
 _EARLY_EXITS_MAX = 5  # This many consecutive false starts are a crash loop.
 _EARLY_EXIT_S = 10.0  # An exit within this time of starting is a false start.
@@ -84,10 +88,15 @@ class EmbeddedCluster(JobCluster):
         self._pids = pids
         self._held = held
         self._limits: ResumeSection | None = None  # Set once there is a job.
+        self._jobs = 0
+        self._watcher: threading.Thread | None = None
+        self._abort: Callable[[str], None] | None = None
+        self._failure = ""
 
     def begin_job(self, job: JobId, output: str) -> None:
         """Record the job in case this run is killed, and start cleaning up after earlier killed runs."""
         super().begin_job(job, output)
+        self._jobs += 1
         self._limits = self.settings.resume
         threading.Thread(target=_delete_killed_runs, args=(self._limits,), name="killed-runs", daemon=True).start()
 
@@ -99,24 +108,50 @@ class EmbeddedCluster(JobCluster):
                 time.sleep(_LISTEN_POLL_S)
 
     def on_crash_loop(self, callback: Callable[[str], None]) -> None:
-        def listen() -> None:
-            name = b""
-            while not name:
-                try:
-                    name = self._supervisor.recv(4096)
-                    if not name:
-                        return
-                except TimeoutError:
-                    pass
-                except OSError:
-                    return
-                if self.is_deleted and not self._stopped:
-                    callback(f"{self.directory} was deleted")
-                    return
-            callback(f"{name.decode()} failed to start: see {self.directory / name.decode() / 'worker.log'}")
+        self._abort = callback
+        if self._watcher is None:
+            self._supervisor.settimeout(_CHECK_S)
+            self._watcher = threading.Thread(target=self._watch, name="crash-loop", daemon=True)
+            self._watcher.start()
+        elif self._failure:  # It happened while this job was planned.
+            callback(self._failure)
 
-        self._supervisor.settimeout(_CHECK_S)
-        threading.Thread(target=listen, name="crash-loop", daemon=True).start()
+    def _watch(self) -> None:
+        while not self._failure:
+            try:
+                name = self._supervisor.recv(4096).decode()
+                if not name:
+                    return
+                self._failure = f"{name} failed to start: see {self.directory / name / 'worker.log'}"
+            except TimeoutError:
+                pass
+            except OSError:
+                return
+            if self.is_deleted and not self._stopped:
+                self._failure = f"{self.directory} was deleted"
+        if abort := self._abort:
+            abort(self._failure)
+
+    @property
+    def is_reusable(self) -> bool:
+        """True if its last job has committed, and it can run another."""
+        is_running = self._watcher is not None and self._watcher.is_alive() and not self._stopped
+        is_running = is_running and all(map(portability.process_alive, self._pids))
+        return is_running and self._is_between_jobs and self._jobs < _JOBS_MAX and not self.is_deleted
+
+    def end_job(self) -> None:
+        """Do for a committed job what `stop` would."""
+        self._settle_finished_work()
+        forget_job(self.directory)
+        self._committed = ""
+        self._limits = None
+        self._abort = None
+
+    def close_descriptors(self) -> None:
+        """Let go of the cluster in a fork of its owner."""
+        if not self._stopped:
+            self._supervisor.close()
+            os.close(self._held)
 
     def stop(self) -> None:
         """Terminate all processes, and delete the directory unless `keep` was called. Idempotent."""
@@ -125,6 +160,8 @@ class EmbeddedCluster(JobCluster):
         self._stopped = True
         with signal_handler(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # Ctrl-C must not end this.
             _end_supervisor(self._supervisor, self._pids)
+            if self._watcher is not None:
+                self._watcher.join(_CHECK_S)  # A process with threads cannot fork its next cluster.
             self._settle_finished_work()
             if not self._kept:
                 shutil.rmtree(self.directory, ignore_errors=True)
@@ -204,28 +241,32 @@ def prefork_embedded(*, forks_tasks: bool) -> EmbeddedLauncher:
     With `forks_tasks`, tasks share this process's hash seed and the modules that it has imported, where that is safe.
     """
     fork_server = take_fork_server(forks_tasks=forks_tasks)
-    if portability.can_fork():
+    may_fork = forks_tasks or portability.private_bytes(os.getpid()) < _FORKED_BYTES_MAX
+    if may_fork and portability.can_fork():
         with gc_paused():
             import_for_all()
             _import_for_rpc()
             if next(_launches):  # A program that runs many jobs should not import these for each.
                 _import_for_daemons()
     ours, theirs = socket.socketpair()
-    main = partial(run_child, partial(_supervisor_main, theirs, fork_server, forks_tasks))
-    pid = portability.start_process(main, close=[ours])
+    main = partial(run_child, partial(_supervisor_main, theirs, fork_server, forks_tasks, os.getpid()))
+    pid = portability.start_process(main, close=[ours], may_fork=may_fork)
     theirs.close()
     fork_server.close()
     return EmbeddedLauncher(ours, (pid, fork_server.pid))
 
 
-def _supervisor_main(command: socket.socket, fork_server: ForkServerHandle, forks_tasks: bool) -> int:
+def _supervisor_main(command: socket.socket, fork_server: ForkServerHandle, forks_tasks: bool, owner: int) -> int:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])  # See `start_process`.
+    replace_all_but(
+        [command.fileno(), fork_server.socket.fileno()]
+    )  # The program's pipes, ports and locks are its own.
     with gc_paused():
         _import_for_rpc()
         _import_for_daemons()
-    return _Supervisor(command, fork_server, forks_tasks).run()
+    return _Supervisor(command, fork_server, forks_tasks).run(owner)
 
 
 def _end_supervisor(supervisor: socket.socket, pids: tuple[int, int]) -> None:
@@ -272,7 +313,7 @@ class _Supervisor:
         self._finished: tuple[str, ...] = ()
         self._wake, self._waker = socket.socketpair()
 
-    def run(self) -> int:
+    def run(self, owner: int) -> int:
         signal.signal(signal.SIGCHLD, lambda *_: None)
         for wakeable in (self._wake, self._waker):
             wakeable.setblocking(False)
@@ -281,11 +322,13 @@ class _Supervisor:
         try:
             if path.endswith(b"\n"):
                 self._start(Path(path[:-1].decode()))
-                self._supervise()
+                self._supervise(owner)
         finally:
             self._stop_all()
             if self._fork_server is not None:
                 self._fork_server.close()
+        if self._children:  # A program that is killed between two runs cannot do this itself.
+            delete_if_idle(self._path)
         return 0
 
     def _start(self, path: Path) -> None:
@@ -350,11 +393,11 @@ class _Supervisor:
 
         return run_logged(serve)
 
-    def _supervise(self) -> None:
+    def _supervise(self, owner: int) -> None:
         """Restart dead processes until the command closes its socket or dies."""
-        while True:
+        while os.getppid() == owner:  # A fork of the command may hold the socket open.
             due = [child.due for child in self._children if not child.pid and child.due]
-            timeout_s = None
+            timeout_s = _CHECK_S
             if due:
                 timeout_s = max(0.0, min(due) - time.monotonic())
             if self._command in self._wait([self._command, self._wake], timeout_s):

@@ -23,6 +23,7 @@ class JobCluster(ABC):
         self._kept = False
         self._committed = ""
         self._stopped = False
+        self._is_between_jobs = False
 
     @abstractmethod
     def stop(self) -> None:
@@ -64,6 +65,7 @@ class JobCluster(ABC):
 
     def begin_job(self, job: JobId, output: str) -> None:
         """Record the job, so that its files can be cleaned up if this run is killed."""
+        self._is_between_jobs = False
         record_job(self.directory, job, output)
 
     @abstractmethod
@@ -76,6 +78,10 @@ class JobCluster(ABC):
     def job_committed(self, lineage: str) -> None:
         """Note that the finished work of this lineage, and of earlier ones with the same output, is obsolete."""
         self._committed = lineage
+
+    def job_cleaned_up(self) -> None:
+        """Note that the job has committed, and that the cluster has nothing left to do for it."""
+        self._is_between_jobs = True
 
     def keep(self) -> None:
         """Keep the directory and its logs for debugging after the cluster stops."""

@@ -7,6 +7,8 @@ core while the command line is parsed or a dataset is planned.
 import contextlib
 import os
 import signal
+import sys
+import tempfile
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 
@@ -18,25 +20,72 @@ from jobrunner.support.system import portability
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
+_INSTALLED = ("-info", ".pth", ".egg-link")  # An installer writes such an entry for each package.
+
+
+class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of this process that a cluster gets at its start, and whose later changes it would miss."""
+
+    environment: dict[str, str]
+    directory: tuple[str, int] | None  # With its inode, since a new directory may have the same name.
+    temporary_directory: str
+    packages: list[tuple[str, dict[str, int] | None]]  # For each entry of `sys.path`.
+    attributes: list[str]
+
+    @classmethod
+    def read(cls) -> "Inheritance":
+        directory = None
+        with contextlib.suppress(OSError):  # It has been deleted.
+            directory = os.getcwd(), os.stat(".").st_ino
+        return cls(
+            environment=dict(os.environ),
+            directory=directory,
+            temporary_directory=tempfile.gettempdir(),
+            packages=[(entry, _installed_in(entry or ".")) for entry in map(str, sys.path)],
+            attributes=portability.inherited_attributes(),
+        )
+
+
+def _installed_in(path: str) -> dict[str, int] | None:
+    """Return when each package was installed. The time of the directory itself also changes with a job's output."""
+    try:
+        if os.path.isfile(path):
+            return {path: os.stat(path).st_ctime_ns}
+        names = [name for name in os.listdir(path) if name.endswith(_INSTALLED)]
+        return {name: os.lstat(os.path.join(path, name)).st_ctime_ns for name in names}
+    except OSError:
+        return None
+
 
 class _PreforkedServer(msgspec.Struct, frozen=True):
     fork_server: ForkServerHandle
     forks_tasks: bool
+    inheritance: Inheritance | None
 
 
 _waiting: ContextVar[_PreforkedServer | None] = ContextVar("waiting_fork_server", default=None)
 
 
 @contextlib.contextmanager
-def head_start(*, forks_tasks: bool, preload: Sequence[str] = ()) -> Iterator[None]:
+def head_start(
+    *, forks_tasks: bool, preload: Sequence[str] = (), inheritance: Inheritance | None = None
+) -> Iterator[None]:
     """Start the fork server for a run that is expected in the block. It is killed at the end if no run has taken it."""
     if _waiting.get() is None:
         with contextlib.suppress(SpecError):  # A run that needs a fork server raises this again.
-            _waiting.set(_PreforkedServer(_start(forks_tasks, preload), forks_tasks))
+            _waiting.set(_PreforkedServer(_start(forks_tasks, preload), forks_tasks, inheritance))
     try:
         yield
     finally:
         _discard()
+
+
+def next_inheritance() -> Inheritance:
+    """Return what the next fork server inherits. One with a head start has missed the changes since."""
+    waiting = _waiting.get()
+    if waiting is None or waiting.inheritance is None:
+        return Inheritance.read()
+    return waiting.inheritance
 
 
 def take_fork_server(*, forks_tasks: bool) -> ForkServerHandle:

@@ -81,9 +81,16 @@ def job_of_run(path: Path) -> RunJob | None:
 
 
 def forget_job(path: Path) -> None:
-    """Clear the record of a killed run's job once its staged files have been handled."""
+    """Clear the record of a run's job once its staged files have been handled."""
     with contextlib.suppress(OSError):
         os.truncate(path / TEMPORARY, 0)
+
+
+def delete_if_idle(path: Path) -> None:
+    """Delete a temporary directory that records no job, and so holds nothing for a later run."""
+    with contextlib.suppress(OSError):
+        if not (path / TEMPORARY).stat().st_size:
+            shutil.rmtree(path)
 
 
 def mark_kept(path: Path) -> None:

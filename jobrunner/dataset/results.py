@@ -20,7 +20,7 @@ from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
-from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset.operators import Fused, dict_rows
@@ -83,9 +83,10 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
     from jobrunner.client.launch.run import expecting_run  # Workers import this module too.
 
     formats = [input_format(node.source.format) for node in reads_of(root)]
+    preload = ["jobrunner.dataset.operators", *(type(format).__module__ for format in formats if is_built_in(format))]
     if not any(map(may_know_columns, formats)):
-        return expecting_run(options)
-    preload = ["jobrunner.dataset.tables.aggregation", "jobrunner.dataset.tables.joins"]
+        return expecting_run(options, preload)
+    preload += ["jobrunner.dataset.tables.aggregation", "jobrunner.dataset.tables.joins"]
     if any("pyarrow.parquet" in format.preload for format in formats):
         preload.append("pyarrow.parquet")
     return expecting_run(options, preload)

@@ -1,4 +1,4 @@
-"""A job on a cluster that was started for it, embedded or on Ray, and that stops with it.
+"""A job on a cluster that was started for it, embedded or on Ray, and that runs no other job meanwhile.
 
 Ctrl-C kills the job before the cluster stops, so that the job's files are cleaned up.
 """
@@ -164,6 +164,8 @@ def _outcome(cluster: "JobCluster", built: "BuiltJob", status: JobStatus) -> Out
     if status.state is JobState.COMMITTED:
         if built.plan.resume is not None:
             cluster.job_committed(built.plan.resume.lineage)
+        if status.cleaned_up:
+            cluster.job_cleaned_up()
         return Outcome(status, output_format=built.plan.output.format)
     if cluster.is_deleted:
         raise Unavailable(f"job {status.id} is {status.state}")

@@ -8,13 +8,15 @@
 
 An embedded cluster is forked before this process has an event loop, threads or the user's code. So this module imports
 nearly everything lazily, and takes the job and the settings as functions, to call them as late as possible.
+A Python program keeps that cluster for its next run: see `cluster/kept.py`.
 """
 
+import os
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import partial
+from functools import cache, partial
 from types import FrameType
 from typing import TYPE_CHECKING
 
@@ -39,6 +41,8 @@ from jobrunner.support.system.signals import signal_handler
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
     from jobrunner.client.remote.handle import JobHandle, JobResult
+    from jobrunner.cluster.embedded import EmbeddedCluster
+    from jobrunner.cluster.kept import ClusterRecipe
     from jobrunner.engine.graph.stages import JobDefinition, JobGraph
     from jobrunner.engine.planner.build import BuiltJob
     from jobrunner.engine.planner.request import JobRequest
@@ -61,6 +65,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     load_job: "Callable[[], JobRequest]"
     forks_tasks: Callable[[], bool]  # Whether the tasks of an embedded cluster are forks of this process.
     handles_signals: bool = False  # SIGTERM and SIGHUP act like Ctrl-C, unless the job can go on without this process.
+    keeps_cluster: bool = False  # An embedded cluster may serve later runs of this process.
 
 
 def run_job(launch: Launch, progress: Progress) -> Outcome:
@@ -116,10 +121,13 @@ def expecting_run(given: Mapping[str, object], preload: Sequence[str] = ()) -> I
     """Begin to start the embedded cluster of a `Job.run` with these options, while the block prepares the job."""
     with ExitStack() as stack:
         if not any(given.get(name) for name in _EXCLUDED):
-            from jobrunner.cluster.prefork import head_start
+            from jobrunner.cluster.kept import keeper
+            from jobrunner.cluster.prefork import Inheritance, head_start
 
             with exclusive():  # The workers inherit the working directory.
-                stack.enter_context(head_start(forks_tasks=False, preload=preload))
+                keeper.stop_if_stale()
+                if not keeper.has_cluster:
+                    stack.enter_context(head_start(forks_tasks=False, preload=preload, inheritance=Inheritance.read()))
         yield
 
 
@@ -139,6 +147,7 @@ def _python_launch(job: "JobDefinition", given: RunOptions) -> Launch:
         connect=connect,
         load_job=lambda: make_request(job, **select_options(SubmitOptions, given)),
         forks_tasks=partial(_needs_own_hash_seed, job.graph),
+        keeps_cluster=True,
     )
 
 
@@ -223,31 +232,59 @@ def _run_on_ray(launch: Launch, progress: Progress) -> Outcome:
 def _run_embedded(
     launch: Launch, options: LaunchOptions, progress: Progress, built: "BuiltJob | None" = None
 ) -> Outcome:
-    from jobrunner.cluster.embedded import prefork_embedded
-
-    with exclusive():  # The workers inherit the working directory.
-        launcher = prefork_embedded(forks_tasks=launch.forks_tasks())
-    workers = options["workers"]
-    try:
-        from jobrunner.protocol.host import default_slots
-
-        settings = launch.load_settings()
-        slots = default_slots(settings, workers=workers, slots=options["slots"])
-    except BaseException:
-        launcher.discard()
-        raise
-    with (
-        _signals_as_interrupts(launch),
-        launcher.start(settings, masters=options["masters"], workers=workers, slots=slots) as cluster,
-    ):
+    with _signals_as_interrupts(launch), _embedded_cluster(launch, options) as (cluster, recipe):
         request = launch.load_job()
         from jobrunner.client.launch.job_cluster import prepare_embedded, run_built
 
-        built = built or prepare_embedded(request, settings, workers=workers, slots=slots)
+        built = built or prepare_embedded(request, recipe.settings, workers=recipe.workers, slots=recipe.slots)
         cluster.begin_job(request.job, built.plan.output.url)
         cluster.wait_for_masters()
         with progress(RunStart(request, cluster)) as on_status:
             return run_built(cluster, built, on_status)
+
+
+@contextmanager
+def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple[EmbeddedCluster, ClusterRecipe]]":
+    """Yield the kept cluster if it fits, or else a new one. Afterwards, keep it or stop it."""
+    from jobrunner.cluster.embedded import prefork_embedded
+    from jobrunner.cluster.kept import ClusterRecipe, keeper
+    from jobrunner.cluster.prefork import next_inheritance
+    from jobrunner.engine.functions.context import IN_TASK
+    from jobrunner.protocol.host import default_slots
+
+    @cache  # Lazy, so that a first cluster is forked before the validator of the settings is imported.
+    def load_recipe() -> ClusterRecipe:
+        settings = launch.load_settings()
+        workers = options["workers"]
+        slots = default_slots(settings, workers=workers, slots=options["slots"])
+        return ClusterRecipe(
+            inheritance=inheritance, settings=settings, masters=options["masters"], workers=workers, slots=slots
+        )
+
+    with exclusive():  # The workers inherit the working directory.
+        forks_tasks = launch.forks_tasks()
+        inheritance = None
+        if launch.keeps_cluster and not forks_tasks and IN_TASK not in os.environ:
+            inheritance = next_inheritance()
+        cluster = keeper.take(load_recipe()) if keeper.has_cluster else None
+        if cluster is None:
+            launcher = prefork_embedded(forks_tasks=forks_tasks)
+    try:
+        recipe = load_recipe()
+    except BaseException:
+        launcher.discard()
+        raise
+    if cluster is None:
+        cluster = launcher.start(recipe.settings, masters=recipe.masters, workers=recipe.workers, slots=recipe.slots)
+    with ExitStack() as stopping:
+        stopping.enter_context(cluster)
+        try:
+            yield cluster, recipe
+        finally:
+            if recipe.may_be_kept and cluster.is_reusable:
+                cluster.end_job()
+                keeper.keep(cluster, recipe)
+                stopping.pop_all()
 
 
 def _needs_own_hash_seed(job: "JobGraph") -> bool:

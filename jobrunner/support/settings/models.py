@@ -68,6 +68,12 @@ class ClusterSection(Section):
         default=600_000, ge=100, description="timeout for a new master to catch up with the log"
     )
     start_timeout_ms: int = Field(default=30_000, ge=100, description="startup timeout")
+    idle_ms: int = Field(
+        default=180_000,
+        ge=0,
+        le=86_400_000,
+        description="how long a Python program keeps the cluster that it has started for its next run; 0: not at all",
+    )
 
 
 class RaftSection(Section):

@@ -26,6 +26,7 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     tls_key: str = ""
     join_timeout_ms: int = 600_000
     start_timeout_ms: int = 30_000
+    idle_ms: int = 180_000
 
 
 class RaftSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -240,6 +241,7 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "cluster.tls_key": "private key file for tls_cert: text",
     "cluster.join_timeout_ms": "timeout for a new master to catch up with the log: an integer, at least 100 (ms)",
     "cluster.start_timeout_ms": "startup timeout: an integer, at least 100 (ms)",
+    "cluster.idle_ms": "how long a Python program keeps the cluster that it has started for its next run; 0: not at all: an integer from 0 to 86400000 (ms)",
     "raft.heartbeat_ms": "interval of the leader's heartbeats: an integer, at least 5 (ms)",
     "raft.election_ms": "election timeout, randomized between this and twice this; a daemon counts as down if it does not answer within 6 times this, or a quarter of limits.call_timeout_ms if that is longer: an integer, at least 50 (ms)",
     "raft.replace_after_ms": "how long a master must be unreachable before a new one with the same id may replace it; 0: only an operator replaces masters: an integer, at least 0 (ms)",

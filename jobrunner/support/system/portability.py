@@ -277,6 +277,21 @@ def _stat(pid: int | str) -> list[str]:
     return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
 
 
+def inherited_attributes() -> list[str]:
+    """Describe the user, umask, priority, limits and CPUs that a child of this process would have."""
+    import resource
+
+    limits = [resource.getrlimit(number) for name, number in vars(resource).items() if name.startswith("RLIMIT_")]
+    attributes = [repr((os.geteuid(), os.getegid(), os.getgroups(), os.getpriority(os.PRIO_PROCESS, 0), limits))]
+    if LINUX:
+        with contextlib.suppress(OSError):
+            status = Path("/proc/self/status").read_text(errors="replace").splitlines()
+            return attributes + [line for line in status if line.startswith(("Umask:", "Cpus_allowed:"))]
+    umask = os.umask(0o077)  # The portable way to read it briefly affects other threads.
+    os.umask(umask)
+    return [*attributes, oct(umask)]
+
+
 def process_alive(pid: int) -> bool:
     """Return whether `pid` is running or stopped. A zombie, which is dead but not yet reaped, is not alive."""
     if LINUX:

@@ -69,7 +69,7 @@ def start_fork_server(
 ) -> ForkServerHandle:
     """Start the base fork server, which imports its modules in parallel with the caller.
 
-    Call this before the process has an event loop or threads. With `one_job`, the agent prepares for no later job.
+    Call this before the process has an event loop or threads. With `one_job`, no slot is shared or forked ahead.
     It is a fresh interpreter unless `may_fork`. A fork starts sooner, but has this process's hash seed and modules.
     `preload` names further modules. Raises SpecError if the installed pyarrow and numpy are incompatible.
     """
@@ -298,6 +298,8 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     import jobrunner.data.storage.compression
     import jobrunner.engine.runtime.map_task
     import jobrunner.engine.runtime.reduce_task
+    import jobrunner.engine.shipping.loading.process_settings
+    import jobrunner.engine.shipping.loading.restore
     import jobrunner.worker.process.commit_task
     import jobrunner.worker.process.slot
     from jobrunner.protocol.worker import MapOutputs, Winners

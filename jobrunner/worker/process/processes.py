@@ -126,7 +126,7 @@ def close_all_but(keep: Iterable[int]) -> None:
     """
     kept = sorted({fd for fd in keep if fd > 2})
     if "uvloop" in sys.modules or "pyarrow" in sys.modules:
-        _replace_all_but(kept)
+        replace_all_but(kept)
         return
     low = 3
     for fd in kept:
@@ -135,7 +135,8 @@ def close_all_but(keep: Iterable[int]) -> None:
     os.closerange(low, portability.descriptor_end())
 
 
-def _replace_all_but(kept: list[int]) -> None:
+def replace_all_but(kept: list[int]) -> None:
+    """Redirect every other descriptor above 2 to /dev/null, so that its number is not reused."""
     null = os.open(os.devnull, os.O_RDWR)
     for fd in range(3, portability.descriptor_end()):
         if fd != null and fd not in kept:

@@ -42,6 +42,7 @@ class FakeCluster:
     kept: bool = False
     stopped: int = 0
     is_deleted: bool = False
+    is_reusable: bool = False
     keeps_finished_work: bool = True
 
     @property
@@ -58,6 +59,9 @@ class FakeCluster:
         pass
 
     def job_committed(self, lineage: str) -> None:
+        pass
+
+    def job_cleaned_up(self) -> None:
         pass
 
     def keep(self) -> None:

@@ -1,0 +1,102 @@
+"""The idle embedded cluster that a Python program keeps for its next run.
+
+    a run commits ─keep─► idle ─take─► the next run, if it would have started the same cluster
+                           └─► stopped: by any other run, after `cluster.idle_ms`, or at exit
+
+A cluster serves one run at a time, so a run that fails or is interrupted can stop it and keep its directory. Runs in
+other threads start their own.
+"""
+
+import atexit
+import os
+import threading
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.cluster.prefork import Inheritance
+from jobrunner.support.settings.structs import Settings
+
+if TYPE_CHECKING:
+    from jobrunner.cluster.embedded import EmbeddedCluster
+
+
+class ClusterRecipe(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that determines an embedded cluster."""
+
+    inheritance: Inheritance | None  # None for a cluster that must be new, and that serves one run.
+    settings: Settings
+    masters: int | None
+    workers: int
+    slots: int
+
+    @property
+    def may_be_kept(self) -> bool:
+        has_fixed_port = bool(self.settings.web.listen)  # Another program may need it next.
+        return self.inheritance is not None and self.settings.cluster.idle_ms > 0 and not has_fixed_port
+
+
+class _IdleCluster(msgspec.Struct, frozen=True):
+    cluster: "EmbeddedCluster"
+    recipe: ClusterRecipe
+    timer: threading.Timer
+
+
+class ClusterKeeper:
+    """The owner of at most one idle cluster. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._idle: _IdleCluster | None = None
+
+    @property
+    def has_cluster(self) -> bool:
+        return self._idle is not None
+
+    def keep(self, cluster: "EmbeddedCluster", recipe: ClusterRecipe) -> None:
+        timer = threading.Timer(recipe.settings.cluster.idle_ms / 1000, cluster.stop)
+        timer.daemon = True
+        with self._lock:
+            self.stop()
+            try:
+                timer.start()
+            except RuntimeError:  # The interpreter is exiting.
+                cluster.stop()
+            else:
+                self._idle = _IdleCluster(cluster, recipe, timer)
+
+    def take(self, recipe: ClusterRecipe | None) -> "EmbeddedCluster | None":
+        """Return the idle cluster if it has this recipe and still works. Stop it otherwise."""
+        with self._lock:
+            idle = self._idle
+            self._idle = None
+        if idle is None:
+            return None
+        idle.timer.cancel()
+        idle.timer.join()  # It may be stopping the cluster.
+        if idle.recipe == recipe and idle.cluster.is_reusable:
+            return idle.cluster
+        idle.cluster.stop()
+        return None
+
+    def stop(self) -> None:
+        self.take(None)
+
+    def stop_if_stale(self) -> None:
+        """Stop a cluster that no run can use, whatever its options."""
+        with self._lock:
+            idle = self._idle
+            if idle and not (idle.cluster.is_reusable and idle.recipe.inheritance == Inheritance.read()):
+                self.stop()
+
+    def reset_after_fork(self) -> None:
+        """Leave the cluster to the parent."""
+        self._lock = threading.RLock()
+        if self._idle is not None:
+            self._idle.cluster.close_descriptors()
+            self._idle = None
+
+
+keeper = ClusterKeeper()
+atexit.register(keeper.stop)
+os.register_at_fork(after_in_child=keeper.reset_after_fork)
