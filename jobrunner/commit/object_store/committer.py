@@ -135,7 +135,8 @@ class ObjectStoreCommitter(OutputCommitter):
         return CommitOutcome.WITHDRAWN
 
     def clean_up(self) -> bool:
-        return self._retry.run_unrefusable(
+        once = RetryPolicy(tries_max=1, retry_ms=0)  # Requests have retries, and a failure ends the submitter's wait.
+        return once.run_unrefusable(
             lambda: clean_up_store(self.paths, self.store), what="clean up after", url=self._shown
         )
 

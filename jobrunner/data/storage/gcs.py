@@ -24,6 +24,7 @@ from jobrunner.data.storage.object_store import (
     StagedObject,
     to_os_error,
 )
+from jobrunner.data.storage.retries import send
 
 if TYPE_CHECKING:
     from gcsfs import GCSFileSystem
@@ -44,9 +45,13 @@ class GcsStore(GenericStore):
 
     def call(self, method: str, url: str, *names: str, path: str, **arguments: Any) -> Any:
         """Send a JSON API request and translate its errors. This is the only use of gcsfs's private API."""
-        call = self.filesystem._call(method, url, *names, **arguments)
-        try:
+
+        def request() -> Any:
+            call = self.filesystem._call(method, url, *names, **arguments)
             return asyncio.run_coroutine_threadsafe(call, self.filesystem.loop).result()
+
+        try:
+            return send(f"gs://{path}", request)
         except Exception as error:
             status = int(getattr(error, "code", 0) or 0)
             if isinstance(error, FileNotFoundError) or status in _NO_SUCH:

@@ -18,17 +18,20 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
 
 import msgspec
 
 from jobrunner.data.storage.concurrency import map_concurrently
+from jobrunner.data.storage.retries import send
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CommitRefused, JobrunnerError
 from jobrunner.support.system.portability import REMOTE_IO_ERROR
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
+
+T = TypeVar("T")
 
 Kind = Literal["multipart", "move", "manifest"]
 Info = dict[str, Any]  # An entry of a listing by fsspec. Its keys vary by store.
@@ -260,46 +263,48 @@ class GenericStore:
     def __init__(self, filesystem: AbstractFileSystem, scheme: str) -> None:
         self.filesystem = filesystem
         self.honours_create = scheme in _ATOMIC_CREATE
+        self._scheme = scheme
+
+    def _send(self, path: str, request: Callable[[], T]) -> T:
+        """Call the library under the retry policy. Raises OSError."""
+        self.filesystem.invalidate_cache()
+        with os_errors(path):
+            if self._scheme in ("hdfs", "viewfs"):  # That file system repeats its own requests.
+                return request()
+            return send(f"{self._scheme}://{path}", request)
 
     def read(self, path: str) -> tuple[bytes, str]:
         head = self.head(path)
         if head is None:
             raise FileNotFoundError(errno.ENOENT, "no such object", path)
-        with os_errors(path):
-            return bytes(self.filesystem.cat_file(path)), head.version
+        return bytes(self._send(path, lambda: self.filesystem.cat_file(path))), head.version
 
     def head(self, path: str) -> ObjectStatus | None:
         try:
-            self.filesystem.invalidate_cache()
-            info = self.filesystem.info(path)
+            info = self._send(path, lambda: self.filesystem.info(path))
         except FileNotFoundError:
             return None
-        except Exception as error:
-            raise to_os_error(error, path) from error
         if info.get("type") == "directory":
             return None
         version = info.get("generation") or info.get("etag") or info.get("ETag") or ""
         return ObjectStatus(int(info.get("size") or 0), str(version), dict(info.get("metadata") or {}))
 
     def put(self, path: str, data: bytes) -> None:
-        with os_errors(path):
-            self.filesystem.pipe_file(path, data)
+        self._send(path, lambda: self.filesystem.pipe_file(path, data))
 
     def create(self, path: str, data: bytes) -> bool:
         try:
-            self.filesystem.pipe_file(path, data, mode="create")
+            self._send(path, lambda: self.filesystem.pipe_file(path, data, mode="create"))
         except FileExistsError:
             return False
-        except Exception as error:
-            raise to_os_error(error, path) from error
         return True
 
     def replace(self, path: str, data: bytes, version: str) -> bool:
         raise CommitRefused(f"{path}: this kind of store cannot replace one version of a file", url=path)
 
     def delete(self, path: str) -> None:
-        with os_errors(path), contextlib.suppress(FileNotFoundError):
-            self.filesystem.rm_file(path)
+        with contextlib.suppress(FileNotFoundError):
+            self._send(path, lambda: self.filesystem.rm_file(path))
 
     def delete_many(self, paths: Sequence[str]) -> None:
         map_concurrently(self.delete, paths, serial_max=1)
@@ -312,12 +317,9 @@ class GenericStore:
 
     def list_sizes(self, prefix: str) -> dict[str, int]:
         try:
-            self.filesystem.invalidate_cache()
-            sizes = find_files(self.filesystem, prefix)
+            sizes = self._send(prefix, lambda: find_files(self.filesystem, prefix))
         except FileNotFoundError:
             return {}
-        except Exception as error:
-            raise to_os_error(error, prefix) from error
         # Some filesystems add a leading slash to the names that they return.
         below = prefix.strip("/")
         relative = {name.strip("/").removeprefix(below): size for name, size in sizes.items()}

@@ -19,7 +19,7 @@ from jobrunner.commit.directory.disk import DEFINITE
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.formats.inputs import InputChanged, check_unchanged
 from jobrunner.data.storage.mounts import ON_OVERLAY, is_on_overlay, may_hang, read_mounts
-from jobrunner.data.storage.urls import is_local, local_path, shown_url
+from jobrunner.data.storage.urls import is_local, local_path, scheme_of, shown_url
 from jobrunner.engine.planner.plan import JobPlan, path_of_file
 from jobrunner.engine.resume.stores import checkpoint_store
 from jobrunner.engine.runtime import ipc
@@ -106,6 +106,7 @@ class ProgressTicker:
 
 HANG_S = 20.0  # A mount that is unresponsive for this long is treated as missing.
 _FULL = (errno.ENOSPC, errno.EDQUOT)  # The storage is accessible, and would be full for other workers too.
+_TRIED_ONCE = ("file", "s3", "gs", "abfs")  # Each request to these stores has its own retries.
 _Check = tuple[int, str, Callable[[], None]]  # Path number, a URL under it, and a function that raises on failure.
 
 
@@ -177,7 +178,7 @@ def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
         thread.start()
     for path, url, check in checks:
         if path not in risky:
-            run(path, check, 1 if is_local(url) else plan.output_settings.publish_attempts_max)
+            run(path, check, 1 if scheme_of(url) in _TRIED_ONCE else plan.output_settings.publish_attempts_max)
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
     hung = {path: Denial(path, DenialKind.TEMPORARY, f"{url}: no response for {HANG_S:g} s") for path, url, _ in checks}

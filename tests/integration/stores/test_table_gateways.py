@@ -21,7 +21,10 @@ from pyiceberg.catalog import load_catalog
 
 import jobrunner as jr
 from jobrunner.commit.registry import committer_at
-from jobrunner.data.formats.lakehouse import catalog_requests
+from jobrunner.data.formats.lakehouse import catalog_requests, delta_log
+from jobrunner.data.formats.lakehouse.formats import load_snapshot
+from jobrunner.data.storage import retries
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import CommitRefused, SpecError, StorageFailed
 from jobrunner.support.failpoints import NAMES
 from jobrunner.testing import LocalCluster
@@ -30,7 +33,7 @@ from tests.support.programs.spark import TABLES_PYTHON, needs_spark, run_spark, 
 from tests.support.stores.catalogs import rest_catalog
 from tests.support.stores.postgres import postgres
 from tests.support.stores.proxy import CUT, DROPPED, REPEATED, Fault, Handler, Proxy, proxy_before
-from tests.support.stores.servers import StoreServer
+from tests.support.stores.servers import KEY, SECRET, StoreServer
 
 OLD = [{"n": 1}]
 NEW = [{"n": 2}]
@@ -238,10 +241,45 @@ def test_request_without_an_answer_times_out(rest: Gateway, step: str, monkeypat
     assert_intact(rest.lake, OLD + NEW)
 
 
-def test_submitter_gives_up_on_a_catalog_that_is_down(rest: Gateway) -> None:
+def test_submitter_gives_up_on_a_catalog_that_is_down(rest: Gateway, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retries, "PATIENCE_S", 0.5)
     rest.proxy.inject(Fault(deliveries=0, answer=503), lambda request: True, times=ALWAYS)
     with pytest.raises(SpecError, match="the gateway's reason"):
         rest.lake.submit()
+
+
+@pytest.mark.parametrize("gateway", ["delta", "rest"], indirect=True)
+def test_throttling_outlasts_the_tries_of_the_libraries(gateway: Gateway, monkeypatch: pytest.MonkeyPatch) -> None:
+    options_of = delta_log._storage_options
+    monkeypatch.setattr(delta_log, "_storage_options", lambda url: options_of(url) | {"max_retries": "0"})
+    monkeypatch.setattr(retries, "_BACKOFF", Backoff(first_s=0.001, max_s=0.001))
+    lake = gateway.lake
+    lake.write(OLD)
+    throttled = Fault(deliveries=0, answer=503)
+
+    def is_read(request: Handler) -> bool:
+        return request.command == "GET" and ("_delta_log" in request.path or lake.kind == "iceberg")
+
+    in_submitter = gateway.proxy.inject(throttled, is_read, times=15)
+    job = lake.submit("append").run(NEW)
+    in_worker = gateway.proxy.inject(throttled, is_commit if lake.kind == "delta" else is_read, times=15)
+    job.finish()
+    assert len(in_submitter) == len(in_worker) == 15
+    assert_intact(lake, OLD + NEW)
+
+
+def test_loaded_table_outlives_its_credentials(delta: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    delta.lake.write(OLD)
+    file = tmp_path / "credentials"
+    profile = "[default]\naws_access_key_id={}\naws_secret_access_key={}\n"
+    file.write_text(profile.format(KEY, SECRET))
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    snapshot = load_snapshot(jr.Delta().address(delta.lake.name))
+    file.write_text(profile.format("renewed", SECRET))
+    delta.proxy.inject(Fault(deliveries=0, answer=400), lambda one: "renewed" not in str(one.headers), times=ALWAYS)
+    with pytest.raises(Exception, match="InvalidAccessKeyId"):  # The server knows only the first key.
+        snapshot.version_of("name")
 
 
 def test_postgres_catalog_is_shared_with_java(catalog: Catalog) -> None:

@@ -1,25 +1,29 @@
 """Timeouts and retries for the requests to an Iceberg catalog. pyiceberg has neither."""
 
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
-from pyiceberg.exceptions import BadRequestError, ForbiddenError, OAuthError, RESTError, UnauthorizedError
+from pyiceberg.exceptions import (
+    BadRequestError,
+    ForbiddenError,
+    OAuthError,
+    RESTError,
+    ServiceUnavailableError,
+    TooManyRequestsError,
+    UnauthorizedError,
+)
 from requests.exceptions import RequestException, SSLError
 from sqlalchemy.exc import OperationalError
 
-from jobrunner.support.backoff import Backoff
+from jobrunner.data.formats.lakehouse.table import describe_error
+from jobrunner.data.storage import retries
 
 T = TypeVar("T")
 
 REJECTIONS = (BadRequestError, UnauthorizedError, ForbiddenError, OAuthError)
 TIMEOUT_S = 60.0
-
-_READS_MAX = 10
-_READING_MAX_S = 150.0  # No retry starts later than this.
-_BACKOFF = Backoff(first_s=0.02, max_s=0.5)
 
 
 def send_once(request: Callable[[], T]) -> T:
@@ -43,20 +47,18 @@ def send_once(request: Callable[[], T]) -> T:
     return answer.result()
 
 
-def send_with_retries(request: Callable[[], T]) -> T:
+def send_with_retries(catalog: str, request: Callable[[], T]) -> T:
     """Like `send_once`, for a request that changes nothing and can therefore be repeated after a transient error."""
-    deadline = time.monotonic() + _READING_MAX_S
-    for failures in range(_READS_MAX - 1):
+
+    def attempt() -> T:
         try:
             return send_once(request)
-        except Exception as error:
-            if not _is_transient(error) or time.monotonic() > deadline:
-                raise
-        time.sleep(_BACKOFF.pause_s(failures))
-    return send_once(request)
+        except (*REJECTIONS, SSLError):
+            raise
+        except (RequestException, RESTError, OperationalError) as error:
+            is_busy = isinstance(error, ServiceUnavailableError | TooManyRequestsError)
+            headers = getattr(getattr(error.__cause__, "response", None), "headers", {})
+            retry_after = headers.get("Retry-After")
+            raise retries.TransientError(describe_error(error), is_busy=is_busy, retry_after=retry_after) from error
 
-
-def _is_transient(error: Exception) -> bool:
-    if isinstance(error, (*REJECTIONS, SSLError)):
-        return False
-    return isinstance(error, TimeoutError | RequestException | RESTError | OperationalError)
+    return retries.send(f"catalog://{catalog}", attempt)

@@ -8,11 +8,11 @@ import json
 import os
 import re
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import date, timedelta
-from functools import cached_property
-from typing import Any, NoReturn
+from functools import cached_property, partial
+from typing import Any, NoReturn, TypeVar
 from urllib.parse import quote, unquote
 from uuid import UUID
 
@@ -55,15 +55,19 @@ from jobrunner.data.formats.lakehouse.table import (
     TableLayout,
     TableSnapshot,
     TransactionState,
+    describe_error,
 )
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
 from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.listing import list_names
+from jobrunner.data.storage.retries import TransientError, send
 from jobrunner.data.storage.urls import is_local, scheme_of
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 from jobrunner.support.system.files import RealFileSystem
+
+T = TypeVar("T")
 
 LOG = "_delta_log"
 
@@ -105,6 +109,10 @@ _COLUMN_RULES = {
 # A late request could write a version again whose entry was deleted, and its sender would take that for a commit.
 _KEEP_LOG = PostCommitHookProperties(cleanup_expired_logs=False)
 _UNESCAPED = "/=+,@()!$&';:"  # The punctuation that deltalake leaves as it is in the paths of the log.
+# deltalake reports the answer of a store only in the text of its errors.
+_BUSY = re.compile(r"429 Too Many Requests|503 Service Unavailable")
+_EXPIRED = re.compile(r"400 Bad Request|403 Forbidden")
+_BROKEN = re.compile(r"status code: (408|500|502|504)|HTTP error: ")
 
 
 class DeltaLog(LakehouseTable):
@@ -118,13 +126,14 @@ class DeltaLog(LakehouseTable):
 
     def load(self, version: int | None = None) -> TableSnapshot | None:
         url = self.address.name
+        if scheme_of(url) == "s3" and not open_filesystem(url)[0].access.endpoint:
+            list_names(f"{url}/{LOG}/none")  # Finds the bucket's region. deltalake follows no redirect.
         try:
-            table = DeltaTable(url, version, _storage_options(url))
+            return _load(self.address, version)
         except TableNotFoundError:
             if is_local(url) and _has_unreadable_log(url):
                 raise
             return None
-        return _DeltaSnapshot(self.address, table)
 
     def new_location(self) -> str:
         return self.address.name
@@ -134,16 +143,17 @@ class DeltaLog(LakehouseTable):
 
     def create(self, mark: JobMark, layout: TableLayout, location: str, change: TableChange) -> int:
         columns = [field.column for field in layout.partition]
-        create_table_with_add_actions(
+        create = partial(
+            create_table_with_add_actions,
             location,
             Schema.from_arrow(layout.schema),
             _additions(change.added, columns),
             "error",
             columns,
-            storage_options=_storage_options(location),
             commit_properties=_marked(mark, change),
             post_commithook_properties=_KEEP_LOG,
         )
+        _send(location, lambda options: create(storage_options=options))
         _sync_log(location, 0)
         return 0
 
@@ -154,16 +164,34 @@ class DeltaLog(LakehouseTable):
 
 
 class _DeltaSnapshot(TableSnapshot):
-    def __init__(self, address: TableAddress, table: DeltaTable) -> None:
+    def __init__(self, address: TableAddress, table: DeltaTable, options: dict[str, str]) -> None:
         self.version = table.version()
         self.location = address.name
         self.table_id = str(table.metadata().id)
         self._address = address
         self._table = table
+        self._options = options
         self._schema = pa.schema(table.schema().to_arrow())
         self._settings = table.metadata().configuration
         self._mapping = self._settings.get("delta.columnMapping.mode", "none").lower()
         self._partition = table.metadata().partition_columns
+
+    def _request(self, action: Callable[[DeltaTable], T]) -> T:
+        """Call a method that reaches the store. Every try is made on this very version, with current credentials."""
+
+        def request(options: dict[str, str]) -> T:
+            if options != self._options or self._table.version() != self.version:
+                table = DeltaTable(self.location, self.version, options)
+                if str(table.metadata().id) != self.table_id:
+                    raise FileNotFoundError("the table was replaced while it was in use")
+                self._table = table
+                self._options = options
+            return action(self._table)
+
+        return _send(self.location, request)
+
+    def _transaction_version(self, name: str) -> int | None:
+        return self._request(lambda table: table.transaction_version(name))
 
     def scan(self) -> SnapshotScan:
         if unknown := set(self._table.protocol().reader_features or ()) - _READER_FEATURES:
@@ -171,7 +199,7 @@ class _DeltaSnapshot(TableSnapshot):
         actions = self._actions()
         vectors = {}
         if any(action["has_deletions"] for action in actions):
-            vectors = self._deletion_vectors()
+            vectors = self._request(self._deletion_vectors)
         root = unquote(self._table.table_uri).rstrip("/")
         files = [self._scan_file(action, vectors, root) for action in actions]
         declared = json.loads(self._table.schema().to_json())["fields"]  # In Arrow's schema, a VARIANT is a struct.
@@ -216,7 +244,7 @@ class _DeltaSnapshot(TableSnapshot):
 
     @cached_property
     def _add_actions(self) -> pa.Table:
-        return pa.RecordBatchReader.from_stream(self._table.get_add_actions()).read_all()
+        return self._request(lambda table: pa.RecordBatchReader.from_stream(table.get_add_actions()).read_all())
 
     def _stored_as(self, field: pa.Field) -> pa.Field:
         metadata = field.metadata or {}
@@ -242,9 +270,10 @@ class _DeltaSnapshot(TableSnapshot):
             action["has_deletions"] = has_deletions[number]
         return actions
 
-    def _deletion_vectors(self) -> dict[str, bytes]:
+    @staticmethod
+    def _deletion_vectors(table: DeltaTable) -> dict[str, bytes]:
         vectors = {}
-        for batch in pa.RecordBatchReader.from_stream(self._table.deletion_vectors()):
+        for batch in pa.RecordBatchReader.from_stream(table.deletion_vectors()):
             for path, is_kept in zip(batch["filepath"].to_pylist(), batch["selection_vector"], strict=True):
                 vectors[unquote(path)] = pack_deletions(numbers_of(is_kept.values).astype(bool))
         return vectors
@@ -294,45 +323,48 @@ class _DeltaSnapshot(TableSnapshot):
                 )
 
     def outcome(self, job: JobId) -> JobOutcome | None:
-        mark = self._table.transaction_version(job)
+        mark = self._transaction_version(job)
         if mark is None:
             return None
         _sync_log(self.location, self.version)  # Its writer may have died before it could.
         return JobOutcome.COMMITTED if mark else JobOutcome.ABORTED
 
     def version_of(self, name: str) -> int | None:
-        version = self._table.transaction_version(VERSION_PREFIX + name)
+        version = self._transaction_version(VERSION_PREFIX + name)
         if version is not None:
             _sync_log(self.location, self.version)  # Its writer may have died before it could.
         return version
 
     def version_committed_by(self, job: JobId) -> int | None:
-        for entry in self._table.history():
+        for entry in self._request(DeltaTable.history):
             if (entry.get(_JOB), entry.get(_OUTCOME)) == (job, JobOutcome.COMMITTED):
                 return int(entry["version"])
         return None
 
     def is_placeholder(self) -> bool:
-        return self.version == 0 and any(entry.get(_OUTCOME) == JobOutcome.ABORTED for entry in self._table.history())
+        return self.version == 0 and any(
+            entry.get(_OUTCOME) == JobOutcome.ABORTED for entry in self._request(DeltaTable.history)
+        )
 
     def commit(self, mark: JobMark, change: TableChange) -> int:
         actions: list[AddAction | RemoveAction] = [*_additions(change.added, self._partition), *self._removals(change)]
-        table = self._table
-        schema = table.schema()
+        base = self
+        schema = self._table.schema()
         if change.new_layout is not None:
             schema = self._evolved_schema(change.new_layout.schema)
-            table = self._prepare(mark.job, change.mode, schema)
-        version = table.version() + 1
-        table.create_write_transaction(
-            actions,
-            "overwrite" if change.mode == "overwrite" else "append",
-            schema,
-            self._partition,
-            commit_properties=_marked(mark, change),
-            post_commithook_properties=_KEEP_LOG,
+            base = self._prepare(mark.job, change.mode, schema)
+        base._request(
+            lambda table: table.create_write_transaction(
+                actions,
+                "overwrite" if change.mode == "overwrite" else "append",
+                schema,
+                self._partition,
+                commit_properties=_marked(mark, change),
+                post_commithook_properties=_KEEP_LOG,
+            )
         )
-        _sync_log(self.location, version)
-        return version
+        _sync_log(self.location, base.version + 1)
+        return base.version + 1
 
     def _evolved_schema(self, schema: pa.Schema) -> Schema:
         """Convert a new schema. Unchanged columns keep what Arrow's types omit, such as comments."""
@@ -341,7 +373,7 @@ class _DeltaSnapshot(TableSnapshot):
         kept = {field.name: field for field in self._table.schema().fields if field.name in unchanged}
         return Schema([kept.get(field.name, field) for field in Schema.from_arrow(schema).fields])
 
-    def _prepare(self, job: JobId, mode: Mode, schema: Schema) -> DeltaTable:
+    def _prepare(self, job: JobId, mode: Mode, schema: Schema) -> "_DeltaSnapshot":
         """Commit the part of a new schema that deltalake cannot commit with files, and return the resulting version.
 
         Only an overwrite sets the schema, and it does not add the feature that a type needs. See
@@ -353,20 +385,22 @@ class _DeltaSnapshot(TableSnapshot):
         has_feature = "timestampNtz" in (self._table.protocol().reader_features or ())
         if mode != "overwrite":
             old = {field.to_json() for field in self._table.schema().fields}
-            self._table.alter.add_columns([field for field in schema.fields if field.to_json() not in old], **options)
+            new = [field for field in schema.fields if field.to_json() not in old]
+            self._request(lambda table: table.alter.add_columns(new, **options))
         elif _has_local_times(schema) and not has_feature:
             feature = TableFeatures.TimestampWithoutTimezone
-            self._table.alter.add_feature(feature, allow_protocol_versions_increase=True, **options)
+            options["allow_protocol_versions_increase"] = True
+            self._request(lambda table: table.alter.add_feature(feature, **options))
         else:
-            return self._table
+            return self
         _sync_log(self.location, self.version + 1)
         failpoint("table.schema.prepared")
         # Not the latest version, which may have the job's mark.
-        return DeltaTable(self.location, self.version + 1, _storage_options(self.location))
+        return _load(self._address, self.version + 1)
 
     def is_unchanged_since(self, version: int | None, job: JobId) -> bool:
         if version == self.version - 1:
-            return self._table.transaction_version(_PREPARED + job) == self.version
+            return self._transaction_version(_PREPARED + job) == self.version
         return version == self.version
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
@@ -471,11 +505,36 @@ def _sync_log(location: str, version: int) -> None:
         files.sync_dir(location)
 
 
+def _load(address: TableAddress, version: int | None) -> _DeltaSnapshot:
+    url = address.name
+    return _send(url, lambda options: _DeltaSnapshot(address, DeltaTable(url, version, options), options))
+
+
+def _send(url: str, call: Callable[[dict[str, str]], T]) -> T:
+    """Call deltalake with storage options, under the retry policy. Its own retries last only a few seconds."""
+    if is_local(url):
+        return call({})
+
+    def request() -> T:
+        options = _storage_options(url)
+        try:
+            return call(options)
+        except Exception as error:
+            text = describe_error(error)
+            if _BUSY.search(text) or _BROKEN.search(text):
+                raise TransientError(text, is_busy=bool(_BUSY.search(text))) from error
+            if options and _EXPIRED.search(text):  # New credentials may have been written to their file.
+                open_filesystem(url)[0].access.reload()
+            if _storage_options(url) != options:
+                raise TransientError(text) from error
+            raise
+
+    return send(url, request)
+
+
 def _storage_options(url: str) -> dict[str, str]:
     """Return the endpoint and current credentials with which files are read, in deltalake's terms."""
     if scheme_of(url) != "s3":
         return {}
     filesystem, path = open_filesystem(url)
-    if not filesystem.access.endpoint:
-        list_names(f"{url}/_delta_log/none")  # Finds the bucket's region. deltalake follows no redirect.
     return dict(filesystem.access.delta_options(bucket=path.partition("/")[0]))

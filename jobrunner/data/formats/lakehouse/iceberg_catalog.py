@@ -9,7 +9,6 @@ import os
 import re
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from decimal import Decimal
 from functools import cached_property
@@ -70,6 +69,7 @@ from jobrunner.data.formats.lakehouse.table import (
     TransactionState,
 )
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, has_bounds
+from jobrunner.data.storage.concurrency import map_requests
 from jobrunner.data.storage.filesystem import exists
 from jobrunner.data.storage.listing import list_names
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
@@ -88,7 +88,6 @@ _JOB = "jobrunner.job"
 _OUTCOME = "jobrunner.outcome"
 _TRANSACTION = "jobrunner.transaction"
 _COPIED = ("type", "uri", "warehouse")  # The properties of a configured catalog that the plan records.
-_REQUESTS_MAX = 16
 _UNKNOWN_TYPE = re.compile(r"(Unsupported field type: '|Type not recognized: |Could not parse )(?P<name>\w+)")
 _DATA_PATHS = ("write.data.path", "write.object-storage.path", "write.folder-storage.path")  # The last two are older.
 _JAVA_LOCATION_PROVIDER = "write.location-provider.impl"
@@ -195,7 +194,7 @@ class IcebergCatalog(LakehouseTable):
     def _read(self, request: Callable[[], T]) -> T:
         if self.address.catalog_file:
             return request()
-        return send_with_retries(request)
+        return send_with_retries(self.address.catalog["name"], request)
 
     def _write(self, request: Callable[[], T]) -> T:
         """Send a request once. SQLite runs in the caller's thread, so that its transaction is over after an error."""
@@ -322,9 +321,8 @@ class _IcebergSnapshot(TableSnapshot):
             return []
         io = self._table.io
         manifests = [listed for listed in self._snapshot.manifests(io) if listed.content == content]
-        with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
-            fetched = pool.map(lambda listed: listed.fetch_manifest_entry(io), manifests)
-            return [entry for entries in fetched for entry in entries]
+        fetched = map_requests(self.location, lambda listed: listed.fetch_manifest_entry(io), manifests)
+        return [entry for entries in fetched for entry in entries]
 
     @cached_property
     def _data_entries(self) -> list[manifest.ManifestEntry]:
