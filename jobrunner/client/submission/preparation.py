@@ -19,7 +19,7 @@ import secrets
 import sys
 import time
 from collections.abc import Callable, Iterator
-from functools import cache
+from functools import cache, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Unpack, cast
 
@@ -474,7 +474,8 @@ def _list_input(
             files += [msgspec.structs.replace(file, source=index) for file in chosen.get(index, ())]
         else:
             context = read_context(settings.input, splitting.wanted_tasks(index))
-            context = msgspec.structs.replace(context, scan_tasks=splitting.scan_tasks, grown=splitting.split_bytes)
+            scan_tasks = partial(splitting.scan_tasks, calls_python=splitting.workloads[index].calls_python)
+            context = msgspec.structs.replace(context, scan_tasks=scan_tasks, grown=splitting.split_bytes)
             files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)
     check_utf8("input", [file.url for file in files])
     return files

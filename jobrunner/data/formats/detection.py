@@ -198,16 +198,32 @@ def check_encoding(word: str, encoding: str) -> None:
         raise SpecError(f"{word}: found {encoding!r}, allowed: a Python text encoding, such as latin-1 or cp1252")
 
 
+_ZSTD_SAMPLE_BYTES = 16 << 20  # Of text. Arrow reads ahead, which would distort a small sample.
 _SAMPLE_TEXT_BYTES = 800_000  # Slightly less than a bzip2 block, which is decompressed only when it is complete.
 _SAMPLE_STEP_BYTES = 1 << 12
 _SAMPLE_STEP_TEXT_BYTES = 48 << 20  # Bounds the memory for very repetitive text, but holds any whole bzip2 block.
 
 
-def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
-    """Estimate the decompressed size of a gzip, bz2 or xz file from its start, or return 0 if that is corrupt.
+def _estimate_zstd_bytes(file: BinaryIO, size: int) -> int:
+    from jobrunner.data.storage.compression import BadCompression, DecompressedFile
 
-    Uses only the standard library, because it runs in the submitter. Raises OSError.
+    stream = DecompressedFile(file, "", "zstd")
+    text = 0
+    try:
+        while text < _ZSTD_SAMPLE_BYTES and (data := stream.read(1 << 16)):
+            text += len(data)
+    except BadCompression:
+        return 0
+    return size * text // max(1, file.tell())
+
+
+def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
+    """Estimate the decompressed size of a gzip, bz2, xz or zstd file from its start, or return 0 if that is corrupt.
+
+    It runs in the submitter, so only zstd imports Arrow. Raises OSError.
     """
+    if codec == "zstd":
+        return _estimate_zstd_bytes(file, size)
     import bz2
     import lzma
 

@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+_LOCAL_OPENING_BYTES = 16 << 10
+_REMOTE_OPENING_BYTES = 128 << 10
 SHARED_BYTES_MAX = 16 << 20  # Several tasks may divide the records of a file up to this size. See `_RecordShare`.
 
 _SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to validate.
@@ -90,7 +92,14 @@ class ScanWork(msgspec.Struct, frozen=True, kw_only=True):
     """What a dataset knows about its Parquet files, besides their size."""
 
     share: float  # Of the stored bytes, that of the columns which are read.
-    groups: int  # The number of row groups to read. More tasks than that would have nothing to do.
+    groups: int  # The number of row groups to read. Further tasks would have to share them.
+    rows: int = 0  # An estimate.
+    opening_bytes: int = 0  # See the function of that name.
+
+
+def opening_bytes(urls: Iterable[str]) -> int:
+    """Return the number of bytes that take as long to process as these files take to open."""
+    return sum(_LOCAL_OPENING_BYTES if is_local(url) else _REMOTE_OPENING_BYTES for url in urls)
 
 
 class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
@@ -261,6 +270,11 @@ class InputFormat:
         return self
 
     @property
+    def shares_rows(self) -> bool:
+        """True if its reader finds its part of a file with `RecordShares` without reading all of it. Internal."""
+        return False
+
+    @property
     def scan_work(self) -> ScanWork | None:
         """Set for a dataset's scan of Parquet files. Internal."""
         return None
@@ -331,7 +345,7 @@ class FileInputFormat(InputFormat):
     def range_reader(self, byte_range: ByteRange) -> RecordReader:
         """Implement the function `open_range`. Internal."""
         is_whole = byte_range.end - byte_range.start >= byte_range.file.bytes
-        if isinstance(byte_range.file.cut, RecordShares) and not is_whole:
+        if isinstance(byte_range.file.cut, RecordShares) and not (is_whole or self.underlying.shares_rows):
             return _RecordShare(self, byte_range)
         return _FileReader(self, byte_range)
 
@@ -436,7 +450,7 @@ def _decompresses(format: FileInputFormat, file: InputFile) -> bool:
 
 
 def _warn_if_large(unsplittable: Sequence[InputFile], context: ReadContext) -> None:
-    size_max = _LARGE_SPLITS * context.split_bytes
+    size_max = _LARGE_SPLITS * context.split_bytes_for(0)
     if context.tasks:  # Several tasks then share a small file.
         size_max = max(size_max, SHARED_BYTES_MAX)
     largest = max(unsplittable, key=lambda file: file.bytes, default=None)
@@ -644,6 +658,13 @@ def path_value(format: FileInputFormat, file: InputFile, name: str, kind: pa.Dat
         raise BadInput(f"{file.url}: {why}", url=file.url, offset=0) from error
 
 
+def record_share(byte_range: ByteRange, count: int) -> tuple[int, int]:
+    """Scale the start and the end of a byte range to the nearest indices among its file's `count` records."""
+    size = byte_range.file.bytes
+    first, end = ((2 * count * offset + size) // (2 * size) for offset in (byte_range.start, byte_range.end))
+    return first, end
+
+
 class _RecordShare(RecordReader):
     """The consecutive records of a small file whose share of all records equals a byte range's share of the file.
 
@@ -669,17 +690,11 @@ class _RecordShare(RecordReader):
     def _read(self, pull: Callable[[RecordReader], Iterator[Any]]) -> Iterator[Any]:
         byte_range = self._range
         count = sum(map(len, pull(self._open(reports=byte_range.start == 0))))
-        first = self._record_at(byte_range.start, count=count)
-        end = self._record_at(byte_range.end, count=count)
+        first, end = record_share(byte_range, count)
         self._reader = self._open(reports=False)
         if first < end:
             yield from self._between(pull(self._reader), first=first, end=end)
         check_unchanged(byte_range.file)
-
-    def _record_at(self, offset: int, *, count: int) -> int:
-        """Scale a byte offset to the nearest index among the file's `count` records."""
-        size = self._range.file.bytes
-        return (2 * count * offset + size) // (2 * size)
 
     def _between(self, chunks: Iterator[Any], *, first: int, end: int) -> Iterator[Any]:
         """Yield the slices of lists or batches that hold the records [first, end)."""

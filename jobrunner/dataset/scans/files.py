@@ -16,7 +16,15 @@ from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
 from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.types import plain_schema, value_type
 from jobrunner.data.formats.column_options import ColumnOptions
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, ScanWork, TableSize, open_range
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    FileInputFormat,
+    ReadContext,
+    ScanWork,
+    TableSize,
+    open_range,
+    opening_bytes,
+)
 from jobrunner.data.formats.lazy_imports import row_values, value_texts
 from jobrunner.data.formats.projection import NarrowedFiles
 from jobrunner.data.formats.registry import require_extras
@@ -314,8 +322,15 @@ class _ParquetScan(_FileScan):
     def _work(self, chosen: Sequence[_SelectedFile], columns: Sequence[str]) -> ScanWork | None:
         if not chosen:
             return None
-        (footer,) = self._footers.of([chosen[0].file])
-        return ScanWork(share=footer.stored_share(columns), groups=sum(len(one.groups) for one in chosen))
+        largest = max(chosen, key=lambda one: one.file.bytes)
+        (footer,) = self._footers.of([largest.file])
+        wanted_bytes = sum(replace(one.file, spans=one.spans).wanted_bytes for one in chosen)
+        return ScanWork(
+            share=footer.stored_share(columns),
+            groups=sum(len(one.groups) for one in chosen),
+            rows=footer.metadata.num_rows * wanted_bytes // largest.file.bytes,
+            opening_bytes=opening_bytes(one.file.url for one in chosen),
+        )
 
     def _stored_size(self, chosen: Sequence[_SelectedFile], stored: pa.Schema) -> TableSize:
         rows = 0

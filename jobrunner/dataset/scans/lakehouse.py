@@ -15,6 +15,7 @@ from jobrunner.data.formats.inputs import (
     ScanWork,
     TableSize,
     map_files,
+    opening_bytes,
 )
 from jobrunner.data.formats.lakehouse import scan as snapshots
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
@@ -152,7 +153,12 @@ class _TableVersion:
             return ScanWork(share=1.0, groups=len(files))
         own_groups = len(largest.groups or footer.groups)
         groups = sum(max(1, own_groups * file.bytes // max(1, largest.bytes)) for file in files)
-        return ScanWork(share=footer.stored_share(self._stored_names(largest, footer, columns)), groups=groups)
+        return ScanWork(
+            share=footer.stored_share(self._stored_names(largest, footer, columns)),
+            groups=groups,
+            rows=footer.metadata.num_rows * sum(file.bytes for file in files) // footer.size,
+            opening_bytes=opening_bytes(file.url for file in files),
+        )
 
 
 def _read_footer(file: InputFile) -> Footer | None:
@@ -197,9 +203,12 @@ def _splits(
         scan = snapshots.make_scan(fields, files)
         name = f"version {table.snapshot.version}"
         tasks = -(-context.tasks // len(chosen))
+        cuts_groups = tasks > 0
         if not tasks and files and context.scan_tasks is not None:
-            tasks = context.scan_tasks(sum(file.bytes for file in files), table.work(files, columns))
-        yield from snapshots.plan_splits(scan, name, context, tasks, cuts_groups=bool(context.tasks))
+            work = table.work(files, columns)
+            tasks = context.scan_tasks(sum(file.bytes for file in files), work)
+            cuts_groups = tasks > work.groups
+        yield from snapshots.plan_splits(scan, name, context, tasks, cuts_groups=cuts_groups)
 
 
 def _measure(columns: Sequence[str], chosen: dict[_TableVersion, list[ScanFile]]) -> TableSize | None:

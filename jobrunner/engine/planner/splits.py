@@ -6,6 +6,7 @@ How many tasks an input gets:
     a class with `setup_slot()`                 ten for each slot, so that a kill loses a tenth of the work
     items, Files(), or an async function        a multiple of the slots, however small the input
     a dataset's Parquet files                   a multiple of the slots, if each task still gets enough to read
+    less than a split for each slot             one for each slot, if each gets enough to read; files count as work
     otherwise                                   one task for each `input.split_bytes`, which grows as in `counts.py`
 
 Where a file may be cut:
@@ -13,6 +14,7 @@ Where a file may be cut:
     its format chooses                          at the offsets that the format returns
     large compressed text                       into equal shares of the text, if slots would otherwise be idle
     small, and the number of tasks is given     into equal shares of its records
+    few row groups before a Python function     likewise
     otherwise                                   at any byte, unless its format forbids it
 
 Row groups that a dataset's filter rules out count as if they were not in their file.
@@ -27,7 +29,14 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.data.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, InputFormat, ReadContext, ScanWork
+from jobrunner.data.formats.inputs import (
+    SHARED_BYTES_MAX,
+    FileInputFormat,
+    InputFormat,
+    ReadContext,
+    ScanWork,
+    opening_bytes,
+)
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.formats.textual.lines import LineFormat
 from jobrunner.data.storage.urls import compression_of
@@ -56,12 +65,16 @@ _SMALL_SPLITS_PER_SLOT = 10  # A kill loses the running task of each slot, which
 _SMALL_SPLITS_MAX = 1_000  # Each may write a file, so a large cluster gets fewer for each slot.
 _SMALL_SPLIT_BYTES_MIN = 32  # Smaller ones would often have no record.
 _SCAN_BYTES_MIN = 4 << 20  # A scan is not spread over the slots in smaller splits than this.
+_PYTHON_ROWS_MIN = 1 << 15  # Nor are the rows for a Python function.
+_ROW_BYTES = 8  # The stored size that is assumed for a row of Parquet whose footer has not been read.
+_RATIO = 4  # The compression ratio that is assumed for text that has not been examined.
 _FILES_UNLIMITED = 1 << 30
-_RANGES_MAX = {"gzip": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
+_RANGES_MAX = {"gzip": 64, "zstd": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
 # A file is not examined if it fits in a split at this compression ratio. The higher one applies if its name shows that
 # it is compressed, since repetitive text such as a log shrinks a lot.
 _RATIO_MAX = 16
 _NAMED_RATIO_MAX = 4_096
+_ZSTD_RATIO_MAX = 256  # Examining such a file imports Arrow, which would delay a tiny job.
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,6 +86,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     prefers_large_splits: bool = False
     shuffles_every_pair: bool = False  # A function of one record makes pairs, which nothing combines.
     takes_split: bool = False  # The function may rely on seeing a compressed or small file whole.
+    calls_python: bool = False  # Processing a record takes much longer than decoding it.
     may_share_records: bool = True  # Several tasks may divide the records of a small file.
     scan: ScanWork | None = None
 
@@ -108,17 +122,40 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
             tasks_max = min(tasks_max, size // _SMALL_SPLIT_BYTES_MIN)
         return slots * max(1, min(_SMALL_SPLITS_PER_SLOT, tasks_max // slots))
 
-    def scan_tasks(self, size: int, work: ScanWork) -> int:
+    def scan_tasks(self, size: int, work: ScanWork, *, calls_python: bool = False) -> int:
         """Return the number of tasks for a dataset's scan of `size` bytes, or 0 if the user has set `split_bytes`."""
         if self.section.split_bytes != InputSection().split_bytes:
             return 0
         read_bytes = int(size * max(work.share, 1 / _SPLIT_FACTOR_MAX))
         tasks = max(1, divide_up(read_bytes, self.split_bytes(read_bytes)))
-        tasks_max = max(1, min(work.groups, size // _SCAN_BYTES_MIN))
+        tasks_max = max(1, min(work.groups, (size + work.opening_bytes) // _SCAN_BYTES_MIN))
+        if calls_python:
+            shares = max(work.rows // _PYTHON_ROWS_MIN, min(work.rows, read_bytes // _SCAN_BYTES_MIN))
+            tasks_max = max(tasks_max, self._up_to_slots(shares))
         if tasks >= tasks_max:
             return tasks_max
         slots = self.usable_slots()
         return min(tasks_max, divide_up(tasks, slots) * slots)
+
+    def spread_tasks(self, files: Sequence[InputFile], workload: Workload, split_bytes: int) -> int:
+        """Return the number of tasks that fills the slots, or 0 if `split_bytes` decides."""
+        size = _stored_bytes(files)
+        if workload.scan:
+            return self.scan_tasks(size, workload.scan, calls_python=workload.calls_python)
+        if workload.takes_split or self.section.split_bytes != InputSection().split_bytes:
+            return 0
+        work_bytes = opening_bytes(file.url for file in files if file.bytes)
+        work_bytes += sum(file.bytes * (_RATIO if compression_of(file.url) else 1) for file in files)
+        tasks = work_bytes // _SCAN_BYTES_MIN
+        if workload.calls_python and workload.format.shares_rows:
+            tasks = max(tasks, size // (_ROW_BYTES * _PYTHON_ROWS_MIN))
+        tasks = self._up_to_slots(tasks)
+        return tasks if tasks >= max(2, divide_up(size, split_bytes)) else 0
+
+    def _up_to_slots(self, tasks: int) -> int:
+        if tasks < 2:
+            return tasks
+        return min(tasks, self.usable_slots(), self.tasks_max // _SPLIT_FACTOR_MAX)
 
     def usable_slots(self) -> int:
         slots = self.slots()
@@ -179,12 +216,21 @@ def plan_splits(listed: Sequence[PlannedInput], request: SplitRequest, probe: Fi
             files += own
             has_whole_files |= bool(own)
             continue
-        marked, whole = cutter.mark(files_among(own), workload, workload.format, tasks)
+        own_files = files_among(own)
+        spread = 0
+        if not (tasks or workload.format.chooses_splits):
+            spread = request.spread_tasks(own_files, workload, section.split_bytes)
+        if spread:
+            marked, whole = cutter.mark_spread(own_files, workload, workload.format, spread)
+            tasks = max(spread, sum(file.cut.count for file in marked if isinstance(file.cut, TextRanges)))
+        else:
+            marked, whole = cutter.mark(own_files, workload, workload.format, tasks)
+        if _shares_groups(workload, request, tasks):
+            marked = [file if at in whole else replace(file, cut=RecordShares()) for at, file in enumerate(marked)]
         numbered = dict(enumerate(marked, start=len(files)))
         whole_numbers = {len(files) + position for position in whole}
-        if workload.scan and not tasks:
-            tasks = request.scan_tasks(_stored_bytes(marked), workload.scan)
-        own_splits = _splits_of(numbered, whole_numbers, workload.format, tasks, section)
+        per_file = opening_bytes([marked[0].url]) if 0 < spread < len(marked) else 0
+        own_splits = _splits_of(numbered, whole_numbers, workload.format, tasks, section, per_file=per_file)
         splits.append([[_in_file(piece, numbered[piece.file]) for piece in split] for split in own_splits])
         files += marked
         has_whole_files |= bool(whole)
@@ -281,14 +327,46 @@ class _FileCutter:
         """Return the files of one input with their cuts, and the positions of those that stay whole."""
         context = read_context(self._section, tasks)
         if not tasks:
-            files = self._with_ranges(
-                files, workload, split_bytes=context.split_bytes, slots=self._slots, total_bytes=self._input_bytes
-            )
+            files = self._with_ranges_for_slots(files, workload)
         if format.chooses_splits:
             return self._with_starts(files, format, context), set()
         if tasks and not format.one_record_per_file:
             return self._mark_for_tasks(files, workload, format, context)
         return files, self._probe.whole_files(files, format, context)
+
+    def mark_spread(
+        self, files: list[InputFile], workload: Workload, format: FileInputFormat, tasks: int
+    ) -> tuple[list[InputFile], set[int]]:
+        """Like `mark`, for a number of tasks that only the slots suggest. No job may fail because of such a cut."""
+        if workload.scan:
+            return self.mark(files, workload, format, 0)
+        task_bytes = _task_bytes(files, tasks)
+        whole_bytes_max = task_bytes // _CUT_SHARE
+        if not format.shares_rows:
+            whole_bytes_max = max(whole_bytes_max, _TINY_FILE_BYTES)
+        marked = list(self._with_ranges_for_slots(files, workload))
+        # All files that may be cut are examined, but only those far above a normal split cause a warning.
+        context = read_context(self._section, 0)
+        context = replace(context, split_bytes=whole_bytes_max, grown=lambda size: self._section.split_bytes)
+        whole = self._probe.whole_files(marked, format, context)
+        whole |= {position for position, file in enumerate(files) if file.bytes <= whole_bytes_max}
+        if not (isinstance(format, LineFormat) and format.may_quote_newlines):
+            return marked, whole
+        for position, file in enumerate(files):
+            if position not in whole and file.bytes * 10 <= self._section.split_bytes * _SLOP_TENTHS:
+                whole.add(position)
+                ranges = round(file.bytes / task_bytes)
+                if ranges > 1 and is_built_in(format):  # Each task follows the quotes from the start of the file.
+                    marked[position] = replace(file, cut=TextRanges(ranges, file.bytes))
+        return marked, whole
+
+    def _with_ranges_for_slots(self, files: list[InputFile], workload: Workload) -> list[InputFile]:
+        split_bytes = self._section.split_bytes
+        if workload.calls_python and split_bytes == InputSection().split_bytes:
+            split_bytes = _SCAN_BYTES_MIN
+        return self._with_ranges(
+            files, workload, split_bytes=split_bytes, slots=self._slots, total_bytes=self._input_bytes
+        )
 
     def _mark_for_tasks(
         self, files: list[InputFile], workload: Workload, format: FileInputFormat, context: ReadContext
@@ -345,6 +423,8 @@ class _FileCutter:
             ratio_max = _NAMED_RATIO_MAX if compression_of(file.url) else _RATIO_MAX
             if file.bytes * ratio_max < split_bytes:
                 continue
+            if compression_of(file.url) == "zstd" and file.bytes * _ZSTD_RATIO_MAX < self._section.split_bytes:
+                continue
             share = int(slots() * file.bytes / total_bytes + 0.25)
             if share < 2:
                 continue
@@ -356,6 +436,18 @@ class _FileCutter:
             if ranges > 1:
                 marked[position] = replace(file, cut=TextRanges(ranges, text_bytes))
         return marked
+
+
+def _shares_groups(workload: Workload, request: SplitRequest, tasks: int) -> bool:
+    """Return True if `tasks` should divide Parquet files by rows, although each then decodes some that it skips."""
+    if tasks == 1 or not (workload.calls_python and workload.may_share_records and workload.format.shares_rows):
+        return False
+    if workload.scan is None:
+        return tasks > 0
+    slots = request.usable_slots()
+    if 0 < tasks <= slots:  # No later task makes up for uneven ones.
+        return workload.scan.groups < SPLITS_PER_SLOT * tasks
+    return workload.scan.groups < max(tasks, slots)
 
 
 def _is_small(file: InputFile, format: FileInputFormat, *, is_whole: bool) -> bool:
@@ -370,13 +462,19 @@ def _is_small(file: InputFile, format: FileInputFormat, *, is_whole: bool) -> bo
 
 
 def _splits_of(
-    files: Mapping[int, InputFile], whole: Container[int], format: FileInputFormat, tasks: int, section: InputSection
+    files: Mapping[int, InputFile],
+    whole: Container[int],
+    format: FileInputFormat,
+    tasks: int,
+    section: InputSection,
+    *,
+    per_file: int,
 ) -> Iterable[Split]:
     """Return the splits of one input, whose `files` are given by their index in the plan."""
     if format.chooses_splits:
         return _chosen_splits(files)
     if tasks:
-        return _even_splits(files, whole, tasks, section, are_records=format.one_record_per_file)
+        return _even_splits(files, whole, tasks, section, are_records=format.one_record_per_file, per_file=per_file)
     return _sized_splits(files, whole, section)
 
 
@@ -418,17 +516,23 @@ def _sized_pieces(files: Mapping[int, InputFile], whole: Container[int], split_b
 
 
 def _even_splits(
-    files: Mapping[int, InputFile], whole: Container[int], tasks: int, section: InputSection, *, are_records: bool
+    files: Mapping[int, InputFile],
+    whole: Container[int],
+    tasks: int,
+    section: InputSection,
+    *,
+    are_records: bool,
+    per_file: int = 0,
 ) -> Iterator[Split]:
     """Yield about `tasks` splits of similar size, or fewer if the files cannot be cut.
 
+    Each file weighs `per_file` bytes more.
     If the files `are_records`, none is cut, empty ones count, and their number weighs as much as their size.
     """
     if are_records:
         per_file = _stored_bytes(files.values()) // max(1, len(files)) + 1
         cuttable = set[int]()
     else:
-        per_file = 0
         compressed = {number for number, file in files.items() if isinstance(file.cut, TextRanges)}
         cuttable = {number for number in files if number not in whole} - compressed
     pieces = list[FileRange]()

@@ -21,6 +21,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
     """Return the workload of each of the job's sources."""
     feeding = _feeding(graph, _is_expensive)
     feeding_models = _feeding(graph, _keeps_model)
+    feeding_python = _feeding(graph, _calls_python)
     # Each map task may write a file to every partition, so fewer tasks write fewer files.
     writes_partitions = len(graph.stages) == 1 and bool(graph.output_format.partitioning())
     workloads = []
@@ -33,7 +34,9 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
             # The programs of Streaming and mrjob expect any split that Hadoop could give them.
             needs_whole_files = takes_split(source.map) and takes_of(source.map) != "columns"
             # A dataset's chain takes a whole split too, but the user's functions in it see only records or batches.
-            calls_per_record = is_fused(source.map) and bool(user_functions(source.map) or stage.name in feeding)
+            calls_per_record = is_fused(source.map) and bool(
+                user_functions(source.map) or stage.name in feeding | feeding_python
+            )
             is_per_record = not (is_batch(source.map) or takes_split(source.map))
             workload = Workload(
                 format=format,
@@ -41,7 +44,8 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
                 prefers_small_splits=stage.name in feeding_models or _keeps_model(source.map),
                 prefers_large_splits=combines_batches or writes_partitions,
                 shuffles_every_pair=is_per_record and _reduces_uncombined(stage.functions),
-                takes_split=needs_whole_files,
+                takes_split=needs_whole_files and not is_fused(source.map),
+                calls_python=stage.name in feeding_python or _calls_python(source.map),
                 may_share_records=calls_per_record or not needs_whole_files,
                 scan=source.format.scan_work,
             )
@@ -62,6 +66,11 @@ def _feeding(graph: JobGraph, is_wanted: Callable[[object], bool]) -> set[str]:
         if not stage.is_reduce and (stage.name in feeding or is_wanted(stage.functions.map)):
             feeding.update(stage.parents)
     return feeding
+
+
+def _calls_python(function: object) -> bool:
+    """Return True if a user's function processes all of the input, which a limit would prevent."""
+    return any(one is not None for one in user_functions(function)) and not traits_of(function).stops_early
 
 
 def _is_expensive(function: object) -> bool:

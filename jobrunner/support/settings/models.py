@@ -198,7 +198,8 @@ class InputSection(Section):
     split_bytes: int = Field(
         default=33_554_432,
         ge=1,
-        description="input split size; small files are combined; if unset, splits grow for input above 128 GiB, and up "
+        description="input split size; small files are combined; if unset, splits shrink to fill the slots, "
+        "and grow for input above 128 GiB, and up "
         "to 4 times for batch functions with a built-in reducer, provided that 4 remain per slot",
     )
     split_files_max: int = Field(default=10_000, ge=1, description="small files combined into one split")

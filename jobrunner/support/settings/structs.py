@@ -272,7 +272,7 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "shuffle.fetch_timeout_ms": "time without data from a block server before a fetch is retried: an integer, at least 100 (ms)",
     "shuffle.compression": "block file compression; auto: none if all workers share one machine and the files fit in its memory, else lz4: one of auto, lz4, zstd, none",
     "shuffle.coalesce_bytes": "without reducers=, a reduce stage that calls no function of yours gets at most one task for this many bytes in block files; 0: partitions are never coalesced: an integer, at least 0 (bytes)",
-    "input.split_bytes": "input split size; small files are combined; if unset, splits grow for input above 128 GiB, and up to 4 times for batch functions with a built-in reducer, provided that 4 remain per slot: an integer, at least 1 (bytes)",
+    "input.split_bytes": "input split size; small files are combined; if unset, splits shrink to fill the slots, and grow for input above 128 GiB, and up to 4 times for batch functions with a built-in reducer, provided that 4 remain per slot: an integer, at least 1 (bytes)",
     "input.split_files_max": "small files combined into one split: an integer, at least 1",
     "input.locality": "prefer to run maps on the hosts that store their input: true or false",
     "input.directory_checks": "policy for directories that are incomplete, belong to a Delta, Iceberg or Hudi table, or do not match their manifest: reject the job, or warn and read the files as they are: one of fail, warn",

@@ -27,7 +27,7 @@ class PlanValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TextRanges(PlanValue, frozen=True, tag=True):
-    """The cut of a compressed file that `count` tasks read.
+    """The cut of a compressed or CSV file that `count` tasks read from its start.
 
     Each reads the part of the text that is proportional to its byte range, and the last one reads to the end.
     """
@@ -37,7 +37,7 @@ class TextRanges(PlanValue, frozen=True, tag=True):
 
 
 class RecordShares(PlanValue, frozen=True, tag=True):
-    """The cut of a small file, of which a byte range stands for the same share of its records."""
+    """The cut of a small or Parquet file, of which a byte range stands for the same share of its records."""
 
 
 class SplitStarts(PlanValue, frozen=True, tag=True):

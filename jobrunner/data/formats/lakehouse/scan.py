@@ -26,7 +26,7 @@ from jobrunner.data.formats.inputs import InputSplit, ReadContext
 from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, encode_schema, field_id, rebuild
 from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar
-from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, open_parquet
+from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, open_parquet, rows_between
 from jobrunner.data.formats.tabular.value_ranges import Bound, array_of_bounds
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.urls import shown_url
@@ -249,15 +249,10 @@ def _batches(
     calendar = ParquetCalendar(source)
     reader = RowGroupReader(stream, source, columns)
     for group, own in _own_rows(counts, file.groups or range(len(counts)), split):
-        row = 0
-        for batch in reader.read(group, _BATCH_ROWS):
-            start = max(row, own.start)
-            stop = min(row + len(batch), own.stop)
-            if start < stop:
-                yield starts[group] + start, calendar.restore(batch).slice(start - row, stop - start)
+        row = starts[group] + own.start
+        for batch in rows_between(map(calendar.restore, reader.read(group, _BATCH_ROWS)), own):
+            yield row, batch
             row += len(batch)
-            if row >= own.stop:
-                break
 
 
 def _own_rows(counts: Sequence[int], groups: Sequence[int], split: _ScanSplit) -> Iterator[tuple[int, range]]:

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, BinaryIO, Literal, get_args
 
 import msgspec
 
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.detection import require_magic
-from jobrunner.data.formats.inputs import ByteRange, ReadContext
+from jobrunner.data.formats.inputs import ByteRange, ReadContext, record_share
 from jobrunner.data.formats.lazy_imports import (
     arrow,
     arrow_types,
@@ -35,11 +35,11 @@ from jobrunner.data.formats.outputs import (
 )
 from jobrunner.data.formats.tabular.columnar import ColumnarReader, ColumnFormat
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, UncertainTime
-from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, first_byte, open_parquet
+from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, first_byte, open_parquet, rows_between
 from jobrunner.data.formats.tabular.parquet_types import ParquetTypes
 from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs, read_pairs, read_table_rows
 from jobrunner.support.errors import SpecError
-from jobrunner.support.spec.plan_values import InputFile
+from jobrunner.support.spec.plan_values import InputFile, RecordShares
 
 Compression = Literal["snappy", "zstd", "gzip", "lz4", "brotli", "none"]
 
@@ -100,6 +100,10 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
         declared = {name: value_texts.named_type(kind) for name, kind in self.types.items()}
         selected = super().selected_schema(file, stored, undecoded)
         return pa.schema([field.with_type(declared.get(field.name, field.type)) for field in selected])
+
+    @property
+    def shares_rows(self) -> bool:
+        return type(self) is Parquet  # A subclass may have its own reader.
 
     def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return ParquetReader(stream, byte_range, self, wanted)
@@ -273,16 +277,44 @@ class ParquetReader(ColumnarReader):
             if self._is_own(self._offset):
                 self._check_int96(self._stream, source, number, groups.leaves)
                 try:
-                    for batch in groups.read(number, rows):
-                        yield types.restore(calendar.restore(batch))
+                    restored = map(types.restore, map(calendar.restore, groups.read(number, rows)))
+                    yield from self._own_rows(restored)
                 except UncertainTime as error:
                     raise self._bad(str(error)) from error
 
     def _is_own(self, offset: int) -> bool:
         """Return True if the row group at an offset is in the byte range, and no filter has ruled it out."""
-        if not self._range.start <= offset < self._range.end:
-            return False
+        if self._shares is not None:
+            return offset in self._shares
+        return self._range.start <= offset < self._range.end and self._is_wanted(offset)
+
+    def _is_wanted(self, offset: int) -> bool:
         return not self.file.spans or any(start <= offset < end for start, end in self.file.spans)
+
+    @cached_property
+    def _shares(self) -> dict[int, range] | None:
+        """This task's rows in the row group at each offset, or None if it reads whole row groups."""
+        if not isinstance(self.file.cut, RecordShares) or self._range.end - self._range.start >= self.file.bytes:
+            return None
+        metadata = open_parquet(self._stream).metadata
+        groups = map(metadata.row_group, range(metadata.num_row_groups))
+        wanted = [group for group in groups if self._is_wanted(first_byte(group))]
+        first, end = record_share(self._range, sum(group.num_rows for group in wanted))
+        shares = {}
+        for group in wanted:
+            if own := range(max(0, first), min(group.num_rows, end)):
+                shares[first_byte(group)] = own
+            first -= group.num_rows
+            end -= group.num_rows
+        return shares
+
+    def _own_rows(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        if self._shares is None:
+            return batches
+        own = self._shares[self._offset]
+        assert self._rows_before is not None
+        self._rows_before += own.start
+        return rows_between(batches, own)
 
     def _check_int96(self, file: BinaryIO, source: pq.ParquetFile, number: int, leaves: Sequence[int]) -> None:
         """Raise BadInput if a row group has INT96 timestamps with sub-microsecond precision."""

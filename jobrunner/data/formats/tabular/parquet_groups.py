@@ -79,6 +79,19 @@ def memory_bytes(group: pq.RowGroupMetaData, leaves: Sequence[int]) -> int:
     return total
 
 
+def rows_between(batches: Iterator[pa.RecordBatch], rows: range) -> Iterator[pa.RecordBatch]:
+    """Yield some rows of a row group that several tasks share. The later ones are not decoded."""
+    at = 0
+    for batch in batches:
+        start = max(at, rows.start)
+        stop = min(at + len(batch), rows.stop)
+        if start < stop:
+            yield batch.slice(start - at, stop - start)
+        at += len(batch)
+        if at >= rows.stop:
+            return
+
+
 def _value_bytes(chunk: pq.ColumnChunkMetaData) -> int:
     statistics = chunk.statistics
     if statistics is not None and statistics.logical_type.type == "DECIMAL":

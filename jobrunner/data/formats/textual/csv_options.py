@@ -75,6 +75,10 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
         return self._delimiter
 
     @property
+    def may_quote_newlines(self) -> bool:
+        return True
+
+    @property
     def allows_splits(self) -> bool:
         return not self.multiline
 

@@ -129,7 +129,9 @@ class _CsvReaderBase(LineReader):
     def _discard(self, data: bytes) -> None:
         """Parse a block if its last row may be incomplete. The range that owns the block reports its bad records."""
         is_simple = self._text.encoding == "utf-8" and not self._has_escapes(data)
-        if is_simple and not self._progress.is_header_due and self._is_clean(data):
+        if is_simple and self._is_clean(data):
+            if self._progress.is_header_due and data.strip(b"\r\n"):
+                self._progress.is_header_due = False
             return
 
         def parse(block: bytes) -> Iterable[object]:

@@ -77,6 +77,11 @@ class LineFormat(FileInputFormat):
     encoding: str
 
     @property
+    def may_quote_newlines(self) -> bool:
+        """True if a cut at an arbitrary line can fail the job."""
+        return False
+
+    @property
     def allows_splits(self) -> bool:
         """False if an option requires every file to be read whole."""
         return True

@@ -81,7 +81,7 @@ def test_tasks_grow_with_input_and_free_slots_raise_their_number(
 
 
 @pytest.mark.parametrize(
-    ("size_mib", "combine", "maps"), [(7, None, 1), (8, None, 2), (30, None, 4), (128, None, 4), (30, total, 1)]
+    ("size_mib", "combine", "maps"), [(7, None, 1), (8, None, 2), (30, None, 4), (128, None, 4), (30, total, 3)]
 )
 def test_small_input_is_divided_if_every_pair_is_shuffled(
     tmp_path: Path, size_mib: int, combine: Any, maps: int
