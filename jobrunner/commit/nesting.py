@@ -11,7 +11,8 @@ from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.filesystem import ABSENT, open_input
-from jobrunner.data.storage.listing import is_hidden, list_names
+from jobrunner.data.storage.globs import is_hidden
+from jobrunner.data.storage.listing import list_names
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CorruptData, SpecError
 

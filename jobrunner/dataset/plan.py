@@ -249,6 +249,18 @@ class Projection(msgspec.Struct, frozen=True, eq=False):
             outputs |= made
         return {**outputs, **self.computed}
 
+    def copied_column(self, name: str) -> str | None:
+        """Return the input column of which one of its columns is a copy."""
+        expression = self.computed.get(name)
+        if isinstance(expression, Column):
+            return expression.name
+        for old, new in self.renamed.items():
+            if new == name:
+                return old
+        if not self.keeps_others or name in (*self.computed, *self.dropped, *self.renamed):
+            return None
+        return name
+
     def _made_of(self, field: "pa.Field") -> dict[str, Expression]:
         import pyarrow as pa
 

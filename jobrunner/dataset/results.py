@@ -73,9 +73,9 @@ class Explanation(str):
         return str(self)
 
 
-def _resolved(node: Node, options: WriteOptions, group: type) -> ResolvedPlan:
+def _resolved(node: Node, options: WriteOptions, group: type, *, needs_result: bool = True) -> ResolvedPlan:
     check_names(group, options)
-    return resolve(node, options.get("settings"))
+    return resolve(node, options.get("settings"), needs_result=needs_result)
 
 
 def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContextManager[None]:
@@ -118,7 +118,7 @@ class Runs:
 
     def count(self, options: CollectOptions) -> int:
         with _expecting_query(self._node, options):
-            plan = _resolved(self._node, options, CollectOptions)
+            plan = _resolved(self._node, options, CollectOptions, needs_result=False)
             compiled = compile_plan(plan, "count", "lines")
             return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
 

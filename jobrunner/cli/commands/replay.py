@@ -182,7 +182,7 @@ def _find_plan_and_code(
 
 def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) -> "MapResult | OutputResult":
     from jobrunner.cli.output.formatting import position_note
-    from jobrunner.data.formats.inputs import InputChanged
+    from jobrunner.data.storage.filesystem import InputChanged
     from jobrunner.engine.runtime.replay import plan_of
     from jobrunner.engine.runtime.user_code import describe_failure, original_error
 

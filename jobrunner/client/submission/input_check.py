@@ -11,7 +11,6 @@ import re
 import traceback
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 
 import msgspec
@@ -29,12 +28,14 @@ from jobrunner.data.storage.filesystem import (
     ABSENT,
     has_ranges,
     is_file_server,
+    map_urls,
     open_input,
     read_exactly,
     stat_input,
     storage_errors,
 )
-from jobrunner.data.storage.listing import InputDirectory, Listing, is_hidden, list_names, refuse_inputs
+from jobrunner.data.storage.globs import is_hidden
+from jobrunner.data.storage.listing import InputDirectory, Listing, list_names, refuse_inputs
 from jobrunner.data.storage.partition_columns import partition_types
 from jobrunner.data.storage.urls import is_http, is_local, shown_url
 from jobrunner.protocol.values import OUTPUT_NAME
@@ -74,7 +75,7 @@ class StoredFiles:
         if is_file_server(file.url) or not has_ranges(file.url):
             return None
         try:
-            with open_input(file.url) as stream:
+            with open_input(file) as stream:
                 codec = detect_compression(read_exactly(stream, HEAD_BYTES), file.url)
                 if codec not in codecs:
                     return None
@@ -144,7 +145,6 @@ def _errors_of(format: InputFormat) -> Iterator[None]:
 # ordinary input needs few extra requests. For a partition, the parent directories up to the table root are checked too.
 
 
-_REQUESTS_MAX = 16  # Concurrent requests.
 _WARNINGS_MAX = 5
 _CHECKSUM_BYTES_MAX = 64 << 20  # Per output. `jobrunner verify` has no limit.
 _OVERRIDE = "to read the files as they are, use --set input.directory_checks=warn"
@@ -157,6 +157,7 @@ _MARKER = re.compile(
     r"|(?P<ducklake>ducklake-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(-delete)?\.(parquet|puffin))"
     rf"|(?P<success>{SUCCESS})|(?P<ours>{ROOT})"
 )
+_MARKER_PREFIXES = ("_", ".", "delta_", "delete_delta_", "metadata", "snapshot", "ducklake-")
 _TABLES = {
     "delta": "a Delta table",
     "ducklake": "part of a DuckLake table",
@@ -198,11 +199,7 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
     """
     checker = _Checker(listing)
     directories = _with_tables(checker.expanded(listing.directories))
-    if all(is_local(one.url) for one in directories) or any(is_file_server(one.url) for one in directories):
-        results = list(map(checker.check, directories))
-    else:
-        with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
-            results = list(pool.map(checker.check, directories))
+    results = list(map_urls(checker.check, directories, urls=[one.url for one in directories]))
     findings = [finding for some, _ in results for finding in some]
     problems = list(dict.fromkeys(one.text for one in findings if one.is_certain))
     if refuses and problems:
@@ -252,18 +249,24 @@ class _Checker:
     """Checker for the directories of one listing. Thread-safe."""
 
     def __init__(self, listing: Listing) -> None:
-        known = {one.url: one.names for one in listing.directories if one.names is not None}
-
-        def names_in(url: str) -> Sequence[str]:
-            if url in known:
-                return known[url]
-            return list_names(url)
-
-        self._names = cache(names_in)
+        self._known = {one.url: one.seen for one in listing.directories if one.seen is not None}
+        self._known |= {one.url: one.names for one in listing.directories if one.names is not None}
         self._files = cache(lambda: {file.url: file for file in listing.files})
         self._visits = cache(lambda: Counter((one.source, one.url) for one in listing.directories))
         self.skipped: dict[int, list[str]] = {}  # By source, the directories of named outputs, with a trailing slash.
         self.partition_types: dict[str, tuple[tuple[str, str], ...]] = {}  # By the URL of a part.
+
+    def _names(self, url: str) -> Sequence[str]:
+        if url not in self._known:
+            self._known[url] = list_names(url)
+        return self._known[url]
+
+    def _relevant_names(self, directory: InputDirectory) -> Sequence[str]:
+        """Return at least the markers of a directory, and the entries that its pattern may select."""
+        prefix = re.split(r"[*?\[]", directory.pattern)[0]
+        if directory.url in self._known or is_local(directory.url) or (directory.pattern and not prefix):
+            return self._names(directory.url)
+        return list_names(directory.url, prefixes=list(filter(None, [prefix, *_MARKER_PREFIXES])))
 
     def expanded(self, directories: Sequence[InputDirectory]) -> list[InputDirectory]:
         """Treat individually named files as a glob if there are several and they cover their directories."""
@@ -286,7 +289,7 @@ class _Checker:
         """Return a directory's problems, and the parts that only its manifest lists."""
         kept: list[InputFile] = []
         with storage_errors(f"input: {directory.url} could not be checked"):
-            names = self._names(directory.url)
+            names = self._relevant_names(directory)
             markers = {str(match.lastgroup): match[0] for match in map(_MARKER.fullmatch, names) if match}
             findings = list[_Finding]()
             if directory.has_input:
@@ -401,10 +404,8 @@ class _Checker:
         urls = {part.name: f"{url}/{part.path or part.name}" for part in parts}
         files = {name: self._files().get(path) for name, path in urls.items()}
         unlisted = [name for name, file in files.items() if file is None]  # Hidden, missing, or links.
-        if unlisted:
-            with ThreadPoolExecutor(1 if is_file_server(url) else _REQUESTS_MAX) as pool:
-                found = pool.map(_stat_if_present, [urls[name] for name in unlisted])
-                files.update(zip(unlisted, found, strict=True))
+        found = map_urls(_stat_if_present, [urls[name] for name in unlisted], urls=[url])
+        files.update(zip(unlisted, found, strict=True))
         return {name: file for name, file in files.items() if file is not None}
 
 

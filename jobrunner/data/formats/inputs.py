@@ -12,10 +12,9 @@ from __future__ import annotations
 import io
 import logging
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, MutableMapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from copy import copy
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, NamedTuple, TypeVar, cast
 
@@ -24,8 +23,17 @@ import msgspec
 from jobrunner.data.formats.detection import ENDLESS, HEAD_BYTES, detect_compression
 from jobrunner.data.formats.lazy_imports import arrow, compression, object_reuse, pa, value_batches, value_texts
 from jobrunner.data.storage.blobs import read_stored
-from jobrunner.data.storage.filesystem import is_file_server, open_input, read_exactly, read_head, stat_input
+from jobrunner.data.storage.filesystem import (
+    changed,
+    check_read,
+    map_urls,
+    open_input,
+    read_exactly,
+    read_head,
+    reading_ahead,
+)
 from jobrunner.data.storage.partition_columns import file_column_types, file_columns
+from jobrunner.data.storage.read_ahead import FileQueue, RemoteFile
 from jobrunner.data.storage.urls import compression_of, is_local, shown_url
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import BadInput, JobrunnerError, SpecError, TaskError
@@ -51,8 +59,7 @@ _REMOTE_OPENING_BYTES = 128 << 10
 SHARED_BYTES_MAX = 16 << 20  # Several tasks may divide the records of a file up to this size. See `_RecordShare`.
 
 _SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to validate.
-_THREADS = 16
-_FILES_AHEAD = 256  # Limits the results that `map_files` holds.
+_REMOTE_SAMPLE_MAX = 16  # The same for remote files, each of which costs a request.
 _PROBLEMS_SHOWN = 5
 _LARGE_SPLITS = 4  # Warn about unsplittable files larger than this many splits.
 _ARCHIVES = (".zip", ".7z", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")
@@ -64,10 +71,6 @@ _CHUNK_BYTES = 1 << 21
 T = TypeVar("T")
 # Callback for a skipped record. Receives its position, its text and the reason.
 SkipRecord = Callable[[RecordPosition, str, str], None]
-
-
-class InputChanged(TaskError):
-    """An input file has changed since the job was planned, which fails the job. Has the field `url`."""
 
 
 class BadRecord(BadInput):
@@ -349,6 +352,13 @@ class FileInputFormat(InputFormat):
             return _RecordShare(self, byte_range)
         return _FileReader(self, byte_range)
 
+    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+        """Request what `read` will need first of a remote file, while earlier files are read. Internal."""
+        if byte_range.file.cut is None:
+            stream.range_end = byte_range.end
+        if byte_range.start == 0:
+            stream.expect_start()
+
     def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
         """Return the offsets at which a file's splits start. Internal, and called only if `chooses_splits`."""
         raise NotImplementedError
@@ -363,8 +373,8 @@ class FileInputFormat(InputFormat):
     def validate(self, file: InputFile, head: bytes) -> None:
         """Raise ValueError to reject the job before it starts. The message completes "<url> is ...".
 
-        It is called for every file that is large enough to be split, and for up to 500 others. Files that are empty or
-        that jobrunner decompresses are not validated.
+        It is called for every file that is large enough to be split, and for up to 500 others (16 if they are remote).
+        Files that are empty or that jobrunner decompresses are not validated.
         """
 
     def path_texts(self, file: InputFile) -> dict[str, str | None]:
@@ -417,20 +427,16 @@ class SeekingFormat(FileInputFormat):
 # --- validation in the submitter -------------------------------------------------------------------------------------
 
 
-def sample_of(items: Sequence[T]) -> Sequence[T]:
-    """Return evenly spaced items, up to the submitter's limit on opened files."""
-    step = -(-len(items) // _SAMPLE_MAX)
-    return items[:: max(1, step)]
+def sample_of(files: Sequence[InputFile]) -> Sequence[InputFile]:
+    """Return evenly spaced files, up to the submitter's limit on opened files."""
+    count_max = _SAMPLE_MAX if all(is_local(file.url) for file in files) else _REMOTE_SAMPLE_MAX
+    step = -(-len(files) // count_max)
+    return files[:: max(1, step)]
 
 
 def map_files(read: Callable[[InputFile], T], files: Sequence[InputFile]) -> Iterator[T]:
     """Yield the result for each file, in order. Files in object stores are read concurrently."""
-    if all(is_local(file.url) or is_file_server(file.url) for file in files):
-        yield from map(read, files)
-        return
-    with ThreadPoolExecutor(_THREADS) as pool:
-        for start in range(0, len(files), _FILES_AHEAD):
-            yield from pool.map(read, files[start : start + _FILES_AHEAD])
+    return map_urls(read, files, urls=[file.url for file in files])
 
 
 def is_archive(url: str) -> bool:
@@ -464,15 +470,19 @@ def _read_heads(
 ) -> Iterable[tuple[int, bytes | None]]:
     """Return the index and first bytes of each file to validate, or None for an unreadable file."""
     stored = [number for number, file in enumerate(files) if file.bytes and not _decompresses(format, file)]
-    sample = set(sample_of([number for number in stored if files[number].bytes <= split_bytes]))
-    wanted = [number for number in stored if files[number].bytes > split_bytes or number in sample]
+    sample = {
+        file.url for file in sample_of([files[number] for number in stored if files[number].bytes <= split_bytes])
+    }
+    wanted = [number for number in stored if files[number].bytes > split_bytes or files[number].url in sample]
 
     if not format.head_bytes:
         return [(number, b"") for number in wanted]
 
     def head(file: InputFile) -> bytes | None:
         try:
-            return read_head(file.url, format.head_bytes)
+            return read_head(
+                file.url, format.head_bytes if file.bytes == UNSIZED else min(file.bytes, format.head_bytes)
+            )
         except PermissionError:  # Workers may have permissions that this client lacks.
             return None
 
@@ -512,6 +522,11 @@ def open_file_range(
     if file.is_stored:
         data = b"".join(read_stored(file.data))
     return open_split(plan.format, InputSplit(file.url, data), context)
+
+
+def reading_ranges(ranges: Iterable[tuple[FileInputFormat, ByteRange]]) -> FileQueue:
+    """Return a context in which `open_range` expects these ranges in this order, and requests them ahead."""
+    return reading_ahead((one.file, partial(format.request_ahead, byte_range=one)) for format, one in ranges)
 
 
 def open_split(format: InputFormat, split: InputSplit, context: ReadContext) -> RecordReader:
@@ -604,7 +619,7 @@ class _FileReader(_FormatReader):
         if self._range.end > self._range.start:
             with _open_planned(planned) as file:
                 yield from self.read_open(file, planned.url, pull)
-        check_unchanged(planned)
+        check_read(planned)
 
     def read_open(self, file: BinaryIO, name: str, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
         """Read the range from an open file. The extension of `name` indicates whether it is compressed."""
@@ -694,7 +709,7 @@ class _RecordShare(RecordReader):
         self._reader = self._open(reports=False)
         if first < end:
             yield from self._between(pull(self._reader), first=first, end=end)
-        check_unchanged(byte_range.file)
+        check_read(byte_range.file)
 
     def _between(self, chunks: Iterator[Any], *, first: int, end: int) -> Iterator[Any]:
         """Yield the slices of lists or batches that hold the records [first, end)."""
@@ -733,7 +748,7 @@ class _WatchedFile(io.RawIOBase):
 
     def __init__(self, file: BinaryIO, *, is_seekable: bool) -> None:
         self.error: Exception | None = None
-        self._file = file
+        self.raw = file
         self._is_seekable = is_seekable
         self._position = 0
 
@@ -747,15 +762,15 @@ class _WatchedFile(io.RawIOBase):
         return self._position
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._position = self._file.seek(offset, whence)
+        self._position = self.raw.seek(offset, whence)
         return self._position
 
     def readinto(self, buffer: Any) -> int:
         try:
-            if isinstance(self._file, io.FileIO):  # Saves a copy.
-                count = self._file.readinto(buffer) or 0
+            if isinstance(self.raw, io.FileIO | RemoteFile):  # Saves a copy.
+                count = self.raw.readinto(buffer) or 0
             else:
-                data = self._file.read(len(buffer))
+                data = self.raw.read(len(buffer))
                 count = len(data)
                 buffer[:count] = data
         except Exception as error:
@@ -902,26 +917,12 @@ def repeated_name(fields: list[pa.Field]) -> str:
 # --- version checks --------------------------------------------------------------------------------------------------
 
 
-def check_unchanged(planned: InputFile) -> None:
-    """Raise InputChanged if the file has changed. Metadata that the store lacks (-1, "") is not compared."""
-    try:
-        now = stat_input(planned.url)
-    except FileNotFoundError as error:
-        raise changed(planned.url, "is gone", is_missing=True) from error
-    if now.bytes != planned.bytes and planned.bytes != UNSIZED:
-        raise changed(planned.url, f"had {planned.bytes} bytes and has {now.bytes}")
-    if now.etag != planned.etag and now.etag and planned.etag:
-        raise changed(planned.url, f"had etag {planned.etag} and has {now.etag}")
-    if now.mtime_ns != planned.mtime_ns and -1 not in (now.mtime_ns, planned.mtime_ns):
-        raise changed(planned.url, "was written again")
-
-
 @contextmanager
 def _open_planned(planned: InputFile) -> Iterator[BinaryIO]:
     """Open an input file. Raises InputChanged if it has changed, or OSError with the filename set."""
-    check_unchanged(planned)
+    check_read(planned)
     try:
-        opened = open_input(planned.url)
+        opened = open_input(planned)
     except FileNotFoundError as error:
         raise changed(planned.url, "is gone", is_missing=True) from error
     with opened as file:
@@ -931,11 +932,6 @@ def _open_planned(planned: InputFile) -> Iterator[BinaryIO]:
             if error.errno is not None:  # Otherwise a file name would replace the message.
                 error.filename = error.filename or planned.url
             raise
-
-
-def changed(url: str, how: str, *, is_missing: bool = False) -> InputChanged:
-    message = f"{url}: {how}; inputs must not change while the job runs"
-    return InputChanged(message, url=url, how=f"{shown_url(url)}: {how}", is_missing=is_missing)
 
 
 def wrongly_split(url: str) -> BadInput:

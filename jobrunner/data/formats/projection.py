@@ -29,6 +29,7 @@ from jobrunner.data.formats.inputs import (
     path_value,
     rows_of,
 )
+from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
@@ -70,6 +71,9 @@ class NarrowedFiles(FileInputFormat):
     @property
     def scan_listing(self) -> Listing | None:
         return self._listing
+
+    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+        self._format.request_ahead(stream, byte_range)
 
     def range_reader(self, byte_range: ByteRange) -> RecordReader:
         context = msgspec.structs.replace(byte_range.context, batches=True, partitioned=False)

@@ -1,8 +1,11 @@
 """Byte-level access to local files, object stores and HDFS. `formats` converts the bytes to records.
 
     urls                  URL parsing, canonicalization and secret masking
-    listing, globs        input listing
+    listing               input listing, using `globs` and `remote_tree`
     filesystem            opening inputs, locally or through fsspec
+    read_ahead            the reader of remote files
+    retries, traffic      the retry policy, the counters and the threads of all remote requests
+    s3_filesystem         the file system of s3:// URLs, with the endpoint and credentials of `s3_access`
     http_files            reading from web servers
     compression           streaming codecs
     record_files          files of numbered records, each of which can be read alone

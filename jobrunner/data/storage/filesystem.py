@@ -13,16 +13,19 @@ import logging
 import os
 import stat
 import sys
-from collections.abc import Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, BinaryIO, cast
+from functools import partial
+from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar, cast
 
 from jobrunner.data.storage.blobs import hash_of_blob, is_blob_name, open_blob
-from jobrunner.data.storage.object_store import os_errors, to_os_error
+from jobrunner.data.storage.object_store import Info, os_errors, to_os_error
+from jobrunner.data.storage.read_ahead import SMALL_BYTES, FileQueue, Prepare, RemoteFile, take_opened
+from jobrunner.data.storage.retries import send
+from jobrunner.data.storage.traffic import READ_BYTES, map_in_background, traffic
 from jobrunner.data.storage.urls import is_http, is_local, local_path, plain_url, scheme_of, server_of, shown_url
-from jobrunner.support.errors import SpecError
+from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.extras import install_command
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 from jobrunner.support.system.portability import REMOTE_IO_ERROR
@@ -30,7 +33,9 @@ from jobrunner.support.system.portability import REMOTE_IO_ERROR
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
 
-RANGE_BYTES = 4 << 20
+T = TypeVar("T")
+Item = TypeVar("Item")
+
 _COPY_BYTES = 1 << 20
 _SFTP = ("sftp", "ssh")
 _HDFS = ("hdfs", "viewfs")
@@ -48,12 +53,31 @@ _LIBRARIES = {
     "hdfs": "jobrunner.data.storage.native_hdfs",
     "abfs": "adlfs",
 }
+_VERSIONS = ("generation", "ETag", "etag", "md5Hash", "modify")
 _MTIMES = ("mtime", "LastModified", "last_modified", "updated", "created")
+
+
+class InputChanged(TaskError):
+    """An input file has changed since the job was planned, which fails the job. Has the field `url`."""
 
 
 def is_file_server(url: str) -> bool:
     """Return True for FTP and SFTP, whose filesystems have a single connection that threads must not share."""
     return scheme_of(url) in FILE_SERVERS
+
+
+def map_urls(call: Callable[[Item], T], items: Sequence[Item], *, urls: Sequence[str]) -> Iterator[T]:
+    """Like `map`, for calls that access `urls`. They are concurrent if that helps, and the stores allow it."""
+    if len(items) < 2 or all(map(is_local, urls)) or any(map(is_file_server, urls)):
+        return map(call, items)
+    return map_in_background(call, items)
+
+
+def send_for(filesystem: AbstractFileSystem, path: str, call: Callable[[], T]) -> T:
+    """Make a call to a filesystem under the retry policy, unless the filesystem applies that to its own requests."""
+    if getattr(filesystem, "has_retry_policy", False):
+        return call()
+    return send(filesystem.unstrip_protocol(path), call)
 
 
 def use_config_dir(directory: str) -> None:
@@ -155,23 +179,99 @@ def preload(urls: Iterable[str]) -> None:
                 importlib.import_module(module)
 
 
-def open_input(url: str, *, range_bytes: int = RANGE_BYTES) -> BinaryIO:
-    """Open a file for reading, in requests of `range_bytes` if it is remote.
+def open_input(source: str | InputFile) -> BinaryIO:
+    """Open a URL for reading, or a listed file, which saves a request. Reads may be short.
 
-    Raises OSError, or SpecError if no library supports the URL.
+    Raises OSError, or SpecError if no library supports the URL. Reading a remote file raises InputChanged rather than
+    mix two versions.
     """
+    if isinstance(source, InputFile) and has_checked_reads(source):
+        return cast(BinaryIO, take_opened(source) or _open_remote(source))
+    url = source if isinstance(source, str) else source.url
     if is_blob_name(url):
         return open_blob(url)
     if is_local(url):
         return open(local_path(url), "rb", buffering=0)
-
     filesystem, path = open_filesystem(url)
-    info = file_info(filesystem, path)
+    head = b""
+    if scheme_of(url) == "s3":
+        head, info = filesystem.read_range(path, 0, SMALL_BYTES)
+    else:
+        info = file_info(filesystem, path)
     file = stat_info(info, url)
     if file.bytes == UNSIZED or not info.get("has_ranges", True):
-        return _fetched(filesystem, path, file.bytes)
-    file_server = url if is_file_server(url) else ""
-    return cast(BinaryIO, RangedFile(filesystem, path, file.bytes, range_bytes=range_bytes, file_server=file_server))
+        return send_for(filesystem, path, partial(_fetched, filesystem, path, file.bytes))
+    opened = _open_remote(file)
+    opened.keep(0, head)
+    return cast(BinaryIO, opened)
+
+
+def has_checked_reads(file: InputFile) -> bool:
+    """Return True if each read of `open_input(file)` verifies the version, so that `check_unchanged` is not needed."""
+    if is_local(file.url) or is_blob_name(file.url) or file.bytes <= 0:
+        return False
+    return bool(file.etag) or not is_http(file.url)  # Otherwise the server may not support ranges.
+
+
+def reading_ahead(files: Iterable[tuple[InputFile, Prepare]]) -> FileQueue:
+    """Return a context in which `open_input` expects these files in this order, and requests them ahead."""
+    remote: dict[InputFile, Prepare] = {}
+    for file, prepare in files:
+        if has_checked_reads(file) and not is_file_server(file.url):
+            remote.setdefault(file, prepare)
+    return FileQueue(remote, _open_remote)
+
+
+def _open_remote(file: InputFile) -> RemoteFile:
+    fetch = partial(_read_version, *open_filesystem(file.url), file)
+    return RemoteFile(fetch, file.bytes, is_concurrent=not is_file_server(file.url))
+
+
+def _read_version(filesystem: AbstractFileSystem, path: str, file: InputFile, start: int, end: int) -> bytes:
+    """Return exactly the bytes [start, end) of one version of a file. Raises InputChanged, OSError."""
+    data = b""
+    while len(data) < end - start:
+        try:
+            with os_errors(shown_url(file.url)):
+                if is_file_server(file.url):  # The server may have closed an idle connection.
+                    filesystem, _ = open_filesystem(file.url)
+                more, info = read_range(filesystem, path, start=start + len(data), end=end)
+                info = info or file_info(filesystem, path)
+        except FileNotFoundError as error:
+            raise changed(file.url, "is gone", is_missing=True) from error
+        _compare_versions(file, stat_info(info, file.url))
+        if not more:
+            raise truncated_download(path, received=start + len(data), size=file.bytes)
+        data += more
+    return data[: end - start]
+
+
+def check_unchanged(planned: InputFile) -> None:
+    """Raise InputChanged if the file has changed. Metadata that the store lacks (-1, "") is not compared."""
+    try:
+        _compare_versions(planned, stat_input(planned.url))
+    except FileNotFoundError as error:
+        raise changed(planned.url, "is gone", is_missing=True) from error
+
+
+def check_read(planned: InputFile) -> None:
+    """Like `check_unchanged`, before or after reading `open_input(planned)`."""
+    if not has_checked_reads(planned):
+        check_unchanged(planned)
+
+
+def _compare_versions(planned: InputFile, now: InputFile) -> None:
+    if now.bytes != planned.bytes and UNSIZED not in (now.bytes, planned.bytes):
+        raise changed(planned.url, f"had {planned.bytes} bytes and has {now.bytes}")
+    if now.etag != planned.etag and now.etag and planned.etag:
+        raise changed(planned.url, f"had etag {planned.etag} and has {now.etag}")
+    if now.mtime_ns != planned.mtime_ns and -1 not in (now.mtime_ns, planned.mtime_ns):
+        raise changed(planned.url, "was written again")
+
+
+def changed(url: str, how: str, *, is_missing: bool = False) -> InputChanged:
+    message = f"{url}: {how}; inputs must not change while the job runs"
+    return InputChanged(message, url=url, how=f"{shown_url(url)}: {how}", is_missing=is_missing)
 
 
 @contextmanager
@@ -226,16 +326,46 @@ def read_head(url: str, size: int) -> bytes:
             return read_exactly(file, size)
     filesystem, path = open_filesystem(url)
     with os_errors(shown_url(path)):
-        return read_range(filesystem, path, start=0, end=size)[:size]
+        return read_range(filesystem, path, start=0, end=size)[0][:size]
 
 
-def read_range(filesystem: AbstractFileSystem, path: str, *, start: int, end: int) -> bytes:
-    """Return bytes [start, end) of a remote file. Propagates the client library's errors."""
+def read_range(filesystem: AbstractFileSystem, path: str, *, start: int, end: int) -> tuple[bytes, Info]:
+    """Return bytes [start, end) of a remote file, and its version if the response tells it, or else {}.
+
+    Propagates the client library's errors.
+    """
+    if "s3" in filesystem.protocol:
+        return cast("tuple[bytes, Info]", filesystem.read_range(path, start, end))
+    read = _cat_range
     if is_http(path):
-        from jobrunner.data.storage import http_files
+        from jobrunner.data.storage.http_files import read_range as read
+    elif "gs" in filesystem.protocol:
+        from jobrunner.data.storage.gcs import read_range as read
+    elif "abfs" in filesystem.protocol:
+        read = _read_azure_range
+    data, info = send_for(filesystem, path, partial(read, filesystem, path, start=start, end=end))
+    traffic.add(READ_BYTES, len(data))
+    return data, info
 
-        return http_files.read_range(filesystem, path, start=start, end=end)
-    return bytes(filesystem.cat_file(path, start=start, end=end))
+
+def _cat_range(filesystem: AbstractFileSystem, path: str, /, *, start: int, end: int) -> tuple[bytes, Info]:
+    return bytes(filesystem.cat_file(path, start=start, end=end)), {}
+
+
+def _read_azure_range(filesystem: AbstractFileSystem, path: str, *, start: int, end: int) -> tuple[bytes, Info]:
+    from azure.core.exceptions import ResourceNotFoundError
+    from fsspec.asyn import sync
+
+    async def download() -> tuple[bytes, Info]:
+        container, blob, _ = filesystem.split_path(path)
+        async with filesystem.service_client.get_blob_client(container, blob) as client:
+            stream = await client.download_blob(offset=start, length=end - start, retry_total=0)
+            return await stream.readall(), {"etag": stream.properties.etag}
+
+    try:
+        return cast("tuple[bytes, Info]", sync(filesystem.loop, download))
+    except ResourceNotFoundError as error:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path) from error
 
 
 def _fetched(filesystem: AbstractFileSystem, path: str, size: int) -> BinaryIO:
@@ -254,6 +384,7 @@ def _fetched(filesystem: AbstractFileSystem, path: str, size: int) -> BinaryIO:
                 shutil.copyfileobj(source, file, _COPY_BYTES)
         if file.tell() < size:
             raise truncated_download(path, received=file.tell(), size=size)
+        traffic.add(READ_BYTES, file.tell())
         file.seek(0)
         on_error.pop_all()
     return cast(BinaryIO, file.detach())
@@ -283,7 +414,7 @@ def stat_local(status: os.stat_result, url: str) -> InputFile:
 
 def stat_info(info: dict[str, Any], url: str) -> InputFile:
     """Extract the size and version from the result of fsspec's `info`, `find` or `glob`. Keys vary by store."""
-    etag = info.get("ETag") or info.get("etag") or info.get("md5Hash") or info.get("modify") or ""
+    etag = next(filter(None, map(info.get, _VERSIONS)), "")
     moment = next((info[name] for name in _MTIMES if info.get(name) is not None), None)
     if moment is None and "modificationTime" in info:  # WebHDFS reports milliseconds.
         moment = info["modificationTime"] / 1000
@@ -301,9 +432,9 @@ def file_info(filesystem: AbstractFileSystem, path: str) -> dict[str, Any]:
     if is_http(path):
         from jobrunner.data.storage import http_files
 
-        return http_files.info(filesystem, path)
+        return send(path, partial(http_files.info, filesystem, path))
     try:
-        return cast("dict[str, Any]", filesystem.info(path))
+        return cast("dict[str, Any]", send_for(filesystem, path, partial(filesystem.info, path)))
     except ABSENT:
         raise
     except Exception as error:  # Each library has its own exception types. A retry may succeed.
@@ -384,103 +515,3 @@ class BlockStream(io.RawIOBase):
         except Exception as error:
             self._error = error
             raise
-
-
-# Remote files are read in byte ranges while a thread prefetches the next range.
-#
-#     read() ◄── current range ◄── next range, fetched by a thread
-#
-# Reading part of a large file therefore transfers at most two extra ranges. After a short range, the next one starts
-# where it ended. An empty range before EOF is an error.
-
-
-class RangedFile(io.RawIOBase):
-    """A seekable remote file. Not thread-safe. Converts all client library errors to OSError."""
-
-    def __init__(
-        self,
-        filesystem: AbstractFileSystem,
-        path: str,
-        size: int,
-        *,
-        range_bytes: int = RANGE_BYTES,
-        file_server: str = "",
-    ) -> None:
-        """`file_server` is the file's URL if it is on FTP or SFTP, which disables readahead and enables reconnects."""
-        self._file_server = file_server
-        self._filesystem = filesystem
-        self._path = path
-        self._size = size
-        self._range_bytes = range_bytes
-        self._position = 0
-        self._start = 0  # Of the current range.
-        self._data = b""
-        self._ahead: tuple[int, Future[bytes]] | None = None  # Start and content of the next range.
-        self._thread: ThreadPoolExecutor | None = None
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        origin = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size}[whence]
-        self._position = max(0, origin + offset)
-        return self._position
-
-    def readinto(self, buffer: Any) -> int:
-        data = self.read(len(buffer))
-        buffer[: len(data)] = data
-        return len(data)
-
-    def read(self, size: int = -1) -> bytes:
-        """Read up to `size` bytes (all if negative), stopping at the end of a range. Return b"" only at EOF."""
-        if size < 0:
-            return self.readall()
-        if size == 0 or self._position >= self._size:
-            return b""
-        offset = self._position - self._start
-        if not 0 <= offset < len(self._data):
-            self._fetch(self._position)
-            offset = 0
-        data = self._data[offset : offset + size]
-        self._position += len(data)
-        return data
-
-    def readall(self) -> bytes:
-        return b"".join(iter(lambda: self.read(self._range_bytes), b""))
-
-    def close(self) -> None:
-        if self._thread is not None:
-            self._thread.shutdown(wait=False, cancel_futures=True)
-            self._thread = None
-        self._data = b""
-        self._ahead = None
-        super().close()
-
-    def _fetch(self, start: int) -> None:
-        """Load the range at `start`. If access is sequential, start prefetching the next one."""
-        follows = start == self._start + len(self._data) and bool(self._data)
-        ahead_start, ahead = self._ahead or (None, None)
-        self._ahead = None
-        if ahead is not None and ahead_start == start:
-            self._data = ahead.result()
-        else:
-            self._data = self._range(start)
-        self._start = start
-        if not self._data:
-            raise truncated_download(self._path, received=start, size=self._size)
-        after = start + len(self._data)
-        is_sequential = follows or start == 0
-        if is_sequential and after < self._size and not self._file_server:
-            if self._thread is None:
-                self._thread = ThreadPoolExecutor(1, "read-ahead")
-            self._ahead = (after, self._thread.submit(self._range, after))
-
-    def _range(self, start: int) -> bytes:
-        end = min(start + self._range_bytes, self._size)
-        with os_errors(shown_url(self._path)):
-            if self._file_server:
-                self._filesystem, _ = open_filesystem(self._file_server)
-            return read_range(self._filesystem, self._path, start=start, end=end)

@@ -18,6 +18,7 @@ from urllib.parse import quote
 from jobrunner.data.storage.object_store import (
     FsspecSink,
     GenericStore,
+    Info,
     Kind,
     ObjectSink,
     ObjectStatus,
@@ -34,6 +35,15 @@ _REFUSED = frozenset({304, 412})
 _UNKNOWN = frozenset({400, 405, 501})  # Emulators return these for unsupported requests.
 
 
+def read_range(filesystem: GCSFileSystem, path: str, *, start: int, end: int) -> tuple[bytes, Info]:
+    """Like gcsfs's `cat_file`, which drops the generation that the response names."""
+    call = filesystem._call("GET", filesystem.url(path), headers={"Range": f"bytes={start}-{end - 1}"})
+    headers, data = asyncio.run_coroutine_threadsafe(call, filesystem.loop).result()
+    if generation := headers.get("x-goog-generation"):
+        return data, {"generation": generation}
+    return data, {}
+
+
 class GcsStore(GenericStore):
     kind: Kind = "move"
     can_withdraw = True
@@ -44,7 +54,7 @@ class GcsStore(GenericStore):
         self.endpoint = filesystem.base.removesuffix("/storage/v1/")
 
     def call(self, method: str, url: str, *names: str, path: str, **arguments: Any) -> Any:
-        """Send a JSON API request and translate its errors. This is the only use of gcsfs's private API."""
+        """Send a JSON API request and translate its errors."""
 
         def request() -> Any:
             call = self.filesystem._call(method, url, *names, **arguments)

@@ -11,6 +11,8 @@ import re
 from collections.abc import Awaitable, Callable
 from typing import IO, TYPE_CHECKING, Any, TypeVar, cast
 
+from jobrunner.data.storage.object_store import Info
+from jobrunner.data.storage.retries import BUSY_STATUSES, TRANSIENT_STATUSES, TransientError
 from jobrunner.data.storage.urls import shown_url
 
 if TYPE_CHECKING:
@@ -48,7 +50,7 @@ def info(filesystem: HTTPFileSystem, url: str) -> dict[str, Any]:
             "type": "file",
             "size": size,
             # Without range support the file may be generated, with a new version for each request.
-            "ETag": has_ranges and (response.headers.get("ETag") or response.headers.get("Last-Modified")),
+            "ETag": has_ranges and _version_of(response),
             "has_ranges": has_ranges,
             "is_index": is_html and path.endswith("/"),
             "may_be_index": path.endswith("/") or (is_html and not path.endswith((".html", ".htm"))),
@@ -57,12 +59,12 @@ def info(filesystem: HTTPFileSystem, url: str) -> dict[str, Any]:
     return _get(filesystem, url, describe, {"Range": "bytes=0-0"})
 
 
-def read_range(filesystem: HTTPFileSystem, url: str, *, start: int, end: int) -> bytes:
-    """Return bytes [start, end) of a file, or fewer at EOF."""
+def read_range(filesystem: HTTPFileSystem, url: str, *, start: int, end: int) -> tuple[bytes, Info]:
+    """Return bytes [start, end) of a file, or fewer at EOF, and its version if the response tells it."""
 
-    async def read(response: ClientResponse) -> bytes:
+    async def read(response: ClientResponse) -> tuple[bytes, Info]:
         if response.status == _BEYOND_END:
-            return b""
+            return b"", {}
         part = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
         sent_from = 0
         if part and part["start"]:
@@ -72,9 +74,15 @@ def read_range(filesystem: HTTPFileSystem, url: str, *, start: int, end: int) ->
         data = bytearray()
         while len(data) < end - start and (more := await response.content.read(end - start - len(data))):
             data += more
-        return bytes(data)
+        if part is None:
+            return bytes(data), {}
+        return bytes(data), {"size": int(part["size"]), "ETag": _version_of(response)}
 
     return _get(filesystem, url, read, {"Range": f"bytes={start}-{end - 1}"})
+
+
+def _version_of(response: ClientResponse) -> str | None:
+    return response.headers.get("ETag") or response.headers.get("Last-Modified")
 
 
 def download(filesystem: HTTPFileSystem, url: str, file: IO[bytes]) -> None:
@@ -103,6 +111,12 @@ def _get(
         # Sizes and ranges refer to encoded bytes. Readers detect gzip and zstd, including truncated streams.
         async with session.get(filesystem.encode_url(url), **{**options, "auto_decompress": False}) as response:
             is_beyond_end = response.status == _BEYOND_END and "Range" in headers
+            if response.status in TRANSIENT_STATUSES:
+                raise TransientError(
+                    f"HTTP {response.status} {response.reason}",
+                    is_busy=response.status in BUSY_STATUSES,
+                    retry_after=response.headers.get("Retry-After"),
+                )
             if response.status >= 400 and not is_beyond_end:
                 code = _ERRNOS.get(response.status, errno.EIO)
                 raise OSError(code, f"HTTP {response.status} {response.reason}", shown_url(url))
@@ -114,6 +128,6 @@ def _get(
     try:
         return cast(T, sync(filesystem.loop, request))
     except aiohttp.ClientPayloadError as error:
-        raise OSError(errno.EIO, shown_url(f"the download was truncated: {error}"), shown_url(url)) from error
+        raise TransientError(f"the download was truncated: {error}") from error
     except (aiohttp.ClientError, TimeoutError) as error:
-        raise OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), shown_url(url)) from error
+        raise TransientError(f"{type(error).__name__}: {error}") from error

@@ -19,11 +19,9 @@ import re
 import stat
 import sys
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -31,20 +29,20 @@ from jobrunner.data.storage.filesystem import (
     ABSENT,
     FILE_SERVERS,
     exists,
-    file_info,
     is_directory,
-    is_file_server,
+    map_urls,
     open_filesystem,
     raise_unless_absent,
+    send_for,
     stat_info,
     stat_input,
 )
-from jobrunner.data.storage.globs import expand_local, expand_remote
+from jobrunner.data.storage.globs import expand_local, is_hidden
 from jobrunner.data.storage.object_store import Info, find_files, is_denial, to_os_error
 from jobrunner.data.storage.partition_columns import file_columns, path_columns
+from jobrunner.data.storage.remote_tree import RemoteTree
 from jobrunner.data.storage.urls import (
     canonical_url,
-    is_http,
     is_local,
     is_text,
     local_path,
@@ -57,9 +55,6 @@ from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
-if TYPE_CHECKING:
-    from fsspec import AbstractFileSystem
-
 _SUCCESS = "_SUCCESS"
 _ALL_HIDDEN = "all its files have names that begin with _ or ."
 # The hidden names that nobody takes for data.
@@ -67,7 +62,6 @@ _MARKER = re.compile(
     r"\.|_(SUCCESS|temporary|jobrunner|started_|committed_|logs$|delta_log|\w*metadata|_magic|_pycache_)"
 )
 _PROBLEMS_SHOWN = 20
-_REQUESTS_MAX = 16  # Concurrent requests per listing.
 _OBJECT_STORES = ("s3", "gs", "abfs", "oss")
 _ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec omits the server from paths on these stores.
 
@@ -81,6 +75,7 @@ class InputDirectory(msgspec.Struct, frozen=True):
     has_input: bool = True  # False if a glob matched nothing in or below this directory.
     named: frozenset[str] = frozenset()  # Files that were named explicitly. Local directories only.
     source: int = 0
+    seen: Sequence[str] | None = None  # Instead of `names`, if a glob has listed all entries to choose some.
 
 
 class Listing(msgspec.Struct, frozen=True):
@@ -158,17 +153,15 @@ def list_inputs(
     notes = _ListingNotes(as_records=as_records, may_be_empty=may_be_empty)
     files: list[InputFile] = []
     remotes = [text for text in inputs if not is_local(text)]
-    with ThreadPoolExecutor(min(_REQUESTS_MAX, len(remotes) or 1)) as pool:
-        requests = {
-            text: pool.submit(_remote, text, as_records=as_records, may_be_empty=may_be_empty) for text in remotes
-        }
+    list_remote = partial(_remote, as_records=as_records, may_be_empty=may_be_empty)
+    remote_listings = dict(zip(remotes, map_urls(list_remote, remotes, urls=remotes), strict=True))
     for text in inputs:
         if text in stored:
             files.append(stat_input(stored[text]))
         elif is_local(text):
             files += _local(text, notes)
         else:
-            listed, more = requests[text].result()
+            listed, more = remote_listings[text]
             files += listed
             notes.problems += more.problems
             notes.directories += more.directories
@@ -186,16 +179,19 @@ def list_inputs(
     return Listing(distinct, (*notes.directories, *named), notes.missing, sorted(set(notes.skipped)))
 
 
-def list_names(url: str) -> list[str]:
-    """Return all names in a directory, or [] if it is missing or access is denied. Raises OSError."""
+def list_names(url: str, *, prefixes: Sequence[str] = ()) -> list[str]:
+    """Return the names in a directory, or [] if it is missing or access is denied. Raises OSError.
+
+    With `prefixes`, names that have none of them may be left out, so that a large directory costs little.
+    """
     try:
         if is_local(url):
             return os.listdir(url or "/")
         filesystem, path = open_filesystem(url)
         if scheme_of(url) == "s3":
-            entries = filesystem.list_prefix(f"{path}/", is_flat=False)
+            entries = filesystem.list_some(path, prefixes)
         else:
-            entries = filesystem.ls(path, detail=True)
+            entries = send_for(filesystem, path, lambda: filesystem.ls(path, detail=True))
         paths = [entry["name"].rstrip("/") for entry in entries]
         return [one.rpartition("/")[2] for one in paths if one != path.rstrip("/")]
     except Exception as error:  # Each library has its own exception types.
@@ -240,10 +236,6 @@ def refuse_inputs(problems: list[str]) -> None:
         return
     shown = first_few(problems, _PROBLEMS_SHOWN, "; ")
     raise SpecError(f"input: {shown}", problems=problems)
-
-
-def is_hidden(name: str) -> bool:
-    return name.startswith(("_", ".")) and (name[0] == "." or "=" not in name)
 
 
 def _local(text: str, notes: _ListingNotes) -> Iterator[InputFile]:
@@ -418,7 +410,7 @@ def _path_order(entry: os.DirEntry[str]) -> str:
 def _remote(
     text: str, enough: int = sys.maxsize, *, as_records: bool = False, may_be_empty: bool = False
 ) -> tuple[list[InputFile], _ListingNotes]:
-    """Return the files of a remote input, sorted by path, and the listing notes. For `enough`, see `_list_below`."""
+    """Return the files of a remote input, sorted by path, and the listing notes. For `enough`, see `RemoteTree`."""
     url = canonical_url(text)
     shown = shown_url(text)
     notes = _ListingNotes(may_be_empty=may_be_empty)
@@ -426,27 +418,30 @@ def _remote(
     def url_of(path: str) -> str:
         if scheme_of(url) in _ON_SERVERS:
             return server_of(url) + path
-        return str(filesystem.unstrip_protocol(path))
+        return str(tree.filesystem.unstrip_protocol(path))
 
-    def expand(pattern: str) -> dict[str, Info]:
-        return expand_remote(url, pattern, partial(notes.is_wanted, pattern=path))
+    def expand(pattern: str) -> list[Info]:
+        return tree.expand(pattern, partial(notes.is_wanted, pattern=tree.path))
 
     def expand_directories(pattern: str) -> list[str]:
-        return [path for path, info in expand(pattern).items() if info["type"] == "directory"]
+        return [info["name"] for info in expand(pattern) if info["type"] == "directory"]
 
     try:
         refuse_password(url, "input")
-        filesystem, path = open_filesystem(url)
-        roots = [path]
-        if glob.has_magic(path) and not _is_literal(url):
-            roots = sorted(expand(path))
+        tree = RemoteTree(url, enough)
+        if glob.has_magic(tree.path) and not (tree.may_be_literal() and _is_literal(url)):
+            roots = expand(tree.path)
             if not roots:
                 notes.note_empty(f"{shown}: nothing matches")
                 return [], notes
-            notes.directories += _searched(path, roots, expand_directories, url_of)
-        files, directories = _list_below(filesystem, roots, enough, url)
-        if not files:
-            names = [name.rpartition("/")[2] for root in roots for name in find_files(filesystem, root)]
+            for one in _searched(tree.path, [root["name"] for root in roots], expand_directories, str):
+                notes.directories.append(msgspec.structs.replace(one, url=url_of(one.url), seen=tree.names(one.url)))
+        else:
+            roots = [tree.root()]
+        files, directories = tree.walk(roots)
+        if directories and not files:
+            names = [name.rpartition("/")[2] for root in roots for name in find_files(tree.filesystem, root["name"])]
+            names = list(filter(None, names))  # A folder marker has no name.
             _refuse_hidden(names, shown, notes)
     except SpecError as error:
         return [], _ListingNotes([error.message.removeprefix("input: ")])
@@ -457,8 +452,8 @@ def _remote(
     except Exception as error:  # Each library has its own exception types, which all mean that it cannot be read.
         return [], _ListingNotes([shown_url(f"{shown}: {type(error).__name__}: {error}")])
     notes.directories += (InputDirectory(url_of(path), names, "*") for path, names in directories.items())
-    if as_records:
-        files = {name: info for name, info in files.items() if not _is_folder_marker(info)}
+    if as_records:  # Hadoop marks a folder with an empty object.
+        files = {name: info for name, info in files.items() if info.get("size") or not name.endswith("_$folder$")}
     return [stat_info(info, url_of(name)) for name, info in sorted(files.items())], notes
 
 
@@ -477,98 +472,7 @@ def _is_in_bucket(url: str) -> bool:
     """Return True for a URL in an existing bucket, where an empty directory cannot be told from a missing one."""
     if scheme_of(url) not in _OBJECT_STORES:
         return False
-    filesystem, bucket = open_filesystem(server_of(url))
     try:
-        return bool(filesystem.exists(bucket))
+        return exists(server_of(url))
     except PermissionError:  # The user's permissions may cover only the input.
         return True
-
-
-def _is_folder_marker(info: Info) -> bool:
-    """Return True for an empty object that stands for a directory, as web consoles and Hadoop create them."""
-    return info.get("size") == 0 and info["name"].endswith(("/", "_$folder$"))
-
-
-def _list_on_file_server(filesystem: AbstractFileSystem, path: str) -> list[Info]:
-    """Emulate `ls` on FTP and SFTP servers, which list only directories and do not follow links."""
-    entries = [filesystem.info(path or "/")]
-    hidden = []
-    if entries[0]["type"] == "directory":
-        listed = filesystem.ls(path or "/", detail=True)
-        hidden = [one for one in listed if is_hidden(one["name"].rpartition("/")[2])]
-        visible = (one for one in listed if not is_hidden(one["name"].rpartition("/")[2]))
-        entries = [filesystem.info(one["name"]) if one["type"] == "link" else one for one in visible]
-    for one in entries:
-        # For a link on FTP, fsspec reports 0 bytes or the length of the target's name, and reads only that much.
-        if one["type"] not in ("file", "directory") or one.get("unix.mode", "").startswith("l"):
-            raise OSError(f"the server does not report the size of {one['name']}: if it is a link, name its target")
-    return entries + hidden
-
-
-def _list_on_web_server(filesystem: AbstractFileSystem, url: str) -> list[Info]:
-    """Emulate `ls` on a web server. fsspec would treat every URL as an index page and list its links."""
-    info = file_info(filesystem, url)
-    links = []
-    if info["may_be_index"]:
-        links = filesystem.ls(url, detail=True)
-    if not links and not info["is_index"]:
-        return [info]
-    # Index pages escape the = in day=1, and link to themselves in other sort orders.
-    return [{**link, "name": link["name"].replace("%3D", "=")} for link in links if "/?" not in link["name"]]
-
-
-def _list_on_s3(filesystem: AbstractFileSystem, roots: frozenset[str], path: str) -> list[Info]:
-    """Call `ls`. Some servers, such as SeaweedFS, still show a prefix after its objects were deleted."""
-    try:
-        return list(filesystem.ls(path, detail=True))
-    except FileNotFoundError:
-        if path not in roots:
-            return []
-        info = filesystem.info(path)  # s3fs also reports a file as missing if it fails to list its directory.
-        if info["type"] == "directory":
-            raise
-        return [info]
-
-
-def _list_below(
-    filesystem: AbstractFileSystem, roots: Sequence[str], enough: int, url: str
-) -> tuple[dict[str, Info], dict[str, list[str]]]:
-    """Return the non-hidden files at or below the roots, and all names in each directory.
-
-    Directories at the same depth are listed concurrently. The listing may stop once it has `enough` files. Raises
-    FileNotFoundError if a root does not exist.
-    """
-    files: dict[str, Info] = {}
-    directories: dict[str, list[str]] = {}
-    on_file_server = is_file_server(url)
-    level = [root.rstrip("/") for root in roots]
-    if on_file_server:
-        ls = partial(_list_on_file_server, filesystem)
-    elif is_http(url):
-        ls = partial(_list_on_web_server, filesystem)
-    elif scheme_of(url) == "s3":
-        ls = partial(_list_on_s3, filesystem, frozenset(level))
-    else:
-        ls = partial(filesystem.ls, detail=True)
-    with ThreadPoolExecutor(1 if on_file_server else _REQUESTS_MAX) as pool:
-        while level and len(files) < enough:
-            below = level[enough:]
-            level = level[:enough]
-            for directory, entries in zip(level, pool.map(ls, level), strict=True):
-                for info in entries:
-                    name = info["name"].rstrip("/")
-                    is_file = info["type"] != "directory"
-                    if name == directory:  # A root that is a file lists itself.
-                        if is_file:
-                            files[name] = info
-                        continue
-                    base_name = name.rpartition("/")[2]
-                    directories.setdefault(directory, []).append(base_name)
-                    if is_hidden(base_name):
-                        continue
-                    if is_file:
-                        files[name] = info
-                    else:
-                        below.append(name)
-            level = below
-    return files, directories

@@ -5,10 +5,8 @@ waits while the NameNode restarts, since otherwise every task would use up its a
 """
 
 import errno
-import logging
 import os
 import re
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -16,12 +14,9 @@ from urllib.parse import urlsplit
 
 from hdfs_native.fsspec import BaseFileSystem
 
+from jobrunner.data.storage.retries import TransientError, send
 from jobrunner.support.system.portability import REMOTE_IO_ERROR
 
-logger = logging.getLogger(__name__)
-
-WAIT_S_MAX = 180.0  # Less than the default attempt.timeout_ms.
-_RETRY_S = 0.5
 # Hadoop's defaults.
 _RPC_PORT = 8020
 _HTTP_ADDRESS = "0.0.0.0:9870"
@@ -52,6 +47,7 @@ class NativeHdfs(BaseFileSystem):
     """
 
     protocol = "hdfs"
+    has_retry_policy = True
 
     def __init__(self, server: str, **settings: Any) -> None:
         url = urlsplit(server)
@@ -138,8 +134,7 @@ class _RetryingClient:
         return partial(self._call, getattr(self._client, name))
 
     def _call(self, method: Callable[..., Any], path: str, *arguments: Any, **options: Any) -> Any:
-        deadline = None
-        while True:
+        def request() -> Any:
             try:
                 result = method(path, *arguments, **options)
                 is_listing = method.__name__ == "list_status"  # Its requests are sent during iteration.
@@ -148,14 +143,11 @@ class _RetryingClient:
                 return result
             except (RuntimeError, OSError) as caught:
                 error = _os_error(caught, path)
-                if error.errno != REMOTE_IO_ERROR or not _RESTARTING.search(str(error.strerror)):
-                    raise error from None
-            if deadline is None:
-                deadline = time.monotonic() + WAIT_S_MAX
-                logger.warning("%s: waiting up to %d s for the NameNode: %s", self._server, WAIT_S_MAX, error.strerror)
-            if time.monotonic() > deadline:
-                raise error
-            time.sleep(_RETRY_S)
+                if error.errno == REMOTE_IO_ERROR and _RESTARTING.search(str(error.strerror)):
+                    raise TransientError(f"the NameNode is unavailable: {error.strerror}", is_busy=True) from None
+                raise error from None
+
+        return send(self._server + path, request)
 
 
 def _os_error(error: Exception, path: str) -> OSError:

@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from functools import lru_cache, partial
+from itertools import chain, islice
 from typing import Any
 from urllib.parse import quote, unquote_plus, urlencode
 from xml.etree import ElementTree
@@ -28,7 +29,7 @@ from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 from jobrunner.data.storage.object_store import Info
 from jobrunner.data.storage.retries import BUSY_STATUSES, TRANSIENT_STATUSES, TransientError, send
 from jobrunner.data.storage.s3_access import S3Access
-from jobrunner.data.storage.traffic import READ_BYTES, WRITTEN_BYTES, traffic
+from jobrunner.data.storage.traffic import READ_BYTES, WRITTEN_BYTES, map_in_background, traffic
 from jobrunner.support.system.portability import REMOTE_IO_ERROR
 
 _METHODS = {
@@ -59,6 +60,7 @@ _ERRNOS = {
 _UNSUPPORTED = frozenset({"InvalidArgument", "InvalidRequest", "NotImplemented"})
 _TRANSIENT = frozenset({"SlowDown", "InternalError", "RequestTimeout", "BadDigest", "IncompleteBody"})
 _EXPIRED = frozenset({"ExpiredToken", "InvalidToken", "TokenRefreshRequired", "InvalidAccessKeyId"})
+_FEW_ENTRIES = 50
 _DELETED_MAX = 1_000  # Keys in one request.
 
 
@@ -76,6 +78,7 @@ def _cached_filesystem(options: str, variables: object) -> S3FileSystem:
 
 class S3FileSystem(AbstractFileSystem):  # type: ignore[misc]
     protocol = ("s3", "s3a")
+    has_retry_policy = True
     cachable = False  # fsspec would keep an instance, with its connections, for each thread.
 
     def __init__(self, **options: Any) -> None:
@@ -192,6 +195,19 @@ class S3FileSystem(AbstractFileSystem):  # type: ignore[misc]
             if not token or token == query.get("continuation-token"):
                 raise OSError(errno.EPROTO, "the server does not continue its listing", prefix)
             query["continuation-token"] = token
+
+    def list_some(self, path: str, prefixes: Sequence[str]) -> list[Info]:
+        """Return the entries of a directory. With `prefixes`, a large one gives only those and its first entries."""
+
+        def entries(prefix: str) -> list[Info]:
+            return list(self.list_prefix(f"{path}/{prefix}", is_flat=False))
+
+        if not prefixes:
+            return entries("")
+        first = list(islice(self.list_prefix(f"{path}/", is_flat=False, page_size=_FEW_ENTRIES), _FEW_ENTRIES))
+        if len(first) < _FEW_ENTRIES:
+            return first
+        return list(chain(first, *map_in_background(entries, prefixes)))
 
     def delete_many(self, paths: Sequence[str]) -> None:
         """Delete objects of one bucket, with one request for a thousand. They need not exist."""

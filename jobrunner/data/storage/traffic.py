@@ -3,14 +3,16 @@
 import os
 import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
+Item = TypeVar("Item")
 
 REQUESTS_MAX = 64  # Concurrent requests of one process.
 REQUESTS = "storage.requests"
@@ -62,13 +64,17 @@ class TrafficMeter:
 
 
 class BackgroundCall(Generic[T]):
-    """A call that starts as soon as one of `REQUESTS_MAX` threads is free. Callers limit how many they create."""
+    """A call that starts as soon as one of `REQUESTS_MAX` threads is free. Callers limit how many they create.
 
-    def __init__(self, call: Callable[[], T]) -> None:
+    With `is_deferred`, it starts only when its result is asked for, in that thread.
+    """
+
+    def __init__(self, call: Callable[[], T], *, is_deferred: bool = False) -> None:
         self._call = call
         self._future = Future[T]()
         self._claim = threading.Lock()  # Acquired by the thread that makes the call, and never released.
-        _threads.submit(self)
+        if not is_deferred:
+            _threads.submit(self)
 
     def run(self) -> None:
         if not self._claim.acquire(blocking=False):
@@ -90,6 +96,21 @@ class BackgroundCall(Generic[T]):
         """Prevent the call unless it has begun."""
         if self._claim.acquire(blocking=False):
             self._future.cancel()
+
+
+def map_in_background(call: Callable[[Item], T], items: Iterable[Item]) -> Iterator[T]:
+    """Like `map`, with concurrent calls. An error or an interrupt does not wait for the others."""
+    calls = deque[BackgroundCall[T]]()
+    try:
+        for item in items:
+            calls.append(BackgroundCall(partial(call, item)))
+            if len(calls) >= 2 * REQUESTS_MAX:
+                yield calls.popleft().result()
+        while calls:
+            yield calls.popleft().result()
+    finally:
+        for unneeded in calls:
+            unneeded.cancel()
 
 
 class _RequestThreads:

@@ -30,14 +30,12 @@ from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.partition_columns import file_columns
-from jobrunner.dataset.expressions.tree import Column
 from jobrunner.dataset.plan import (
     AggregateNode,
     DistinctNode,
     ExplodeNode,
     JoinNode,
     Node,
-    Projection,
     ProjectNode,
     ReadNode,
     UnionNode,
@@ -73,7 +71,7 @@ def with_destination_types(root: Node, url: str, table: OutputFormat, settings: 
     known = set(types)  # With the names that those columns have before they are renamed.
     for node in reversed(topological(root)):
         if isinstance(node, ProjectNode):
-            known |= {_copied_column(node.projection, name) or name for name in known}
+            known |= {node.projection.copied_column(name) or name for name in known}
 
     def informed(node: ReadNode) -> ReadNode:
         format = node.source.format
@@ -164,7 +162,7 @@ def _named_in_input(node: Node, position: int, later: set[str], settings: Settin
     if isinstance(node, ProjectNode):
         names = set(node.projection.reads)
         if not node.projection.unnested:
-            names.update(filter(None, (_copied_column(node.projection, name) for name in later)))
+            names.update(filter(None, (node.projection.copied_column(name) for name in later)))
     elif isinstance(node, JoinNode):
         names = set(node.keys[position].columns or ())
         other = node.inputs[1 - position]
@@ -185,7 +183,7 @@ def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set
     sequences[root].add(name)
     for node, names in reversed(sequences.items()):
         if isinstance(node, ProjectNode):
-            names = set(filter(None, (_copied_column(node.projection, one) for one in names)))
+            names = set(filter(None, (node.projection.copied_column(one) for one in names)))
         if is_text or is_selection(node) or node.reads is not None:
             for source in node.inputs:
                 sequences[source] |= names
@@ -218,7 +216,7 @@ def _input_targets(node: Node, position: int, targets: Targets) -> list[tuple[st
         case DistinctNode():  # The destination decides which of its values are equal.
             reads = tuple(name for expression in node.expressions for name in expression.columns)
         case ProjectNode(projection=projection):
-            sources = [(_copied_column(projection, name), target) for name, target in carried]
+            sources = [(projection.copied_column(name), target) for name, target in carried]
             carried = [(source, target) for source, target in sources if source is not None]
         case JoinNode(spec=spec):
             reads = node.keys[position].columns
@@ -228,16 +226,3 @@ def _input_targets(node: Node, position: int, targets: Targets) -> list[tuple[st
                 renamed = {name.removesuffix(spec.suffix): one for name, one in carried if name.endswith(spec.suffix)}
                 carried = list((targets | renamed).items())
     return [*carried, *dict.fromkeys(reads or ()).items()]
-
-
-def _copied_column(projection: Projection, name: str) -> str | None:
-    """Return the input column of which a projection's column is a copy."""
-    expression = projection.computed.get(name)
-    if isinstance(expression, Column):
-        return expression.name
-    for old, new in projection.renamed.items():
-        if new == name:
-            return old
-    if not projection.keeps_others or name in (*projection.computed, *projection.dropped, *projection.renamed):
-        return None
-    return name

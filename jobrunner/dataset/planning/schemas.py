@@ -20,8 +20,9 @@ from jobrunner.dataset.plan import (
     ReadNode,
     topological,
 )
+from jobrunner.dataset.planning.demands import find_demands
 from jobrunner.dataset.scans.factory import open_scan
-from jobrunner.dataset.scans.interface import EmptySourceError, PrunedSource, Scan, UnreadableSourceError
+from jobrunner.dataset.scans.interface import Demand, EmptySourceError, PrunedSource, Scan, UnreadableSourceError
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 
@@ -80,6 +81,7 @@ def resolve(
     settings: Settings | Mapping[str, object] | None = None,
     *,
     tolerated: type[UnreadableSourceError] | tuple[()] = EmptySourceError,
+    needs_result: bool = True,
 ) -> ResolvedPlan:
     """Read the schemas of the sources and derive the others. Raises SpecError for a wrong name or type.
 
@@ -87,11 +89,50 @@ def resolve(
     instead.
     """
     plan = ResolvedPlan(root, schemas={}, scans={})
-    for node in topological(root):
+    demands = find_demands(root, needs_result=needs_result)
+    try:
+        _add_schemas(plan, settings, tolerated, demands)
+        if not _is_partial(plan) or _has_checked_names(plan, demands):
+            return plan
+    except SpecError:
+        if not _is_partial(plan):
+            raise
+    # A column may exist only in the partitions that were not opened.
+    plan = ResolvedPlan(root, schemas={}, scans={})
+    _add_schemas(plan, settings, tolerated, demands={})
+    return plan
+
+
+def _is_partial(plan: ResolvedPlan) -> bool:
+    return any(scan.unopened_files for scan in plan.scans.values())
+
+
+def _has_checked_names(plan: ResolvedPlan, demands: Mapping[Node, Demand]) -> bool:
+    """Return False if a column that is missing from a table would be noticed only after it has met plain records."""
+    return not any(
+        demands[source].columns is not None and source in plan.schemas and node not in plan.schemas
+        for node in demands
+        for source in node.inputs
+    )
+
+
+def _add_schemas(
+    plan: ResolvedPlan,
+    settings: Settings | Mapping[str, object] | None,
+    tolerated: type[UnreadableSourceError] | tuple[()],
+    demands: Mapping[Node, Demand],
+) -> None:
+    for node in topological(plan.root):
         schema = None
         if isinstance(node, ReadNode):
             try:
-                scan = open_scan(node.source, settings, incremental=node.incremental, expected=node.expected)
+                scan = open_scan(
+                    node.source,
+                    settings,
+                    incremental=node.incremental,
+                    expected=node.expected,
+                    demand=demands.get(node),
+                )
             except tolerated:
                 continue
             if scan is not None:
@@ -104,7 +145,6 @@ def resolve(
             plan.schemas[node] = schema
         elif retained := _retained(plan, node):
             plan.retained[node] = retained
-    return plan
 
 
 def _check_names(node: Node, schema: pa.Schema) -> None:

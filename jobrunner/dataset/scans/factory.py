@@ -18,7 +18,7 @@ from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, Inpu
 from jobrunner.data.formats.registry import input_format, is_table
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.filesystem import use_config_dir
-from jobrunner.dataset.scans.interface import Scan, local_context
+from jobrunner.dataset.scans.interface import Demand, Scan, local_context
 from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.settings.loader import resolve_settings
@@ -32,6 +32,7 @@ def open_scan(
     *,
     incremental: IncrementalOptions | None = None,
     expected: ExpectedColumns | None = None,
+    demand: Demand | None = None,
 ) -> Scan | None:
     """Return the scan of a source, or None if its format has no known columns. `settings` is the run option.
 
@@ -54,7 +55,7 @@ def open_scan(
     if isinstance(format, FileInputFormat) and incremental is not None:
         return files.open_new_files(urls, format, incremental.files, context)
     if isinstance(format, FileInputFormat):
-        return files.open_files(urls, format, resolved, context)
+        return files.open_files(urls, format, resolved, context, demand or Demand())
     if is_table(format):
         from jobrunner.dataset.scans.lakehouse import open_tables
 

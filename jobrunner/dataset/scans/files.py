@@ -14,7 +14,7 @@ from jobrunner.client.job import Input
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
 from jobrunner.data.columns.arrow import text_column
-from jobrunner.data.columns.types import plain_schema, value_type
+from jobrunner.data.columns.types import contains_type, plain_schema, value_type
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.inputs import (
     ByteRange,
@@ -36,12 +36,14 @@ from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bou
 from jobrunner.data.formats.tabular.widening import united_schema
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.storage.compression import BadCompression
+from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.data.storage.listing import Listing, list_sources
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.scans.interface import (
     CONSTANT_BYTES,
+    Demand,
     EmptySourceError,
     PrunedSource,
     Scan,
@@ -57,7 +59,9 @@ from jobrunner.support.spec.plan_values import InputFile
 _FOOTERS_MAX = 256  # Their row groups are judged together.
 
 
-def open_files(urls: Sequence[str], format: FileInputFormat, settings: Settings, context: ReadContext) -> Scan | None:
+def open_files(
+    urls: Sequence[str], format: FileInputFormat, settings: Settings, context: ReadContext, demand: Demand
+) -> Scan | None:
     """Raises UnreadableSourceError, and SpecError for conflicting types."""
     section = settings.input
     bytes_max = settings.limits.job_data_bytes_max
@@ -70,7 +74,7 @@ def open_files(urls: Sequence[str], format: FileInputFormat, settings: Settings,
         raise UnreadableSourceError(error.message) from error
     if not listing.files and (declared := _declared_schema(urls)) is not None:
         return _FileScan(urls, format, listing, context, declared)
-    return _open_listed(urls, format, listing, context)
+    return _open_listed(urls, format, listing, context, demand)
 
 
 def open_new_files(
@@ -80,7 +84,7 @@ def open_new_files(
     if not any(file.bytes for file in files):
         return None
     require_extras([format])
-    return _open_listed(urls, format, Listing(tuple(files)), context)
+    return _open_listed(urls, format, Listing(tuple(files)), context, Demand())
 
 
 def has_rows(format: Csv, files: Sequence[InputFile], section: InputSection) -> bool:
@@ -114,12 +118,14 @@ def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:
     return united_schema(schemas)
 
 
-def _open_listed(urls: Sequence[str], format: FileInputFormat, listing: Listing, context: ReadContext) -> Scan | None:
+def _open_listed(
+    urls: Sequence[str], format: FileInputFormat, listing: Listing, context: ReadContext, demand: Demand
+) -> Scan | None:
     try:
         if type(format) is Parquet:
-            return _ParquetScan(urls, format, listing, context)
+            return _ParquetScan(urls, format, listing, context, demand)
         stored = format.table_schema(listing.files, context)
-    except (BadInput, BadCompression) as error:
+    except (BadInput, BadCompression, InputChanged) as error:
         raise UnreadableSourceError(f"input: {error.message}") from error
     except OSError as error:
         raise UnreadableSourceError(shown_url(f"input: {error}")) from error
@@ -140,6 +146,10 @@ def _directory_type(texts: pa.Array) -> pa.DataType:
     if pa.types.is_floating(kind) or len(values.unique()) < len(texts.unique()):
         return pa.string()
     return kind
+
+
+def _depends_on_other_files(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_null(kind) or pa.types.is_struct(kind))
 
 
 class _SelectedFile(msgspec.Struct, frozen=True):
@@ -260,11 +270,44 @@ class _FileScan(Scan):
 
 
 class _ParquetScan(_FileScan):
-    def __init__(self, urls: Sequence[str], format: Parquet, listing: Listing, context: ReadContext) -> None:
+    def __init__(
+        self, urls: Sequence[str], format: Parquet, listing: Listing, context: ReadContext, demand: Demand
+    ) -> None:
         from jobrunner.data.formats.tabular.parquet_footers import Footers  # Other formats need no pyarrow.parquet.
 
-        self._footers = Footers(format, [file for file in listing.files if file.bytes])
+        files = [file for file in listing.files if file.bytes]
+        self._footers = Footers(format)
+        if format.columns:
+            demand = replace(demand, columns=frozenset(format.columns))
+        if not self._open_demanded(urls, format, files, context, demand):
+            self._footers.load(files)
+        self.unopened_files = len(files) - len(self._footers.groups)
         super().__init__(urls, format, listing, context, self._footers.united_schema())
+
+    def _open_demanded(
+        self, urls: Sequence[str], format: Parquet, files: Sequence[InputFile], context: ReadContext, demand: Demand
+    ) -> bool:
+        """Read the footers of only the partitions that the conditions leave. Return whether those tell enough."""
+        if demand.columns is None or not demand.conditions or not files:
+            return False
+        names = set(file_columns(files[0])).intersection(*map(file_columns, files))
+        conditions = [one for one in demand.conditions if one.columns and names.issuperset(one.columns)]
+        if not conditions:
+            return False
+        declared = {name: kind for name, kind in format.types.items() if name in names}
+        strict = replace(context, expected=replace(context.expected, optional=frozenset()))
+        try:
+            paths = _FileScan(urls, Parquet(types=declared), Listing(tuple(files)), strict, stored=pa.schema([]))
+            chosen = [one.file for one in paths._choose(conditions)]
+        except SpecError:  # The files may have such a column too, with another type.
+            return False
+        self._footers.load(chosen)
+        stored = self._footers.united_schema()
+        # A file's own column takes precedence over its directory.
+        is_shadowed = any(name in stored.names for condition in conditions for name in condition.columns)
+        has_declared = names.union(stored.names).issuperset([*format.columns, *format.types])
+        is_vague = any(contains_type(one.type, _depends_on_other_files) for one in stored if one.name in demand.columns)
+        return bool(chosen) and has_declared and not is_shadowed and not is_vague
 
     @cached_property
     def _positions(self) -> dict[InputFile, int]:
@@ -277,12 +320,12 @@ class _ParquetScan(_FileScan):
 
     def _stored_range(self, file: InputFile, name: str, kind: pa.DataType) -> ValueRange:
         """Return what is known without statistics. Some writers put a partition column in the files too."""
-        if self._footers.has_column(file, name) or name in file_columns(file):
+        if file not in self._footers.groups or self._footers.has_column(file, name) or name in file_columns(file):
             return UNKNOWN
         return constant_range(None)
 
     def _choose(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
-        files = [one.file for one in super()._choose(filters)]
+        files = [one.file for one in super()._choose(filters) if one.file in self._footers.groups]
         names = {name for condition in filters for name in condition.columns}
         if names <= self._partitions.keys():
             return [_SelectedFile(file, range(self._footers.groups[file])) for file in files]

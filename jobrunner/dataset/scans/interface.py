@@ -18,6 +18,7 @@ from jobrunner.data.formats.inputs import (
     ignore_record,
     open_range,
     open_split,
+    reading_ranges,
 )
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.storage.urls import shown_url
@@ -38,6 +39,17 @@ class UnreadableSourceError(SpecError):
 
 class EmptySourceError(UnreadableSourceError):
     """A source has no columns because it has no rows. A job may run."""
+
+
+class Demand(msgspec.Struct, frozen=True):
+    """What a job asks of a source.
+
+    columns:    All names that it may use, some of which may belong to other sources. None if it takes whole rows.
+    conditions: It discards the rows for which one of them is not true.
+    """
+
+    columns: frozenset[str] | None = None
+    conditions: tuple[Expression, ...] = ()
 
 
 class PrunedSource(msgspec.Struct, frozen=True, dict=True):
@@ -69,8 +81,12 @@ class PrunedSource(msgspec.Struct, frozen=True, dict=True):
         """Yield the batches in this process, in order and lazily. Raises what a task would, such as BadInput."""
         format = input_format(self.input.format)
         if isinstance(format, FileInputFormat) and format.scan_listing:
-            for file in format.scan_listing.files:
-                yield from open_range(format, ByteRange(file, 0, abs(file.bytes), self.context)).batches()
+            ranges = [ByteRange(file, 0, abs(file.bytes), self.context) for file in format.scan_listing.files]
+            for byte_range in ranges[:1]:  # Often the only one that is needed.
+                yield from open_range(format, byte_range).batches()
+            with reading_ranges((format, byte_range) for byte_range in ranges[1:]):
+                for byte_range in ranges[1:]:
+                    yield from open_range(format, byte_range).batches()
         else:
             for split in format.splits((), self.context):
                 yield from open_split(format, split, self.context).batches()
@@ -80,6 +96,7 @@ class Scan:
     """A source with known columns. All of them are nullable, and the schema has no metadata."""
 
     schema: pa.Schema
+    unopened_files = 0  # A `Demand` has ruled them out, so the schema may lack some of their columns.
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         """Return the input with these columns, in this order. It may lack rows for which some filter is not true."""

@@ -25,6 +25,7 @@ from jobrunner.data.formats.projection import NarrowedSplits
 from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange
 from jobrunner.data.formats.tabular.widening import united_schema
+from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.scans.interface import (
     CONSTANT_BYTES,
@@ -112,7 +113,7 @@ class _TableVersion:
             groups = tuple(compress(range(count), list(islice(is_kept, count))))
             if len(groups) < count:
                 size = sum(end - start for start, end in footer.spans(groups))
-                narrowed[file.url] = replace(file, groups=groups, bytes=size)
+                narrowed[file.url] = replace(file, groups=groups, bytes=size, whole_bytes=file.bytes)
         return narrowed
 
     def footers(self, files: Sequence[ScanFile]) -> list[Footer | None]:
@@ -163,8 +164,8 @@ class _TableVersion:
 
 def _read_footer(file: InputFile) -> Footer | None:
     try:
-        return Footer(file.url, file.bytes)
-    except (BadInput, FileNotFoundError, PermissionError):
+        return Footer(file)
+    except (BadInput, InputChanged, FileNotFoundError, PermissionError):
         return None
 
 

@@ -13,7 +13,14 @@ from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.formats.bad_records import BadRecords
-from jobrunner.data.formats.inputs import RecordReader, open_file_range
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    FileInputFormat,
+    ReadContext,
+    RecordReader,
+    open_file_range,
+    reading_ranges,
+)
 from jobrunner.data.formats.limit import RecordBudget
 from jobrunner.data.formats.outputs import PartWriter, writing
 from jobrunner.data.formats.values.batches import BatchConversionError, batches_of
@@ -104,16 +111,26 @@ class SplitInput:
         task = self._task
         budget = self._budget
         open_range = budget.open_file_range if budget else open_file_range
-        for file_range in self._ranges:
-            if budget and not budget.left:
-                return
-            self._count_undecodable()
-            self._url = files[file_range.file].url
-            task.split = split_info(files, file_range)
-            plan = self.bad.plan = self._plan.sources[files[file_range.file].source]
-            yield open_range(
-                plan, files, file_range, self._counters, self.bad.unread, batches=batches, progress=task.progress
-            )
+        with reading_ranges(self._remote_ranges()):
+            for file_range in self._ranges:
+                if budget and not budget.left:
+                    return
+                self._count_undecodable()
+                self._url = files[file_range.file].url
+                task.split = split_info(files, file_range)
+                plan = self.bad.plan = self._plan.sources[files[file_range.file].source]
+                yield open_range(
+                    plan, files, file_range, self._counters, self.bad.unread, batches=batches, progress=task.progress
+                )
+
+    def _remote_ranges(self) -> Iterator[tuple[FileInputFormat, ByteRange]]:
+        for one in self._ranges:
+            file = self._files[one.file]
+            if isinstance(file, InputFile) and not is_local(file.url):
+                yield (
+                    self._plan.sources[file.source].format,
+                    ByteRange(file, one.start, one.start + one.length, ReadContext()),
+                )
 
 
 def split_info(files: Sequence[PlannedInput], file_range: FileRange) -> SplitInfo:

@@ -21,7 +21,8 @@ import msgspec
 
 import jobrunner
 from jobrunner.data.formats.detection import escape_surrogates
-from jobrunner.data.formats.inputs import BadRecord, InputChanged, RecordReader
+from jobrunner.data.formats.inputs import BadRecord, RecordReader
+from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.user_function import AWAIT_IT
 from jobrunner.protocol.values import EndCause

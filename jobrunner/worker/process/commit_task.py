@@ -17,7 +17,7 @@ import msgspec
 from jobrunner.commit.committer import retract_job
 from jobrunner.commit.directory.disk import DEFINITE
 from jobrunner.commit.registry import committer_for
-from jobrunner.data.formats.inputs import InputChanged, check_unchanged
+from jobrunner.data.storage.filesystem import InputChanged, check_unchanged
 from jobrunner.data.storage.mounts import ON_OVERLAY, is_on_overlay, may_hang, read_mounts
 from jobrunner.data.storage.urls import is_local, local_path, scheme_of, shown_url
 from jobrunner.engine.planner.plan import JobPlan, path_of_file

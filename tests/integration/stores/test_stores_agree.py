@@ -8,9 +8,8 @@ import pytest
 from jobrunner import File
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.commit.object_store.checks import check_store_output
-from jobrunner.data.formats.inputs import InputChanged
 from jobrunner.data.storage.capabilities import open_store, probe
-from jobrunner.data.storage.filesystem import open_input, stat_input
+from jobrunner.data.storage.filesystem import InputChanged, open_input, stat_input
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.object_store import GenericStore, ManifestStore, ObjectStore
 from jobrunner.support.errors import SpecError, StageGone

@@ -15,7 +15,8 @@ import msgspec
 import pyarrow
 import pytest
 
-from jobrunner.data.formats.inputs import BadRecord, InputChanged
+from jobrunner.data.formats.inputs import BadRecord
+from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.engine.functions.context import COUNTERS_MAX, OutsideTask, Task, counter, param, running, task
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.engine.functions.user_function import prepare_function

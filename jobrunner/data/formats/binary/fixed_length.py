@@ -10,12 +10,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import msgspec
 
-from jobrunner.data.formats.inputs import (
-    ByteRange,
-    RecordReader,
-    SeekingFormat,
-    changed,
-)
+from jobrunner.data.formats.inputs import ByteRange, RecordReader, SeekingFormat
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
 from jobrunner.data.formats.outputs import (
     BadOutput,
@@ -28,6 +23,7 @@ from jobrunner.data.formats.textual.text import (
     as_binary,
     as_bytes,
 )
+from jobrunner.data.storage.filesystem import changed
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import InputFile

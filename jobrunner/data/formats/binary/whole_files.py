@@ -9,8 +9,9 @@ from typing import IO, Any, BinaryIO, Literal, cast, overload
 
 import msgspec
 
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, RecordReader, check_unchanged
-from jobrunner.data.storage.filesystem import open_input, read_exactly
+from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, RecordReader
+from jobrunner.data.storage.filesystem import check_read, open_input, read_exactly
+from jobrunner.data.storage.read_ahead import PIECE_BYTES, RemoteFile
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import StorageFailed
 from jobrunner.support.ids import RecordPosition
@@ -50,12 +51,12 @@ class File:
         if planned.url.startswith("/") and (data := _read_local(planned)) is not None:
             return data
         with _storage_errors(planned):
-            with open_input(planned.url) as stream:
+            with open_input(planned) as stream:
                 if planned.bytes == UNSIZED:
                     data = stream.read()
                 else:
                     data = read_exactly(stream, planned.bytes)
-            check_unchanged(planned)
+            check_read(planned)
             if len(data) < planned.bytes:
                 raise OSError(errno.EIO, f"received {len(data)} of {planned.bytes} bytes")
         return data
@@ -72,8 +73,8 @@ class File:
         if mode not in ("r", "rt") and (mode != "rb" or options):
             raise ValueError(f"{self!r}.open(): found mode {mode!r}, allowed: 'rb' without options, or 'r'")
         with _storage_errors(self._planned):
-            check_unchanged(self._planned)
-            raw = _CheckedFile(open_input(self._planned.url), self._planned, self.path)
+            check_read(self._planned)
+            raw = _CheckedFile(open_input(self._planned), self._planned, self.path)
         stream = io.BufferedReader(raw, _BUFFER_BYTES)
         if mode == "rb":
             return cast(BinaryIO, stream)
@@ -115,7 +116,7 @@ def _storage_errors(planned: InputFile) -> Iterator[None]:
         try:
             yield
         except OSError:
-            check_unchanged(planned)
+            check_read(planned)
             raise
     except OSError as error:
         url = shown_url(planned.url)
@@ -161,7 +162,7 @@ class _CheckedFile(io.RawIOBase):
         if not self._is_checked:
             self._is_checked = True
             with _storage_errors(self._planned):
-                check_unchanged(self._planned)
+                check_read(self._planned)
 
 
 class Files(msgspec.Struct, FileInputFormat, frozen=True):
@@ -175,6 +176,10 @@ class Files(msgspec.Struct, FileInputFormat, frozen=True):
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return self.range_reader(byte_range)
+
+    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+        if stream.size <= PIECE_BYTES:  # Of a larger file, the function may read only a header.
+            stream.expect_start()
 
     def range_reader(self, byte_range: ByteRange) -> RecordReader:
         return _WholeFileReader(File(byte_range.file))

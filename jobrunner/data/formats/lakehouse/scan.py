@@ -11,6 +11,7 @@ import json
 import zlib
 from collections.abc import Iterator, Sequence
 from fractions import Fraction
+from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
@@ -28,9 +29,11 @@ from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar
 from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, open_parquet, rows_between
 from jobrunner.data.formats.tabular.value_ranges import Bound, array_of_bounds
-from jobrunner.data.storage.filesystem import open_input
+from jobrunner.data.storage.filesystem import InputChanged, open_input, reading_ahead
+from jobrunner.data.storage.read_ahead import RemoteFile, borrowed_buffer
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput, SpecError
+from jobrunner.support.spec.plan_values import InputFile
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -52,6 +55,11 @@ class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
     position_deletes: tuple[str, ...] = ()  # Iceberg: the URLs of files that list deleted rows.
     listed_as: str = ""  # The path by which those files refer to this one.
     groups: tuple[int, ...] | None = None  # If a filter rules out some row groups, the others. `bytes` is their size.
+    whole_bytes: int = 0  # With `groups`, the size of the file.
+
+    @property
+    def stored(self) -> InputFile:
+        return InputFile(self.url, self.whole_bytes or self.bytes, -1)
 
 
 class SnapshotScan(msgspec.Struct, frozen=True):
@@ -198,22 +206,30 @@ def read_scan(scan: SnapshotScan) -> Iterator[pa.RecordBatch]:
 
 def _read(split: _ScanSplit) -> Iterator[pa.RecordBatch]:
     fields = list(split.scan.stored_schema)
-    for file in split.scan.files:
-        try:
-            yield from _read_file(file, fields, split)
-        except FileNotFoundError as error:
-            error.add_note("(the table lists this file; was its snapshot vacuumed or expired?)")
-            raise
-        except (pa.ArrowException, ValueError, OSError) as error:
-            if isinstance(error, OSError) and error.errno is not None:
-                raise  # A real I/O error. For corrupt data, Arrow raises OSError without an errno.
-            raise BadInput(f"{shown_url(file.url)}: {error}", url=file.url, offset=0) from error
+    with reading_ahead((file.stored, partial(_prepare, file, fields, split)) for file in split.scan.files):
+        for file in split.scan.files:
+            try:
+                yield from _read_file(file, fields, split)
+            except (FileNotFoundError, InputChanged) as error:
+                error.add_note("(the table lists this file; was its snapshot vacuumed or expired?)")
+                raise
+            except (pa.ArrowException, ValueError, OSError) as error:
+                if isinstance(error, OSError) and error.errno is not None:
+                    raise  # A real I/O error. For corrupt data, Arrow raises OSError without an errno.
+                raise BadInput(f"{shown_url(file.url)}: {error}", url=file.url, offset=0) from error
+
+
+def _prepare(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, remote: RemoteFile) -> None:
+    with borrowed_buffer(remote) as stream:
+        source = open_parquet(stream)
+        names = stored_names(file, fields, source.schema_arrow)
+        RowGroupReader(stream, source, list(names.values())).expect(_own_rows(source, file, split))
 
 
 def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit) -> Iterator[pa.RecordBatch]:
     deleted = _deleted_rows(file)
     schema = pa.schema(map(_plain, fields))
-    with _open(file.url) as stream:
+    with _open(file.stored) as stream:
         source = open_parquet(stream)
         footer = source.metadata
         if file.records not in (0, footer.num_rows):
@@ -244,19 +260,26 @@ def _batches(
     stream: BinaryIO, source: pq.ParquetFile, columns: list[str], file: ScanFile, split: _ScanSplit
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the batches of a file that belong to a split, each with the position of its first row."""
-    counts = [source.metadata.row_group(group).num_rows for group in range(source.metadata.num_row_groups)]
-    starts = [0, *accumulate(counts)]
+    starts = [0, *accumulate(_row_counts(source))]
     calendar = ParquetCalendar(source)
     reader = RowGroupReader(stream, source, columns)
-    for group, own in _own_rows(counts, file.groups or range(len(counts)), split):
+    own_rows = _own_rows(source, file, split)
+    reader.expect(own_rows)
+    for group, own in own_rows.items():
         row = starts[group] + own.start
         for batch in rows_between(map(calendar.restore, reader.read(group, _BATCH_ROWS)), own):
             yield row, batch
             row += len(batch)
 
 
-def _own_rows(counts: Sequence[int], groups: Sequence[int], split: _ScanSplit) -> Iterator[tuple[int, range]]:
-    """Divide the rows of some row groups among the shards. Yield the split's groups, each with its rows in them."""
+def _row_counts(source: pq.ParquetFile) -> list[int]:
+    return [source.metadata.row_group(group).num_rows for group in range(source.metadata.num_row_groups)]
+
+
+def _own_rows(source: pq.ParquetFile, file: ScanFile, split: _ScanSplit) -> dict[int, range]:
+    """Divide the rows of a file's row groups among the shards. Return the split's groups, each with its own rows."""
+    counts = _row_counts(source)
+    groups = file.groups or range(len(counts))
     starts = [0, *accumulate(counts[group] for group in groups)]
     if split.cuts_groups and len(groups) < split.shards:
         first = starts[-1] * split.shard // split.shards
@@ -264,13 +287,15 @@ def _own_rows(counts: Sequence[int], groups: Sequence[int], split: _ScanSplit) -
     else:
         first = starts[len(groups) * split.shard // split.shards]
         end = starts[len(groups) * (split.shard + 1) // split.shards]
+    own_rows = {}
     for group, start in zip(groups, starts, strict=False):
         if own := range(max(0, first - start), min(counts[group], end - start)):
-            yield group, own
+            own_rows[group] = own
+    return own_rows
 
 
-def _open(url: str) -> Any:
-    return io.BufferedReader(open_input(url))  # Arrow does not repeat a short read.
+def _open(source: str | InputFile) -> Any:
+    return io.BufferedReader(open_input(source))  # Arrow does not repeat a short read.
 
 
 def _deleted_rows(file: ScanFile) -> npt.NDArray[np.int64]:

@@ -30,6 +30,7 @@ from jobrunner.data.formats.markers import find_marker
 from jobrunner.data.storage.blobs import is_blob_name
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.partition_columns import file_column_types, file_columns
+from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.ids import RecordPosition
@@ -68,11 +69,14 @@ class ColumnFormat(SeekingFormat):
         """Like `read`, but if `wanted` is given, for those of its columns that the file has."""
         raise NotImplementedError
 
+    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
+        super().request_ahead(stream, byte_range)
+
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         from jobrunner.data.formats.tabular.widening import united_schema
 
         def schema_of(file: InputFile) -> tuple[str, pa.Schema]:
-            with io.BufferedReader(cast(io.RawIOBase, open_input(file.url))) as stream:
+            with io.BufferedReader(cast(io.RawIOBase, open_input(file))) as stream:
                 reader = self.read_columns(stream, ByteRange(file, 0, file.bytes, context), None)
                 return file.url, reader.schema()
 
@@ -133,7 +137,7 @@ class ColumnFormat(SeekingFormat):
             must_parse = bool(self.columns) and not number
             if must_parse or (self.magic and is_local(file.url)):
                 try:
-                    with open_input(file.url) as stream:
+                    with open_input(file) as stream:
                         stream.seek(max(0, file.bytes - _TAIL_BYTES))
                         if must_parse or self.magic not in stream.read(_TAIL_BYTES):
                             stream.seek(0)
@@ -145,7 +149,7 @@ class ColumnFormat(SeekingFormat):
 
     def _has_seam(self, file: InputFile) -> bool:
         """Return True for the result of `cat *.parquet`, which looks like a valid file with fewer rows."""
-        with open_input(file.url) as stream:
+        with open_input(file) as stream:
             end = 0
             if self.seam:
                 end = file.bytes - len(self.seam) - 1
@@ -192,6 +196,9 @@ class _ColumnSubset(msgspec.Struct, SeekingFormat, frozen=True):
     @property
     def underlying(self) -> InputFormat:
         return self.format
+
+    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+        self.format.request_ahead(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return self.format.read_columns(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))

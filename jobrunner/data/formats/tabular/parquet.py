@@ -35,9 +35,16 @@ from jobrunner.data.formats.outputs import (
 )
 from jobrunner.data.formats.tabular.columnar import ColumnarReader, ColumnFormat
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, UncertainTime
-from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, first_byte, open_parquet, rows_between
+from jobrunner.data.formats.tabular.parquet_groups import (
+    TRAILER_BYTES,
+    RowGroupReader,
+    first_byte,
+    open_parquet,
+    rows_between,
+)
 from jobrunner.data.formats.tabular.parquet_types import ParquetTypes
 from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs, read_pairs, read_table_rows
+from jobrunner.data.storage.read_ahead import RemoteFile, borrowed_buffer
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import InputFile, RecordShares
 
@@ -107,6 +114,10 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
 
     def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return ParquetReader(stream, byte_range, self, wanted)
+
+    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
+        with borrowed_buffer(stream) as buffered:
+            ParquetReader(buffered, byte_range, self, wanted).open_groups()
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return ParquetRowWriter(stream, schema, self.compression)
@@ -260,14 +271,27 @@ class ParquetReader(ColumnarReader):
         types = ParquetTypes(open_parquet(self._stream))
         return types.schema, types.undecoded
 
-    def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
+    def open_groups(self) -> tuple[pq.ParquetFile, ParquetTypes, RowGroupReader]:
+        """Read the footer, and announce what will be read after it."""
         source = open_parquet(self._stream)
-        if not self._range.start:
-            self._check_single(_data_end(source.metadata) + source.metadata.serialized_size)
+        metadata = source.metadata
         types = ParquetTypes(source)
         columns = self._options.select(self.file, source.schema_arrow.names, types.undecoded, self._wanted)
-        calendar = ParquetCalendar(source)
         groups = RowGroupReader(self._stream, source, columns)
+        head_bytes = 0
+        if not self._range.start:  # For `_check_single`.
+            head_bytes = self.file.bytes - _described_bytes(metadata)
+        own = (
+            number for number in range(metadata.num_row_groups) if self._is_own(first_byte(metadata.row_group(number)))
+        )
+        groups.expect(own, head_bytes=head_bytes and head_bytes + len(self._options.seam))
+        return source, types, groups
+
+    def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
+        source, types, groups = self.open_groups()
+        if not self._range.start:
+            self._check_single(_described_bytes(source.metadata))
+        calendar = ParquetCalendar(source)
         rows_before = 0
         for number in range(source.metadata.num_row_groups):
             group = source.metadata.row_group(number)
@@ -339,6 +363,10 @@ def _numbers(table: pa.Table) -> arrow.Integers:
             column = column.flatten()
     numbers: arrow.Integers = column.drop_null().view(pa.int64()).to_numpy()
     return numbers
+
+
+def _described_bytes(metadata: pq.FileMetaData) -> int:
+    return _data_end(metadata) + int(metadata.serialized_size) + TRAILER_BYTES
 
 
 def _data_end(metadata: pq.FileMetaData) -> int:

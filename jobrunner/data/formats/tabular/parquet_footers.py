@@ -14,7 +14,13 @@ from jobrunner.data.columns.types import UNITS
 from jobrunner.data.formats.inputs import map_files
 from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, leaf_paths
-from jobrunner.data.formats.tabular.parquet_groups import first_byte, memory_bytes
+from jobrunner.data.formats.tabular.parquet_groups import (
+    TAIL_BYTES_MIN,
+    TRAILER_BYTES,
+    first_byte,
+    memory_bytes,
+    tail_bytes,
+)
 from jobrunner.data.formats.tabular.parquet_types import ParquetTypes, pandas_columns
 from jobrunner.data.formats.tabular.value_ranges import (
     UNKNOWN,
@@ -26,12 +32,10 @@ from jobrunner.data.formats.tabular.value_ranges import (
 )
 from jobrunner.data.formats.tabular.widening import united_schema
 from jobrunner.data.storage.filesystem import open_input, read_exactly
-from jobrunner.data.storage.urls import shown_url
+from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.spec.plan_values import InputFile
 
-_TAIL_BYTES = 1 << 16  # Holds most footers, so that they take one request.
-_TRAILER_BYTES = 8  # The footer's length and the magic number.
 _KEPT_BYTES_MAX = 16 << 20  # As stored. Further footers are read again when they are needed.
 _UNIT_DIGITS = {"milliseconds": 3, "microseconds": 6, "nanoseconds": 9}
 # Earlier versions, and perhaps other programs, compared bytes and unsigned integers as signed, or let NaN spoil their
@@ -45,11 +49,14 @@ _TRUSTED_WRITERS = re.compile(
 class Footer:
     """The footer of one file. Raises BadInput or OSError."""
 
-    def __init__(self, url: str, size: int) -> None:
-        with open_input(url) as stream:
-            stream.seek(max(0, size - _TAIL_BYTES))
-            tail = read_exactly(stream, min(size, _TAIL_BYTES))
-            needed = int.from_bytes(tail[-_TRAILER_BYTES:-4], "little") + _TRAILER_BYTES
+    def __init__(self, file: InputFile) -> None:
+        url = file.url
+        size = file.bytes
+        guessed = min(size, TAIL_BYTES_MIN if is_local(url) else tail_bytes(size))
+        with open_input(file) as stream:
+            stream.seek(size - guessed)
+            tail = read_exactly(stream, guessed)
+            needed = int.from_bytes(tail[-TRAILER_BYTES:-4], "little") + TRAILER_BYTES
             if len(tail) < needed <= size and tail.endswith(b"PAR1"):
                 stream.seek(size - needed)
                 tail = read_exactly(stream, needed)
@@ -178,16 +185,21 @@ class Footers:
     groups: The number of row groups in each file.
     """
 
-    def __init__(self, format: ColumnFormat, files: Sequence[InputFile]) -> None:
+    def __init__(self, format: ColumnFormat) -> None:
+        self._format = format
         self._columns: dict[InputFile, pa.Schema] = {}
         self.groups: dict[InputFile, int] = {}
         self._kept: dict[InputFile, Footer] = {}
+
+    def load(self, files: Sequence[InputFile]) -> None:
+        """Make these the files, which must include those of any earlier call."""
+        self._columns.clear()  # Their order is that of the schema.
         kept_bytes = 0
         previous = None
         for file, footer in zip(files, self.of(files), strict=True):
             if previous is None or not _have_same_columns(footer, previous):
                 types = ParquetTypes(footer.source)
-                schema = format.selected_schema(file, types.schema, types.undecoded)
+                schema = self._format.selected_schema(file, types.schema, types.undecoded)
                 previous = footer
             self._columns[file] = schema
             self.groups[file] = footer.metadata.num_row_groups
@@ -203,7 +215,7 @@ class Footers:
         return bool(self._columns[file].get_field_index(name) >= 0)
 
     def of(self, files: Sequence[InputFile]) -> Iterator[Footer]:
-        return map_files(lambda file: self._kept.get(file) or Footer(file.url, file.bytes), files)
+        return map_files(lambda file: self._kept.get(file) or Footer(file), files)
 
 
 def _have_same_columns(one: Footer, other: Footer) -> bool:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import BinaryIO
 
 from jobrunner.data.formats.lazy_imports import pa, pq
 from jobrunner.data.formats.tabular.parquet_calendar import leaf_paths
+from jobrunner.data.storage.read_ahead import PIECE_BYTES, WINDOW_BYTES, Span, remote_file_of
 
-_LOADED_BYTES_MAX = 32 << 20  # Of a row group, as it is stored.
+TRAILER_BYTES = 8  # The footer's length and the magic number.
+TAIL_BYTES_MIN = 1 << 16
+_TAIL_BYTES_MAX = 1 << 20
+_LOADED_BYTES_MAX = WINDOW_BYTES  # Of a row group, as it is stored.
 _BATCH_BYTES_MAX = 32 << 20
 _VALUE_BYTES = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "INT64": 8, "DOUBLE": 8, "INT96": 8}
 _DECIMAL_BYTES = 16
@@ -19,8 +23,15 @@ _PROBED_ROWS = 16
 _PROBE_BUFFER_BYTES = 1 << 20
 
 
+def tail_bytes(file_bytes: int) -> int:
+    """Return how much of the end of a remote file to request, so that one request usually gets its footer."""
+    return min(max(TAIL_BYTES_MIN, file_bytes // 256), _TAIL_BYTES_MAX)
+
+
 def open_parquet(stream: BinaryIO, metadata: pq.FileMetaData | None = None, *, buffer_bytes: int = 0) -> pq.ParquetFile:
     """Open a file. Without `buffer_bytes`, each column of a row group is loaded whole."""
+    if metadata is None and (remote := remote_file_of(stream)):
+        remote.keep_tail(tail_bytes(remote.size))
     return pq.ParquetFile(
         stream,
         metadata=metadata,
@@ -44,6 +55,23 @@ class RowGroupReader:
         paths = leaf_paths(list(source.schema_arrow))
         self.leaves = [index for index, path in enumerate(paths) if columns is None or path[0] in columns]
 
+    def expect(self, numbers: Iterable[int], *, head_bytes: int = 0) -> None:
+        """If the file is remote, request its first `head_bytes`, and then the column chunks of these row groups."""
+        remote = remote_file_of(self._stream)
+        if remote is None:
+            return
+        steps = [[(0, min(head_bytes, remote.size))]]
+        step_bytes = PIECE_BYTES
+        for group in map(self._source.metadata.row_group, numbers):
+            spans = [_span_of(group.column(leaf), remote.size) for leaf in self.leaves]
+            group_bytes = sum(end - start for start, end in spans)
+            if step_bytes + group_bytes > PIECE_BYTES:  # Small row groups may share a request.
+                steps.append([])
+                step_bytes = 0
+            steps[-1] += spans
+            step_bytes += group_bytes
+        remote.expect(steps)
+
     def read(self, number: int, rows: int) -> Iterator[pa.RecordBatch]:
         """Yield a row group in batches of `rows` rows, or fewer if they are wide."""
         source = self._source
@@ -64,6 +92,11 @@ class RowGroupReader:
         for batch in source.iter_batches(_PROBED_ROWS, [number], self._columns, use_threads=False):
             return int(batch.nbytes // len(batch))
         return 0
+
+
+def _span_of(chunk: pq.ColumnChunkMetaData, file_bytes: int) -> Span:
+    start = max(0, min(chunk.data_page_offset, chunk.dictionary_page_offset or file_bytes))
+    return start, min(start + chunk.total_compressed_size, file_bytes)
 
 
 def memory_bytes(group: pq.RowGroupMetaData, leaves: Sequence[int]) -> int:

@@ -31,6 +31,7 @@ from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.lines import BatchReader, LineReader
 from jobrunner.data.storage.filesystem import open_input, read_exactly
 from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.data.storage.read_ahead import remote_file_of
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
@@ -184,7 +185,8 @@ class _CsvReaderBase(LineReader):
 
     def first_row(self) -> list[str]:
         """Return the first non-blank row, which may be longer than a block."""
-        with open_input(self.url, range_bytes=SAMPLE_BLOCK_BYTES) as file:
+        remote = remote_file_of(self._stream)
+        with remote.reopen() if remote else open_input(self._range.file) as file:
             text = open_text(file, self.url, encoding=self._encoding)
             if text.foreign:
                 raise BadInput(f"{shown_url(self.url)}: found {text.foreign}", url=self.url, offset=0)

@@ -22,8 +22,9 @@ from jobrunner.data.formats.inputs import ByteRange, ReadContext, ignore_record,
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc, value_texts
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.csv_reader import NULL_SPELLINGS, SAMPLE_BLOCK_BYTES, CsvBatchReader, CsvReader
-from jobrunner.data.storage.filesystem import is_file_server, open_input, read_exactly
+from jobrunner.data.storage.filesystem import is_file_server, open_input, read_exactly, reading_ahead
 from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import BadInput, SpecError, TaskError
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
@@ -181,15 +182,16 @@ def _sample(
     chunks = {name: [arrow.text_column([])] for name in names}
     is_whole = True
     left = SAMPLE_BYTES
-    for number, file in enumerate(files):
-        share = max(SAMPLE_BLOCK_BYTES, left // (len(files) - number))
-        with open_input(file.url, range_bytes=SAMPLE_BLOCK_BYTES) as stream:
-            batches, text_bytes, is_at_end = _sample_file(untyped, stream, file, share, context)
-        left -= text_bytes
-        is_whole &= is_at_end
-        for batch in batches:
-            for name, column in zip(batch.schema.names, batch.columns, strict=True):
-                chunks[name].append(column)
+    with reading_ahead((file, RemoteFile.expect_start) for file in files):
+        for number, file in enumerate(files):
+            share = max(SAMPLE_BLOCK_BYTES, left // (len(files) - number))
+            with open_input(file) as stream:
+                batches, text_bytes, is_at_end = _sample_file(untyped, stream, file, share, context)
+            left -= text_bytes
+            is_whole &= is_at_end
+            for batch in batches:
+                for name, column in zip(batch.schema.names, batch.columns, strict=True):
+                    chunks[name].append(column)
     return {name: pa.concat_arrays(columns) for name, columns in chunks.items()}, is_whole
 
 

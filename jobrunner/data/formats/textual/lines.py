@@ -41,13 +41,12 @@ from jobrunner.data.formats.inputs import (
     FileInputFormat,
     ReadContext,
     RecordReader,
-    changed,
     is_archive,
     refuse_files,
     wrongly_split,
 )
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
-from jobrunner.data.storage.filesystem import open_input, read_exactly
+from jobrunner.data.storage.filesystem import changed, open_input, read_exactly
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition

@@ -34,7 +34,7 @@ def text_table_size(
         if not file.bytes:
             continue
         rows += 1  # The last line may be unterminated.
-        with open_input(file.url) as stream:
+        with open_input(file) as stream:
             text = open_text(stream, file.url, encoding=encoding)
             block = text.ahead
             while block:

@@ -5,8 +5,9 @@ import os
 import secrets
 from collections.abc import Iterator
 
-from jobrunner.data.storage.filesystem import exists, is_directory, open_filesystem, stat_info, stat_input
-from jobrunner.data.storage.globs import expand_local, expand_remote
+from jobrunner.data.storage.filesystem import exists, file_info, is_directory, stat_info, stat_input
+from jobrunner.data.storage.globs import expand_local
+from jobrunner.data.storage.remote_tree import RemoteTree
 from jobrunner.data.storage.urls import is_http, is_local, local_path, shown_url
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.resume.records import digest
@@ -74,15 +75,14 @@ def _remote_versions(url: str) -> Iterator[tuple[bytes, str]]:
     if is_http(url):
         files = {url: stat_input(url)}
     else:
-        filesystem, path = open_filesystem(url)
-        filesystem.invalidate_cache()
-        if glob.has_magic(path):
-            found = expand_remote(url, path)
+        tree = RemoteTree(url)
+        if glob.has_magic(tree.path):
+            found = tree.expand(tree.path)
         else:
-            found = {path: filesystem.info(path)} if exists(url) else {}
-        for directory in [name for name, info in found.items() if info["type"] == "directory"]:
-            found |= expand_remote(url, f"{glob.escape(directory)}/**")
-        files = {name: stat_info(info, url) for name, info in found.items() if info["type"] != "directory"}
+            found = [file_info(tree.filesystem, tree.path)] if exists(url) else []
+        for directory in [info["name"] for info in found if info["type"] == "directory"]:
+            found += tree.expand(f"{glob.escape(directory.rstrip('/'))}/**")
+        files = {info["name"]: stat_info(info, url) for info in found if info["type"] != "directory"}
     for name, file in files.items():
         if file.etag or file.mtime_ns > 0:
             yield name.encode(), f"{file.bytes} {file.etag or file.mtime_ns}"

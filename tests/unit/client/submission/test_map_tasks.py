@@ -31,8 +31,8 @@ from jobrunner import (
     whole_split,
 )
 from jobrunner.client.submission.preparation import make_request, prepare
-from jobrunner.data.formats.inputs import InputChanged, open_file_range
-from jobrunner.data.storage.filesystem import stat_input
+from jobrunner.data.formats.inputs import open_file_range
+from jobrunner.data.storage.filesystem import InputChanged, stat_input
 from jobrunner.engine.planner.splits import _even_splits
 from jobrunner.support.errors import StorageFailed
 from jobrunner.support.settings.loader import resolve_settings

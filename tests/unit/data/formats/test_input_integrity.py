@@ -21,7 +21,7 @@ from jobrunner import Csv, Job, Parquet, SpecError
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.storage.compression import BadCompression
-from jobrunner.data.storage.filesystem import RangedFile, open_filesystem, read_range
+from jobrunner.data.storage.filesystem import open_filesystem, open_input, read_range
 from jobrunner.engine.planner.plan import JobPlan, decode_plan, encode_plan
 from jobrunner.support.errors import BadInput
 from jobrunner.support.settings.loader import resolve_settings
@@ -34,6 +34,7 @@ TEXT = "".join(f"{line}\n" for line in LINES).encode()
 @pytest.fixture(autouse=True)
 def _in_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("jobrunner.data.storage.retries.PATIENCE_S", 0)
 
 
 def plan_of(url: str, shape: Any = "text", **settings: object) -> JobPlan:
@@ -269,7 +270,9 @@ def test_http_errors_are_reported(server: str) -> None:
         read_range(*open_filesystem(f"{server}/a"), start=5, end=9)
 
 
-def test_short_read_from_store_raises() -> None:
-    write("a", TEXT)
-    with RangedFile(*open_filesystem("a"), len(TEXT) + 1) as file, pytest.raises(OSError, match="truncated"):
+def test_short_read_from_store_raises(monkeypatch: pytest.MonkeyPatch) -> None:
+    filesystem, path = open_filesystem("memory://short")
+    filesystem.pipe_file(path, TEXT)
+    monkeypatch.setattr(filesystem, "cat_file", lambda path, start, end: TEXT[:-1][start:end])
+    with open_input("memory://short") as file, pytest.raises(OSError, match="truncated"):
         file.read()

@@ -241,5 +241,5 @@ def test_long_footer_is_read_from_a_blob() -> None:
     spool = spools.create("<parquet>")
     spool.append([data.getvalue()])
     file = stat_input(spool.finish().name)
-    assert len(Footer(file.url, file.bytes).groups) == 2_000
+    assert len(Footer(file).groups) == 2_000
     assert jr.Parquet().table_schema([file], jr.ReadContext()) == pa.schema({"n": "int64"})

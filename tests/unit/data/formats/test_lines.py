@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner.data.formats.inputs import InputChanged, RecordReader, open_file_range
+from jobrunner.data.formats.inputs import RecordReader, open_file_range
 from jobrunner.data.formats.textual.text import Text
-from jobrunner.data.storage.filesystem import stat_info
+from jobrunner.data.storage.filesystem import InputChanged, stat_info
 from jobrunner.support.errors import BadInput
 from jobrunner.support.spec.file_counts import UNDECODABLE
 from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan

@@ -6,8 +6,9 @@ import os
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from jobrunner.data.storage.globs import expand_local, expand_remote
+from jobrunner.data.storage.globs import expand_local
 from jobrunner.data.storage.listing import list_inputs
+from jobrunner.data.storage.remote_tree import RemoteTree
 from jobrunner.support.errors import SpecError
 
 FILES = ["a.txt", "a/b.txt", "a/c/d.txt", "a/c/e.csv", "ab/c/.f", "x[1]/b.txt", "_hidden/b.txt"]
@@ -37,7 +38,7 @@ def test_remote_matches_are_those_of_fsspec(monkeypatch):
     filesystem.pipe({f"/in/{name}": b"line" for name in FILES})
     for pattern in PATTERNS:
         expected = set(filesystem.glob(f"/in/{pattern}")) - {"/in"}
-        assert set(expand_remote("memory://in", f"/in/{pattern}")) == expected, pattern
+        assert {info["name"] for info in RemoteTree("memory://in").expand(f"/in/{pattern}")} == expected, pattern
 
 
 def test_forbidden_directory_is_an_error_only_if_it_may_have_matches(tree, monkeypatch):

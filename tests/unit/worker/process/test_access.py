@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from jobrunner import Job, Sum
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.commit.registry import committer_for
-from jobrunner.data.formats.inputs import changed
 from jobrunner.data.storage import mounts
+from jobrunner.data.storage.filesystem import changed
 from jobrunner.engine.planner.plan import JobPlan, Splits, group_inputs, path_of_file
 from jobrunner.protocol.values import INPUT_PATHS_MAX, DenialKind, TaskKind
 from jobrunner.protocol.worker import Denial, Start

@@ -1,0 +1,350 @@
+"""The reader of remote files, which keeps many requests in flight within a budget of bytes.
+
+    FileQueue     the next files of a task     [being read] [opened ahead] [opened ahead] [waiting] ...
+    RemoteFile    the next pieces of a file    [being read] [requested] [requested] [queued] ...
+
+A format that knows what it will read says so with `expect`. Otherwise the window grows while reads are consecutive.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from typing import Any, BinaryIO, cast
+
+from jobrunner.data.storage.traffic import REQUESTS_MAX, BackgroundCall
+from jobrunner.support.spec.plan_values import InputFile
+
+Span = tuple[int, int]  # The bytes [start, end).
+Prepare = Callable[["RemoteFile"], None]  # Tells a file what to expect. It runs in the background, and may read.
+
+SMALL_BYTES = 1 << 18  # The least that is worth a request. A file of up to this size is always fetched whole.
+PIECE_BYTES = 2 << 20  # One connection transfers it in about the time that a request waits for its first byte.
+WINDOW_BYTES = 32 << 20  # Ahead in one file, or in the next files together.
+BUDGET_BYTES = 48 << 20  # Ahead in all files of a process.
+
+_GAP_BYTES = 1 << 15  # Spans that are closer share a request.
+_GUESSED_PIECES_MAX = 1_024
+_DEPTH_STEP = 16  # Files.
+
+
+class _ByteBudget:
+    """The bytes of this process that were requested and are still held."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self.used = 0
+        self._lock = threading.RLock()  # Garbage collection may close a file at any time.
+
+    def add(self, count: int) -> None:
+        with self._lock:
+            self.used += count
+
+
+@dataclass(eq=False, slots=True)
+class _Piece:
+    start: int
+    end: int
+    step: int = 0  # Reading a piece discards those of earlier steps.
+    is_streamed: bool = False  # Its step exceeds the window, so it is discarded once its end was read.
+
+    @property
+    def bytes(self) -> int:
+        return self.end - self.start
+
+
+class RemoteFile(io.RawIOBase):
+    """A seekable file whose reads may be short. Not thread-safe. `fetch` returns exactly the bytes of a span.
+
+    `range_end` is where consecutive reads will probably stop. Without `is_concurrent`, nothing is requested ahead.
+    """
+
+    def __init__(self, fetch: Callable[[int, int], bytes], size: int, *, is_concurrent: bool = True) -> None:
+        self.size = size
+        self.range_end = size
+        self.window_max = WINDOW_BYTES if is_concurrent else 0
+        self._fetch = fetch
+        self._position = 0
+        self._current = (0, b"")  # The start and content of the piece that was read last.
+        self._kept = (0, b"")
+        self._queued = deque[_Piece]()
+        self._requested: dict[_Piece, BackgroundCall[bytes]] = {}
+        self._window = 0
+        self._is_guessing = True
+
+    def keep(self, start: int, data: bytes) -> None:
+        """Hold some content, such as a footer, until the file is closed."""
+        self._kept = (start, data)
+
+    def keep_tail(self, count: int) -> None:
+        """Hold the last `count` bytes, unless the file is small enough to be fetched whole."""
+        if self.size > SMALL_BYTES and not self._kept[1]:
+            self.keep(self.size - count, self._fetch(self.size - count, self.size))
+
+    def expect(self, steps: Iterable[Sequence[Span]]) -> None:
+        """Request the spans that will be read. Steps are read in order, and the spans of one step in any order."""
+        if self.size <= SMALL_BYTES:
+            return
+        requested = {(piece.start, piece.end): piece for piece in self._requested}
+        self._queued.clear()
+        for step, spans in enumerate(steps):
+            for piece in _pieces_of(spans, step):
+                if same := requested.pop((piece.start, piece.end), None):
+                    same.step = step
+                else:
+                    self._queued.append(piece)
+        self._discard(requested.values())
+        self._is_guessing = False
+        self._window = WINDOW_BYTES
+        self._request_ahead()
+
+    def expect_start(self) -> None:
+        """Request the first piece of a consecutive read."""
+        self._guess(0, first_bytes=PIECE_BYTES)
+        self._request_ahead()
+
+    def reopen(self) -> BinaryIO:
+        """Return an independent stream, which does not fetch the current piece again."""
+        if self._position == 0 and not self.closed:
+            self.seek(-len(self.read(1)), io.SEEK_CUR)
+        other = RemoteFile(self._fetch, self.size, is_concurrent=False)
+        other.keep(*self._current)
+        return cast(BinaryIO, other)
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        origin = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self.size}[whence]
+        self._position = max(0, origin + offset)
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        view = self._read_view(len(buffer))
+        buffer[: len(view)] = view
+        return len(view)
+
+    def read(self, size: int = -1) -> bytes:
+        if size < 0:
+            return self.readall()
+        return bytes(self._read_view(size))
+
+    def readall(self) -> bytes:
+        return b"".join(iter(lambda: self._read_view(self.size), b""))
+
+    def close(self) -> None:
+        self._queued.clear()
+        self._discard(self._requested)
+        self._current = self._kept = (0, b"")
+        super().close()
+
+    def _read_view(self, size: int) -> memoryview:
+        if size == 0 or self._position >= self.size:
+            return memoryview(b"")
+        for start, data in (self._current, self._kept):
+            if start <= self._position < start + len(data):
+                break
+        else:
+            start, data = self._current = self._load(size)
+        view = memoryview(data)[self._position - start :][:size]
+        self._position += len(view)
+        if self._position == start + len(data):
+            self._discard(piece for piece in self._requested if piece.is_streamed and piece.end == self._position)
+        return view
+
+    def _load(self, size: int) -> tuple[int, bytes]:
+        """Return the start and content of a piece that has the current position, for a read of `size` bytes."""
+        position = self._position
+        last_start, last = self._current
+        piece = next((one for one in chain(self._requested, self._queued) if one.start <= position < one.end), None)
+        if piece is None:
+            if self.size <= SMALL_BYTES:
+                return 0, self._fetch(0, self.size)
+            if not self._is_guessing:
+                return position, self._fetch(position, min(self.size, position + size))
+            self._guess(position, first_bytes=max(size, SMALL_BYTES))
+            piece = self._queued[0]
+        elif position == last_start + len(last):
+            self._window = max(size, self._window + 2 * len(last))
+        self._discard(one for one in self._requested if one.step < piece.step)
+        while self._queued and self._queued[0].step < piece.step:
+            self._queued.popleft()
+        if piece not in self._requested:
+            self._queued.remove(piece)
+            self._request(piece)
+        self._request_ahead()
+        return piece.start, self._requested[piece].result()
+
+    def _guess(self, start: int, *, first_bytes: int) -> None:
+        """Queue consecutive pieces that grow, so that a short look at a file transfers little."""
+        self._discard(self._requested)
+        self._queued.clear()
+        self._window = first_bytes
+        end = self.range_end if start < self.range_end else self.size
+        piece_bytes = min(first_bytes, PIECE_BYTES)
+        while start < end and len(self._queued) < _GUESSED_PIECES_MAX:
+            self._queued.append(_Piece(start, min(start + piece_bytes, end), step=len(self._queued)))
+            start += piece_bytes
+            piece_bytes = min(2 * piece_bytes, PIECE_BYTES)
+
+    def _request_ahead(self) -> None:
+        room = min(self._window, self.window_max) - sum(piece.bytes for piece in self._requested)
+        while self._queued and len(self._requested) < 2 * REQUESTS_MAX:
+            if self._queued[0].bytes > min(room, BUDGET_BYTES - _budget.used):
+                return
+            room -= self._queued[0].bytes
+            self._request(self._queued.popleft())
+
+    def _request(self, piece: _Piece) -> None:
+        fetch = partial(self._fetch, piece.start, piece.end)
+        self._requested[piece] = BackgroundCall(fetch, is_deferred=not self.window_max)
+        _budget.add(piece.bytes)
+
+    def _discard(self, pieces: Iterable[_Piece]) -> None:
+        for piece in list(pieces):
+            self._requested.pop(piece).cancel()
+            _budget.add(-piece.bytes)
+
+
+def _pieces_of(spans: Sequence[Span], step: int) -> Iterator[_Piece]:
+    """Cut the spans of a step into requests, in the order in which they will probably be needed."""
+    if sum(end - start for start, end in spans) <= WINDOW_BYTES:
+        for start, end in _joined(spans):
+            for offset in range(start, end, PIECE_BYTES):
+                yield _Piece(offset, min(offset + PIECE_BYTES, end), step)
+        return
+    # Such spans are read side by side, as the columns of a large row group are.
+    piece_bytes = max(_GAP_BYTES, min(PIECE_BYTES, WINDOW_BYTES // (2 * len(spans))))
+    by_progress: list[tuple[float, int, int]] = []
+    for start, end in spans:
+        by_progress += (((offset - start) / (end - start), offset, end) for offset in range(start, end, piece_bytes))
+    for _, offset, end in sorted(by_progress):
+        yield _Piece(offset, min(offset + piece_bytes, end), step, is_streamed=True)
+
+
+def _joined(spans: Sequence[Span]) -> list[Span]:
+    joined: list[Span] = []
+    for start, end in sorted(spans):
+        if joined and start - joined[-1][1] < _GAP_BYTES:
+            start, earlier_end = joined.pop()
+            end = max(end, earlier_end)
+        joined.append((start, end))
+    return joined
+
+
+def remote_file_of(stream: object) -> RemoteFile | None:
+    """Return the remote file below any buffers of a stream."""
+    while hasattr(stream, "raw"):
+        stream = stream.raw
+    return stream if isinstance(stream, RemoteFile) else None
+
+
+@contextmanager
+def borrowed_buffer(file: RemoteFile) -> Iterator[BinaryIO]:
+    """Yield a stream without short reads, which leaves the file open."""
+    stream = io.BufferedReader(file)
+    try:
+        yield stream
+    finally:
+        stream.detach()
+
+
+class FileQueue:
+    """A context in which `take_opened` finds these files, and opens their successors ahead. Thread-safe.
+
+    Nothing is requested before the first file is taken, and little while files are skipped: a user's function may read
+    few of those that it receives. Errors are raised only when the file is read.
+    """
+
+    def __init__(self, files: dict[InputFile, Prepare], open_file: Callable[[InputFile], RemoteFile]) -> None:
+        self._files = list(files.items())
+        self._numbers = {file: number for number, file in enumerate(files)}
+        self._open_file = open_file
+        self._opened: dict[int, BackgroundCall[RemoteFile]] = {}
+        self._opened_bytes = 0
+        self._next = 0
+        self._depth = 0
+        self._lock = threading.Lock()
+
+    def __enter__(self) -> None:
+        _queues.append(self)
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(ValueError):  # This is a fork.
+            _queues.remove(self)
+        with self._lock:
+            self._numbers.clear()
+            for number in list(self._opened):
+                self._remove(number).cancel()
+
+    def take(self, file: InputFile) -> RemoteFile | None:
+        with self._lock:
+            number = self._numbers.pop(file, None)
+            if number is None:
+                return None
+            if number == 0 or self._files[number - 1][0] not in self._numbers:
+                self._depth = min(REQUESTS_MAX, self._depth + _DEPTH_STEP)
+            # Concurrent calls of a function may take their files a little out of order.
+            while self._opened and (oldest := next(iter(self._opened))) < number - _DEPTH_STEP:
+                self._remove(oldest).cancel()
+                self._depth //= 2
+            self._next = max(self._next, number)
+            while self._next < min(len(self._files), number + 1 + self._depth) and self._opened_bytes < WINDOW_BYTES:
+                self._open_next()
+            if number not in self._opened:
+                return None
+            opening = self._remove(number)
+        opened = opening.result()
+        opened.window_max = WINDOW_BYTES
+        return opened
+
+    def _open_next(self) -> None:
+        file, prepare = self._files[self._next]
+        opened = self._open_file(file)
+        opened.window_max = PIECE_BYTES
+        self._opened[self._next] = BackgroundCall(partial(_prepared, opened, prepare))
+        self._opened_bytes += min(file.bytes, PIECE_BYTES)
+        self._next += 1
+
+    def _remove(self, number: int) -> BackgroundCall[RemoteFile]:
+        self._opened_bytes -= min(self._files[number][0].bytes, PIECE_BYTES)
+        return self._opened.pop(number)
+
+
+def _prepared(file: RemoteFile, prepare: Prepare) -> RemoteFile:
+    try:
+        if file.size <= SMALL_BYTES:
+            file.read(1)
+        else:
+            prepare(file)
+    except Exception as error:
+        if getattr(error, "errno", None):  # The format meets any other error again, and explains it.
+            raise
+    file.seek(0)
+    return file
+
+
+def take_opened(file: InputFile) -> RemoteFile | None:
+    """Return a file of a `FileQueue`, at most once. Raises OSError."""
+    for queue in list(_queues):
+        if opened := queue.take(file):
+            return opened
+    return None
+
+
+_budget = _ByteBudget()
+_queues: list[FileQueue] = []
+os.register_at_fork(after_in_child=_budget.reset)
+os.register_at_fork(after_in_child=_queues.clear)

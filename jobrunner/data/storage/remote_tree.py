@@ -1,0 +1,233 @@
+"""The directories of a remote input, each listed at most once.
+
+An object store lists any number of directories with one request for a thousand keys. So a listing starts at the longest
+literal prefix, is flat if the input takes every directory below that, and is matched here. Other stores are walked
+level by level. A directory that cannot be listed is an error, whereas fsspec's globs would take it for an empty one.
+"""
+
+import glob
+import re
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import takewhile
+
+from jobrunner.data.storage.filesystem import ABSENT, file_info, is_file_server, open_filesystem, send_for
+from jobrunner.data.storage.globs import PathFilter, is_hidden
+from jobrunner.data.storage.object_store import Info
+from jobrunner.data.storage.traffic import BackgroundCall, map_in_background
+from jobrunner.data.storage.urls import is_http, scheme_of
+
+_LITERAL = re.compile(r"[^*?\[]*")
+_EVERY_DIRECTORY = re.compile(r"([^*?\[]+=)?\*+")  # Such as *, ** and day=*.
+
+
+class RemoteTree:
+    """The store of a URL, whose own path is `path`. Propagates the client library's errors.
+
+    Listings may stop once they have `enough` files.
+    """
+
+    def __init__(self, url: str, enough: int = sys.maxsize) -> None:
+        self.filesystem, self.path = open_filesystem(url)
+        self.has_prefixes = scheme_of(url) in ("s3", "gs", "abfs")
+        self._url = url
+        self._enough = enough
+        self._listed: dict[tuple[str, str], list[Info]] = {}  # By directory, and the prefix of the names.
+
+    def names(self, directory: str) -> list[str] | None:
+        """Return all names in a directory if it has been listed."""
+        if (directory, "") not in self._listed:
+            return None
+        return [_base_name(info) for info in self._listed[directory, ""]]
+
+    def may_be_literal(self) -> bool:
+        """Return False if the first listing for `path` as a glob shows that it is not a name."""
+        parts = self.path.split("/")
+        first = next(number for number, part in enumerate(parts) if glob.has_magic(part))
+        if self.has_prefixes:
+            with suppress(PermissionError, *ABSENT):
+                return parts[first] in map(_base_name, self._candidates("/".join(parts[:first]), parts[first:]))
+        return True
+
+    def root(self) -> Info:
+        """Return the entry of `path`. Raises FileNotFoundError."""
+        path = self.path.rstrip("/")
+        directory = {"name": path, "type": "directory"}
+        if not self.has_prefixes:
+            return directory  # A file lists itself.
+        # A name with an extension is probably a file, so both questions are asked at once.
+        as_file = BackgroundCall(lambda: file_info(self.filesystem, path), is_deferred="." not in _base_name(directory))
+        try:
+            if self._entries(path, is_flat=True):
+                return directory
+        except PermissionError:  # The user may be allowed to read but not to list.
+            if as_file.result()["type"] == "directory":
+                raise
+        return as_file.result()
+
+    def expand(self, pattern: str, is_wanted: PathFilter = bool) -> list[Info]:
+        """Return the files and directories that match a path."""
+        from fsspec.utils import glob_translate
+
+        if is_http(self._url):
+            pattern = pattern.replace("?", "[?]")
+        parts = pattern.rstrip("/").split("/")
+        literal_parts = list(takewhile(lambda part: not glob.has_magic(part), parts))
+        root = "/".join(literal_parts)
+        whole = re.compile(glob_translate("/".join(parts)))
+        parents = [re.compile(glob_translate("/".join(parts[:end]))) for end in range(1, len(parts))]
+        if parts[-1] == "**":
+            parents.append(whole)
+
+        def entries(directory: str) -> list[Info]:
+            try:
+                if self.has_prefixes:
+                    return self._candidates(directory, remaining)
+                return self._ls(directory)
+            except ABSENT:
+                if directory != root and is_file_server(self._url):  # fsspec reports any error of FTP in this way.
+                    raise
+                return []
+
+        found = []
+        level = [root]
+        remaining = parts[len(literal_parts) :]
+        while level:
+            listed = list(zip(level, self._map(entries, level), strict=True))
+            level = []
+            for info in (info for directory, some in listed for info in some if info["name"] != directory):
+                path = info["name"]
+                if not is_wanted(path):
+                    continue
+                is_directory = info["type"] == "directory"
+                if whole.match(path) or (is_directory and parts[-1] == "**" and whole.match(f"{path}/")):
+                    found.append(info)
+                if is_directory and any(parent.match(path) for parent in parents):
+                    level.append(path)
+            if remaining[0] != "**":
+                remaining = remaining[1:]
+        return found
+
+    def walk(self, roots: Sequence[Info]) -> tuple[dict[str, Info], dict[str, list[str]]]:
+        """Return the files at or below the roots that are not hidden, and all names in each directory."""
+        files: dict[str, Info] = {}
+        directories: dict[str, list[str]] = {}
+        if not is_http(self._url) and not is_file_server(self._url):  # Their listings do not describe every file.
+            files = {root["name"]: root for root in roots if root["type"] == "file"}
+            roots = [root for root in roots if root["type"] != "file"]
+        level = sorted(root["name"] for root in roots)
+        while level and len(files) < self._enough:
+            below = level[self._enough :]
+            level = level[: self._enough]
+            for directory, entries in zip(level, self._map(self._contents, level), strict=True):
+                for info in entries:
+                    is_itself = info["name"] == directory
+                    if not is_itself:
+                        directories.setdefault(directory, []).append(_base_name(info))
+                        if is_hidden(_base_name(info)):
+                            continue
+                    if info["type"] != "directory":
+                        files[info["name"]] = info
+                    elif not is_itself:
+                        below.append(info["name"])
+            level = [directory for directory in below if directory not in directories]
+        return files, directories
+
+    def _map(self, list_one: Callable[[str], list[Info]], directories: Sequence[str]) -> Iterator[list[Info]]:
+        if is_file_server(self._url) or all((directory, "") in self._listed for directory in directories):
+            return map(list_one, directories)
+        return map_in_background(list_one, directories)
+
+    def _contents(self, directory: str) -> list[Info]:
+        if self.has_prefixes:
+            return self._entries(directory, is_flat=True)
+        if is_file_server(self._url):
+            return self._list_on_file_server(directory)
+        if is_http(self._url):
+            return self._list_on_web_server(directory)
+        return self._ls(directory)
+
+    def _ls(self, directory: str) -> list[Info]:
+        if (directory, "") not in self._listed:
+            listed = send_for(self.filesystem, directory, lambda: self.filesystem.ls(directory or "/", detail=True))
+            self._listed[directory, ""] = [info | {"name": info["name"].rstrip("/")} for info in listed]
+        return self._listed[directory, ""]
+
+    def _list_on_file_server(self, path: str) -> list[Info]:
+        """FTP and SFTP servers list only directories, and do not follow links."""
+        entries = [self.filesystem.info(path or "/")]
+        hidden = []
+        if entries[0]["type"] == "directory":
+            hidden = [one for one in self._ls(path) if is_hidden(_base_name(one))]
+            visible = (one for one in self._ls(path) if not is_hidden(_base_name(one)))
+            entries = [self.filesystem.info(one["name"]) if one["type"] == "link" else one for one in visible]
+        for one in entries:
+            # For a link on FTP, fsspec reports 0 bytes or the length of the target's name, and reads only that much.
+            if one["type"] not in ("file", "directory") or one.get("unix.mode", "").startswith("l"):
+                fix = "if it is a link, name its target"
+                raise OSError(f"the server does not report the size of {one['name']}: {fix}")
+        return entries + hidden
+
+    def _list_on_web_server(self, url: str) -> list[Info]:
+        """fsspec would treat every URL as an index page, and list its links."""
+        info = file_info(self.filesystem, url)
+        links = []
+        if info["may_be_index"]:
+            links = self._ls(url)
+        if not links and not info["is_index"]:
+            return [info]
+        # Index pages escape the = in day=1, and link to themselves in other sort orders.
+        return [{**link, "name": link["name"].replace("%3D", "=")} for link in links if "/?" not in link["name"]]
+
+    # --- object stores -----------------------------------------------------------------------------------------------
+
+    def _candidates(self, directory: str, parts: Sequence[str]) -> list[Info]:
+        """Return the entries of a directory that may match the first of the parts of a glob."""
+        prefix = _LITERAL.findall(parts[0])[0]
+        takes_prefix = parts[0] == f"{prefix}*" and all(map(_EVERY_DIRECTORY.fullmatch, parts[1:-1]))
+        return self._entries(directory, prefix, is_flat=takes_prefix or parts[0] == "**")
+
+    def _entries(self, directory: str, prefix: str = "", *, is_flat: bool) -> list[Info]:
+        """Return at least the entries whose names have a prefix. With `is_flat`, also remember all below them."""
+        for key in ((directory, ""), (directory, prefix)):
+            if key in self._listed:
+                return self._listed[key]
+        is_flat = is_flat and self._enough == sys.maxsize
+        listed: dict[str, list[Info]] = {directory: []}
+        for info in self._list_keys(directory, prefix, is_flat=is_flat):
+            if is_flat and prefix and info["name"].startswith(f"{directory}/{prefix}/"):
+                # Some servers would omit what follows that directory: findings/seaweedfs_listings_lose_keys.sh.
+                return self._entries(directory, prefix, is_flat=False)
+            if info["name"].startswith(f"{directory}/"):
+                _add_entry(listed, info)
+        self._listed[directory, prefix] = listed.pop(directory)
+        self._listed |= {(path, ""): entries for path, entries in listed.items()}
+        return self._listed[directory, prefix]
+
+    def _list_keys(self, directory: str, prefix: str, *, is_flat: bool) -> Iterable[Info]:
+        filesystem = self.filesystem
+        keys: Iterable[Info]
+        if scheme_of(self._url) == "s3":
+            keys = filesystem.list_prefix(f"{directory}/{prefix}", is_flat=is_flat)
+        elif is_flat or prefix:
+            keys = send_for(
+                filesystem, directory, lambda: filesystem.find(directory, prefix=prefix, detail=True)
+            ).values()
+        else:
+            keys = self._ls(directory)
+        return keys
+
+
+def _add_entry(listed: dict[str, list[Info]], info: Info) -> None:
+    """Add an entry to its directory, and any new directories to theirs. A folder marker only proves its directory."""
+    parent, _, name = info["name"].rpartition("/")
+    if parent not in listed:
+        listed[parent] = []
+        _add_entry(listed, {"name": parent, "type": "directory"})
+    if name or info["type"] == "directory" or info["size"]:
+        listed[parent].append(info)
+
+
+def _base_name(info: Info) -> str:
+    return str(info["name"].rpartition("/")[2])

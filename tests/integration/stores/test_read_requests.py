@@ -1,0 +1,264 @@
+"""What planning and reading ask of a real S3 server: which requests, how many at once, and with which credentials."""
+
+import gzip
+import io
+import json
+import os
+import sys
+import threading
+import uuid
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qsl, urlsplit
+
+import fsspec.config
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import jobrunner as jr
+from jobrunner.client.submission.input_check import check_directories
+from jobrunner.data.storage.filesystem import InputChanged, open_filesystem, open_input, read_exactly, stat_input
+from jobrunner.data.storage.listing import list_inputs
+from jobrunner.data.storage.s3_filesystem import S3FileSystem
+from jobrunner.data.storage.traffic import READ_BYTES, map_in_background, traffic
+from tests.support.stores.proxy import CUT, DROPPED, Fault, Handler, Proxy, proxy_before
+from tests.support.stores.servers import KEY, SECRET, StoreServer
+
+INLINE: dict[str, Any] = {"inline": True, "slots": 1}
+
+
+class Lake:
+    """A new directory in a bucket, with a log of the requests for it."""
+
+    def __init__(self, server: StoreServer, proxy: Proxy) -> None:
+        self.url = f"s3://test/{uuid.uuid4().hex}"
+        self.proxy = proxy
+        self.listings: list[tuple[str, str]] = []
+        self.reads: list[str] = []
+        self.headers: dict[str, str] = {}  # Of the last request.
+        self._direct = S3FileSystem(key=KEY, secret=SECRET, endpoint_url=server.endpoint)
+        proxy.fault_for = self._note
+
+    def put(self, files: dict[str, bytes]) -> None:
+        root = self.url.removeprefix("s3://")
+        list(map_in_background(lambda name: self._direct.pipe_file(f"{root}/{name}", files[name]), files))
+
+    def await_concurrent_reads(self, count: int, *, after: int) -> threading.Barrier:
+        """Answer the reads that follow the first ones only when `count` of them have arrived."""
+        barrier = threading.Barrier(count, timeout=25)
+        numbers = iter(range(sys.maxsize))
+
+        def hold(request: Handler) -> None:
+            if request.command == "GET" and "?" not in request.path and after <= next(numbers) < after + count:
+                barrier.wait()
+
+        self.proxy.fault_for = hold
+        return barrier
+
+    def _note(self, request: Handler) -> None:
+        self.headers = {name.lower(): value for name, value in request.headers.items()}
+        query = dict(parse_qsl(urlsplit(request.path).query))
+        if "list-type" in query:
+            self.listings.append((query["prefix"].partition("/")[2], "level" if "delimiter" in query else "flat"))
+        elif not request.path.endswith("_SUCCESS"):
+            self.reads.append(request.path)
+
+
+@pytest.fixture
+def lake(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lake]:
+    with proxy_before(seaweed_server.endpoint) as (endpoint, proxy):
+        for name, value in (seaweed_server.env | {"AWS_ENDPOINT_URL": endpoint}).items():
+            monkeypatch.setenv(name, value)
+        yield Lake(seaweed_server, proxy)
+
+
+def parquet(columns: dict[str, Any], **options: Any) -> bytes:
+    file = io.BytesIO()
+    pq.write_table(pa.table(columns), file, **options)
+    return file.getvalue()
+
+
+# --- planning --------------------------------------------------------------------------------------------------------
+
+
+def test_inputs_match_as_on_disk_and_list_only_what_they_need(lake: Lake, tmp_path: Path) -> None:
+    names = [f"in/day={day}/{hour}/a.txt" for day in (10, 11, 20) for hour in "xy"]
+    names += ["in/b.txt", "in/_hidden/c.txt", "in/a b+c%2F&é.txt", "in2/[1].txt", "in2/1.txt"]
+    lake.put(dict.fromkeys(names, b"tea") | {"in/folder/": b""})
+    for name in names:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text("tea")
+    expected_listings = {
+        "in": [("in/", "flat")],
+        "in/**/*.txt": [("in/", "flat")],
+        "in/*/*/a.txt": [("in/", "flat")],
+        "in/*.txt": [("in/", "level")],
+        "in/day=1*": [("in/day=1", "flat")],
+        "in/day=2*/x/*": [("in/day=2", "level"), ("in/day=20/x", "level"), ("in/day=20/x/", "flat")],
+        "in*/*.txt": None,
+        "in2/[1].txt": None,
+        "in/day=?0/**": None,
+    }
+    for pattern, expected in expected_listings.items():
+        lake.listings.clear()
+        remote = list_inputs([f"{lake.url}/{pattern}"]).files
+        local = list_inputs([f"{tmp_path}/{pattern}"]).files
+        assert [file.url.replace(lake.url, str(tmp_path)) for file in remote] == [file.url for file in local]
+        assert expected in (None, lake.listings), pattern
+        assert all(open_input(file).read() == b"tea" for file in remote)
+
+
+def test_large_directory_is_searched_for_markers_without_listing_it(lake: Lake) -> None:
+    lake.put({f"{number:03}.txt": b"tea" for number in range(300)} | {"_delta_log/0.json": b"{}"})
+    before = traffic.counts()
+    with pytest.raises(jr.SpecError, match="Delta table"):
+        check_directories(list_inputs([f"{lake.url}/29*.txt"]), refuses=True)
+    assert (traffic.counts() - before)[READ_BYTES] < 30_000
+
+
+def test_footers_of_other_partitions_are_read_only_if_needed(lake: Lake) -> None:
+    lake.put({f"day={day}/0.parquet": parquet({"cents": [day]}) for day in range(3)})
+    lake.put({"day=old/0.parquet": parquet({"cents": [9], "tax": [1]})})
+    sales = jr.read_parquet(lake.url).filter(jr.col("day") == "1")
+    assert sales.select("day", "cents").collect(**INLINE) == [{"day": "1", "cents": 1}]
+    assert sales.count(**INLINE) == 1
+    assert len(set(lake.reads)) == 1
+    assert sales.select("tax").collect(**INLINE) == [{"tax": None}]
+    assert sales.collect(**INLINE) == [{"cents": 1, "tax": None, "day": "1"}]
+
+
+# --- reading ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("read", "name", "data", "planning_max"),
+    [
+        (jr.read_json, "json.gz", gzip.compress(b'{"n": 1}', mtime=0), 17),
+        (jr.read_csv, "csv", b"n\n1\n", 100 + 32 + 17),
+        (jr.read_parquet, "parquet", parquet({"n": [1]}), 100 + 1),
+        (lambda url: jr.read_files(url).map(lambda file: file.read()), "bin", b"1", 1),
+    ],
+    ids=["json", "csv", "parquet", "files"],
+)
+def test_small_file_costs_a_task_one_request(lake: Lake, read: Any, name: str, data: bytes, planning_max: int) -> None:
+    lake.put({f"{number}.{name}": data for number in range(100)})
+    assert len(read(lake.url).collect(**INLINE)) == 100
+    assert len(lake.reads) <= 100 + planning_max
+
+
+def test_files_are_requested_ahead_but_only_if_the_function_reads(lake: Lake) -> None:
+    lake.put({str(number): b"1" for number in range(100)})
+    files = jr.read_files(lake.url)
+    assert sum(files.map(lambda file: file.size).collect(**INLINE)) == 100 and len(lake.reads) <= 1
+    barrier = lake.await_concurrent_reads(16, after=0)
+    assert files.map(lambda file: file.read()).collect(mappers=1, **INLINE) == [b"1"] * 100
+    assert not barrier.broken
+
+
+@pytest.mark.parametrize("kind", ["parquet", "delta"])
+def test_only_the_needed_column_chunks_are_fetched(lake: Lake, kind: str) -> None:
+    numbers = np.random.default_rng(1)
+    columns = {f"c{number}": numbers.integers(1 << 40, size=40_000) for number in range(20)}
+    lake.put({"parquet/0.parquet": parquet(columns, row_group_size=10_000, use_dictionary=False)})
+    dataset = jr.read_parquet(f"{lake.url}/parquet")
+    if kind == "delta":
+        dataset.write_delta(f"{lake.url}/delta", **INLINE)
+        dataset = jr.read_delta(f"{lake.url}/delta")
+    before = traffic.counts()
+    (sums,) = dataset.aggregate(a=jr.Sum("c12"), b=jr.Sum("c3")).collect(**INLINE)
+    assert sums == {"a": columns["c12"].sum(), "b": columns["c3"].sum()}
+    assert (traffic.counts() - before)[READ_BYTES] < 2 * 8 * 40_000 + 200_000
+
+
+def test_large_file_is_read_over_several_connections_and_never_mixed(lake: Lake) -> None:
+    data = os.urandom(9 << 20)
+    lake.put({"a": data})
+    planned = stat_input(f"{lake.url}/a")
+    barrier = lake.await_concurrent_reads(4, after=0)
+    assert open_input(planned).read() == data and not barrier.broken
+    with open_input(planned) as file:
+        assert read_exactly(file, 10) == data[:10]
+        lake.put({"a": data[::-1]})
+        with pytest.raises(InputChanged, match="had etag"):
+            file.read()
+        lake.put({"a": b"short"})
+    with pytest.raises(InputChanged, match="has 5"):
+        open_input(planned).read()
+
+
+@pytest.mark.parametrize("fault", [CUT, DROPPED, Fault(deliveries=0, answer=503), Fault(deliveries=0, answer=500)])
+def test_each_request_may_fail_once(lake: Lake, fault: Fault) -> None:
+    lake.put({f"day={day}/0.parquet": parquet({"cents": [day]}) for day in range(3)})
+    failed = set[str]()
+
+    def every_other(request: Handler) -> Fault | None:
+        failed.symmetric_difference_update([request.path])
+        return fault if request.path in failed else None
+
+    lake.proxy.fault_for = every_other
+    assert jr.read_parquet(lake.url).collect(**INLINE) == [{"cents": day, "day": day} for day in range(3)]
+
+
+# --- credentials -----------------------------------------------------------------------------------------------------
+
+
+def use_profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: str) -> None:
+    (tmp_path / "config").write_text(f"[profile team]\nendpoint_url = {os.environ['AWS_ENDPOINT_URL']}\n{lines}")
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ENDPOINT_URL"):
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    monkeypatch.setenv("AWS_PROFILE", "team")
+
+
+def test_expiring_credentials_of_a_profile_serve_files_and_tables(
+    lake: Lake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def issue(secret: str, *, minutes: int) -> None:
+        expiry = (datetime.now(UTC) + timedelta(minutes=minutes)).isoformat()
+        issued = {"Version": 1, "AccessKeyId": KEY, "SecretAccessKey": secret, "Expiration": expiry}
+        (tmp_path / "issued").write_text(json.dumps(issued))
+
+    lake.put({"a.parquet": parquet({"n": [1]})})
+    use_profile(tmp_path, monkeypatch, f"credential_process = cat {tmp_path}/issued")
+    issue("revoked", minutes=5)
+    with pytest.raises(PermissionError):
+        open_input(f"{lake.url}/a.parquet")
+    issue(SECRET, minutes=60)
+    jr.read_parquet(f"{lake.url}/a.parquet").write_delta(f"{lake.url}/table", **INLINE)
+    assert jr.read_delta(f"{lake.url}/table").collect(**INLINE) == [{"n": 1}]
+
+
+def test_replaced_keys_are_read_again(lake: Lake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    lake.put({"a": b"tea"})
+    use_profile(tmp_path, monkeypatch, f"aws_access_key_id = expired\naws_secret_access_key = {SECRET}")
+    with pytest.raises(PermissionError):
+        open_input(f"{lake.url}/a")
+    (tmp_path / "config").write_text((tmp_path / "config").read_text().replace("expired", KEY))
+    assert open_input(f"{lake.url}/a").read() == b"tea"
+
+
+def test_options_of_fsspec_become_headers(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:
+    options = {"requester_pays": True, "s3_additional_kwargs": {"CacheControl": "no-cache"}}
+    monkeypatch.setitem(fsspec.config.conf, "s3", options)
+    filesystem, path = open_filesystem(f"{lake.url}/a")
+    filesystem.pipe_file(path, b"tea")
+    assert (lake.headers["cache-control"], lake.headers["x-amz-request-payer"]) == ("no-cache", "requester")
+    assert filesystem.cat_file(path) == b"tea" and "cache-control" not in lake.headers
+
+
+@pytest.mark.parametrize(
+    ("bucket", "region", "url"),
+    [
+        ("lake", "eu-west-1", "https://lake.s3.eu-west-1.amazonaws.com"),
+        ("our.lake", "eu-west-1", "https://s3.eu-west-1.amazonaws.com/our.lake"),
+        ("lake", "cn-north-1", "https://lake.s3.cn-north-1.amazonaws.com.cn"),
+    ],
+)
+def test_amazon_is_addressed_in_the_region_of_the_bucket(
+    bucket: str, region: str, url: str, no_credentials: None
+) -> None:
+    assert S3FileSystem(anon=True).access.route(bucket, region=region).url == url

@@ -1,0 +1,70 @@
+"""The retry policy, on a clock that only its pauses advance."""
+
+from collections.abc import Callable
+from email.utils import formatdate
+
+import pytest
+
+from jobrunner.data.storage import retries
+from jobrunner.data.storage.retries import TransientError, send, wait_reason
+from jobrunner.data.storage.traffic import REQUESTS, REQUESTS_MAX, RETRIES, traffic
+
+URL = "s3://lake/a"
+BUSY = TransientError("503 SlowDown", is_busy=True)
+
+
+class Clock:
+    def __init__(self) -> None:
+        self.pauses: list[float] = []
+        self.sleep = self.pauses.append
+        self.monotonic = self.time = lambda: sum(self.pauses)
+
+    def failing(self, error: Exception, *, until_s: float = float("inf")) -> Callable[[], str]:
+        def request() -> str:
+            if self.monotonic() < until_s:
+                raise error
+            return "answer"
+
+        return request
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    monkeypatch.setattr(retries, "time", clock)
+    monkeypatch.setattr(retries, "_servers", {})
+    return clock
+
+
+def test_a_minute_of_throttling_is_survived_and_explained(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+    before = traffic.counts()
+    assert send(URL, clock.failing(BUSY, until_s=60)) == "answer"
+    counted = traffic.counts() - before
+    assert counted[REQUESTS] - 1 == counted[RETRIES] == len(set(clock.pauses)) < 60
+    assert wait_reason() == "s3://lake is throttling requests or restarting: 503 SlowDown"
+    assert 1 <= caplog.text.count(wait_reason()) <= 5
+    clock.sleep(10)
+    assert wait_reason() == ""
+
+
+def test_concurrency_falls_while_throttled_and_recovers(clock: Clock) -> None:
+    send(URL, clock.failing(BUSY, until_s=60))
+    assert retries._servers["s3://lake"]._limit < 2
+    for _ in range(200):
+        send(URL, str)
+    assert retries._servers["s3://lake"]._limit == REQUESTS_MAX
+
+
+@pytest.mark.parametrize(("header", "seconds"), [("7", 7), (formatdate(30, usegmt=True), 30), ("soon", 0)])
+def test_retry_after_is_obeyed(clock: Clock, header: str, seconds: int) -> None:
+    send(URL, clock.failing(TransientError("429", is_busy=True, retry_after=header), until_s=1e-6))
+    assert seconds < clock.pauses[0] < seconds + 0.1
+
+
+@pytest.mark.parametrize(
+    ("error", "low_s", "high_s"), [(BUSY, 170, 180), (ConnectionResetError(), 1, 6), (PermissionError(), 0, 0)]
+)
+def test_retries_end(clock: Clock, error: Exception, low_s: int, high_s: int) -> None:
+    with pytest.raises(OSError):
+        send(URL, clock.failing(error))
+    assert low_s <= clock.monotonic() <= high_s
