@@ -23,6 +23,7 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.data.storage.filesystem import storage_errors
+from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import (
     LimitNode,
@@ -116,20 +117,24 @@ class Runs:
                 self._remember(deferred.compiled, result)
             return result
 
+    @traffic.planning()
     def count(self, options: CollectOptions) -> int:
         with _expecting_query(self._node, options):
             plan = _resolved(self._node, options, CollectOptions, needs_result=False)
             compiled = compile_plan(plan, "count", "lines")
             return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
 
+    @traffic.planning()
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
         with _expecting_query(self._node, options):
             return self._records(_resolved(node, options, CollectOptions), options)
 
+    @traffic.planning()
     def to_arrow(self, options: CollectOptions) -> pa.Table:
         with _expecting_query(self._node, options):
             return self._table(_resolved(self._node, options, CollectOptions), options)
 
+    @traffic.planning()
     def first_rows(self, node: LimitNode, options: CollectOptions) -> pa.Table | list[object]:
         """Return the records of a limit, as a table if they have a schema. A plain scan starts no cluster."""
         plan = _resolved(node, options, CollectOptions)

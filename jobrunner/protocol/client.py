@@ -26,6 +26,7 @@ from jobrunner.protocol.values import (
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, Hash, JobId, Natural, RecordPosition, StageName, TaskId, Token
 from jobrunner.support.spec.job_key import JobKey
+from jobrunner.support.spec.notes import StoreTraffic
 
 
 class HaveBlobs(Message, frozen=True):
@@ -254,6 +255,7 @@ class SubmitJob(Message, frozen=True):
     report: RunReport | None = None  # Set for a run with nothing to do. It has no stages, and is only recorded.
     max_error_rate: float | None = None  # The job fails if a larger share of a function's records have failed.
     is_split_by_size: bool = False  # The size of an input has decided its number of tasks. For advice only.
+    traffic: StoreTraffic | None = None  # That of planning. For display only.
 
     @property
     def blobs(self) -> tuple[Hash, ...]:

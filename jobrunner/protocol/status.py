@@ -29,7 +29,7 @@ from jobrunner.protocol.values import (
 )
 from jobrunner.support.ids import JobId, StageName
 from jobrunner.support.spec.job_key import text_of
-from jobrunner.support.spec.notes import FunctionTime
+from jobrunner.support.spec.notes import FunctionTime, StoreTraffic, add_traffic
 from jobrunner.support.system.clock import rfc3339
 
 
@@ -280,7 +280,7 @@ class JobStatus(Message, frozen=True):
     lock. `excluded` lists workers that cannot run some of its tasks. `warnings` lists guarantees that the output store
     lacks, and cleanup that could not be done. `cleaned_up` is true once all its temporary files are deleted.
     `undelivered` lists the sinks that have yet to receive a notification about it. `advice` has up to three reasons
-    why it is slow.
+    why it is slow. `traffic` covers planning and the attempts that have ended; it is null without a remote store.
 
     `job_id` is the key that makes the job safe to repeat, if it has one. `report` is null unless the state is
     "committed", which is also the state of a run that had nothing to do.
@@ -321,6 +321,7 @@ class JobStatus(Message, frozen=True):
     job_id: str | None = None
     report: RunReport | None = None
     advice: tuple[Advice, ...] = ()
+    traffic: StoreTraffic | None = None
 
     @property
     def commit_lacks_lock(self) -> bool:
@@ -352,6 +353,7 @@ def base_job_status(submit: SubmitJob, tally: JobTally, state: JobState, stages:
         version=0,
         warnings=submit.not_promised,
         notes=tally.sorted_notes(),
+        traffic=add_traffic(submit.traffic, tally.traffic),
         phases=tally.phases({stage.name: stage.kind for stage in stages}),
         user=submit.user,
         command=submit.command,

@@ -29,7 +29,7 @@ from jobrunner.support.spec.file_counts import (
     too_many_bad_records,
     too_many_failures,
 )
-from jobrunner.support.spec.notes import AttemptNotes, CallCounts, FunctionTime, add_counts
+from jobrunner.support.spec.notes import AttemptNotes, CallCounts, FunctionTime, StoreTraffic, add_counts
 
 LEDGER_BYTES_MAX = 64 << 20
 _PLACE = struct.Struct("<II")  # The start and end of a ledger entry.
@@ -174,6 +174,7 @@ class JobTally(msgspec.Struct, array_like=True):
     calls: dict[str, CallCounts] = {}  # By function.
     failing: dict[str, dict[str, None]] = {}  # By stage, the functions that have failed there.
     ledger: Ledger = msgspec.field(default_factory=Ledger)
+    traffic: StoreTraffic | None = None  # Of all attempts that have reported, including failed ones and commit tasks.
 
     def add(self, report: MapResult | OutputResult | BlockOffer, *, is_rerun: bool = False) -> bool:
         """Add a finished task, or replace its counts if it was added before.

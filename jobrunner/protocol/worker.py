@@ -21,7 +21,7 @@ from jobrunner.protocol.values import (
     WorkerLoad,
 )
 from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, Natural, RecordPosition, SessionId, StageName, Token
-from jobrunner.support.spec.notes import AttemptNotes
+from jobrunner.support.spec.notes import AttemptNotes, StoreTraffic
 
 # --- agent to master -------------------------------------------------------------------------------------------------
 
@@ -53,6 +53,7 @@ class HeldAttempt(Value, frozen=True, omit_defaults=True):
     running: bool  # False if it is waiting for a slot, or has ended and its report is unacknowledged.
     waits: bool = False  # It waits for map output, or is queued behind attempts of its stage that do.
     run_ms: Natural = 0  # Run time so far, without waits for map output. 0 if it is waiting or has ended.
+    store_delay: str = ""  # Why its requests to a store are being repeated, if they are.
 
 
 class WorkerHeartbeat(Message, frozen=True):
@@ -102,6 +103,7 @@ class MapResult(Value, tag=True, frozen=True):
     ran_ms: Natural = 0  # Here and below: the attempt's duration, rounded up.
     read_bytes: Natural = 0  # Bytes read from the job's input or from other tasks' output.
     notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)
+    traffic: StoreTraffic | None = None
 
 
 class OutputResult(Value, tag=True, frozen=True):
@@ -115,6 +117,7 @@ class OutputResult(Value, tag=True, frozen=True):
     ran_ms: Natural = 0
     read_bytes: Natural = 0
     notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)
+    traffic: StoreTraffic | None = None
 
 
 class CommitOutcome(StrEnum):
@@ -133,6 +136,7 @@ class CommitTaskResult(Value, tag=True, frozen=True):
     detail: str = ""
     ran_ms: Natural = 0
     report: RunReport | None = None  # If the job, or another with its key, is published.
+    traffic: StoreTraffic | None = None
 
 
 class Denial(Value, frozen=True, array_like=True):
@@ -156,6 +160,7 @@ class AttemptFailure(Value, tag=True, frozen=True, omit_defaults=True):
     record: str = ""  # A prefix of the record that caused the failure. "" if attempt.show_record is false.
     ran_ms: Natural = 0
     denials: tuple[Denial, ...] = ()
+    traffic: StoreTraffic | None = None
 
 
 Ended = MapResult | OutputResult | CommitTaskResult | AttemptFailure

@@ -249,6 +249,10 @@ def _moved_lines(status: JobStatus) -> Iterator[str]:
     if written.files:
         records = counted(written.records, "record")
         yield f"wrote      {records}, {written.bytes} bytes in {counted(written.files, 'file')}"
+    if traffic := status.traffic:
+        requests = f"{counted(traffic.requests, 'request')} ({traffic.retries} retried)"
+        moved = f"{traffic.read_bytes} bytes read, {traffic.written_bytes} written"
+        yield f"store      {requests}, {moved}, {traffic.wait_ms / 1000:.1f} s of waiting"
     if status.left_s is not None:
         low, high = (_age(round(seconds * 1000)) for seconds in status.left_s)
         yield f"left       {low} to {high}"

@@ -23,6 +23,7 @@ from jobrunner.commit.committer import OutputCommitter, retract_job
 from jobrunner.commit.directory.disk import RetryPolicy
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.registry import committer_for
+from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.pickling import register_classes
 from jobrunner.engine.functions.random_numbers import generators_borrowed
 from jobrunner.engine.functions.slot_state import new_slot, random_state_kept
@@ -182,6 +183,7 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
 def run_planned(built: BuiltJob, settings: Settings) -> JobStatus:
     """Run a job that keeps no finished work, and return its final status. Raises the errors of a commit."""
     local = LocalJob(built.graph, snapshot_of(built.graph), built.blobs[built.plan.code])
+    traffic_before = traffic.counts()
     committer = committer_for(built.plan)
     # On a cluster, the masters repeat a step that raises OSError.
     retry = RetryPolicy(settings.output.publish_attempts_max, settings.output.retry_ms)
@@ -197,6 +199,7 @@ def run_planned(built: BuiltJob, settings: Settings) -> JobStatus:
         committer.clean_up()
     except StorageFailed as failure:  # As on a cluster, this does not change the job's outcome.
         logger.warning("job %s: cleanup was abandoned: %s", built.plan.job, failure.message)
+    local.tally.traffic = traffic.since(traffic_before)
     return _status(built, local, end)
 
 

@@ -25,6 +25,7 @@ import msgspec
 from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.data.storage.traffic import traffic
 from jobrunner.protocol.run_options import (
     LaunchOptions,
     RunOptions,
@@ -68,6 +69,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     keeps_cluster: bool = False  # An embedded cluster may serve later runs of this process.
 
 
+@traffic.planning()
 def run_job(launch: Launch, progress: Progress) -> Outcome:
     """Run a job until it has committed, failed or been killed.
 

@@ -33,6 +33,7 @@ from jobrunner.data.formats.registry import is_database, is_table, require_extra
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import ABSENT, open_input, storage_errors, use_config_dir
+from jobrunner.data.storage.traffic import traffic
 from jobrunner.data.storage.urls import canonical_url, refuse_ray_working_directory, shown_url
 from jobrunner.engine.functions.random_numbers import draw_seeds
 from jobrunner.engine.functions.total_order import cut_points
@@ -112,6 +113,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
 
 
 @exclusive()
+@traffic.planning()
 @storage_errors("cannot plan the job")
 def prepare(
     request: JobRequest,
@@ -173,6 +175,8 @@ def prepare(
         plan = with_stored_listing(plan, spools)
     sources = _shown_sources(request)
     built = build_job(request, settings, plan, code, shown_sources=sources, submitted_ms=_now_ms())
+    submit = msgspec.structs.replace(built.submit, traffic=traffic.of_planning())
+    built = msgspec.structs.replace(built, submit=submit)
     refuse_read_outside(request.params)  # Planning has called the methods of custom formats.
     _warn_about(request, plan)
     if settings.input.locality and not one_host:

@@ -52,8 +52,6 @@ class _ServerLoad:
     """The requests of this process to one server or bucket."""
 
     def __init__(self, name: str) -> None:
-        self.reason = ""
-        self.reason_ends = 0.0
         self._name = name
         self._limit = float(REQUESTS_MAX)
         self._running = 0
@@ -84,17 +82,20 @@ class _ServerLoad:
 
     def report(self, failure: TransientError, *, pause_s: float) -> None:
         state = "is throttling requests or restarting" if failure.is_busy else "does not answer"
+        reason = shown_url(f"{self._name} {state}: {failure.strerror}")
+        for listener in _listeners:
+            listener(reason, pause_s + _QUIET_S)
         now = time.monotonic()
         with self._changed:
-            self.reason = shown_url(f"{self._name} {state}: {failure.strerror}")
-            self.reason_ends = max(self.reason_ends, now + pause_s + _QUIET_S)
             if now < self._next_report or not failure.is_busy:
                 return
             self._next_report = now + _REPORT_EVERY_S
-        logger.warning("%s; waiting up to %d s, with fewer requests at a time", self.reason, PATIENCE_S)
+        logger.warning("%s; waiting up to %d s, with fewer requests at a time", reason, PATIENCE_S)
 
 
 _servers: dict[str, _ServerLoad] = {}
+_listeners: list[Callable[[str, float], None]] = []
+os.register_at_fork(after_in_child=_listeners.clear)
 os.register_at_fork(after_in_child=_servers.clear)
 
 
@@ -127,10 +128,9 @@ def send(url: str, request: Callable[[], T]) -> T:
             time.sleep(pause_s)
 
 
-def wait_reason() -> str:
-    """Return why a request of this process is being delayed by retries, or ""."""
-    now = time.monotonic()
-    return next((server.reason for server in list(_servers.values()) if now < server.reason_ends), "")
+def report_delays_to(listener: Callable[[str, float], None]) -> None:
+    """Set the function that learns why a request is delayed, and for how many seconds that reason holds."""
+    _listeners[:] = [listener]
 
 
 def _as_transient(error: Exception) -> TransientError | None:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import botocore.session
 import urllib3
 from botocore import UNSIGNED
+from botocore.awsrequest import AWSResponse
 from botocore.config import Config
 from botocore.configprovider import ConfiguredEndpointProvider
 from botocore.credentials import ReadOnlyCredentials
@@ -158,7 +159,8 @@ class S3Access:
         try:
             config = Config(**self._config | {"signature_version": UNSIGNED})
             client = self._session.create_client("s3", region, endpoint_url=self.endpoint or None, config=config)
-            return str(client.generate_presigned_url("head_bucket", {"Bucket": bucket})).rstrip("/")
+            client.meta.events.register("before-call", _echo_url)
+            return str(client.head_bucket(Bucket=bucket)["url"]).rstrip("/")
         except (BotoCoreError, TypeError) as error:
             raise OSError(errno.EINVAL, " ".join(str(error).split()), bucket) from error
 
@@ -184,3 +186,8 @@ class S3Access:
             files = [certificate] if isinstance(certificate, str) else certificate
             context.load_cert_chain(*files)
         return {"ssl_context": context}
+
+
+def _echo_url(params: Mapping[str, str], **_: object) -> tuple[AWSResponse, dict[str, str]]:
+    """Answer a request with its URL instead of sending it. A presigned URL would not name the region's endpoint."""
+    return AWSResponse(params["url"], 200, {}, None), {"url": params["url"]}

@@ -7,22 +7,27 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, TypeVar
+
+from jobrunner.support.spec.notes import StoreTraffic
 
 T = TypeVar("T")
 Item = TypeVar("Item")
 
 REQUESTS_MAX = 64  # Concurrent requests of one process.
-REQUESTS = "storage.requests"
-RETRIES = "storage.retries"
-READ_BYTES = "storage.read_bytes"
-WRITTEN_BYTES = "storage.written_bytes"
-WAIT_MS = "storage.wait_ms"
+# The fields of StoreTraffic.
+REQUESTS = "requests"
+RETRIES = "retries"
+READ_BYTES = "read_bytes"
+WRITTEN_BYTES = "written_bytes"
+WAIT_MS = "wait_ms"
 
 REQUEST_THREAD = "storage-request"
 _IDLE_S = 1.0
+_planning_start = ContextVar[Counter[str]]("planning_start")
 
 
 class TrafficMeter:
@@ -44,6 +49,24 @@ class TrafficMeter:
     def counts(self) -> Counter[str]:
         with self._lock:
             return self._counts.copy()
+
+    def since(self, earlier: Counter[str]) -> StoreTraffic | None:
+        """Return the traffic since `counts` returned `earlier`, or None if there was none."""
+        if self._counts[REQUESTS] == earlier[REQUESTS]:
+            return None
+        return StoreTraffic(**self.counts() - earlier)
+
+    @contextmanager
+    def planning(self) -> Iterator[None]:
+        """Attribute the traffic from now on to the job that is being planned, unless an outer context does."""
+        token = _planning_start.set(_planning_start.get(self.counts()))
+        try:
+            yield
+        finally:
+            _planning_start.reset(token)
+
+    def of_planning(self) -> StoreTraffic | None:
+        return self.since(_planning_start.get())
 
     @contextmanager
     def waiting(self) -> Iterator[None]:

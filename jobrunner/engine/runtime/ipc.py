@@ -7,8 +7,8 @@ of their frame, so frames and descriptors arrive in the same order.
     agent ──► slot:         ImportModules (spare slots only), CallsGranted, InputLocated, InputMoved
                             and, on a separate socket, ExecuteAttempt
     agent ◄── fork server:  ModulesImported, ImportFailed, ChildForked, ChildExited
-    agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, InputStalled, InputWanted, CallsWanted,
-                            AttemptFinished
+    agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, StoreDelayed, InputStalled, InputWanted,
+                            CallsWanted, AttemptFinished
 
 Both ends always run the same version, because they are forked from the same process.
 """
@@ -190,6 +190,14 @@ class ProgressMade(IpcMessage, frozen=True):
     token: Token
 
 
+class StoreDelayed(IpcMessage, frozen=True):
+    """A store holds up the attempt. If it still does after so many `seconds`, this is repeated."""
+
+    token: Token
+    reason: str
+    seconds: float
+
+
 class InputStalled(IpcMessage, frozen=True):
     """A worker that the attempt fetches from is silent. The attempt keeps its slot, and repeats this meanwhile."""
 
@@ -231,7 +239,7 @@ class AttemptFinished(IpcMessage, frozen=True):
 ToForkServer = AgentHello | StartForkServer | ImportModules | ForkSlot | KillChild | WarnChild
 ForkServerRequest = StartForkServer | ForkSlot | ImportModules
 FromForkServer = ModulesImported | ImportFailed | ChildForked | ChildExited
-AttemptEvent = ProgressMade | InputStalled | InputWanted | CallsWanted | AttemptFinished
+AttemptEvent = ProgressMade | StoreDelayed | InputStalled | InputWanted | CallsWanted | AttemptFinished
 SlotResponse = CallsGranted | InputLocated | InputMoved
 FromSlot = AttemptEvent | ModulesImported | ImportFailed
 

@@ -42,6 +42,7 @@ from jobrunner.protocol.worker import (
 from jobrunner.support.encoding import big_integers
 from jobrunner.support.ids import AttemptId, SessionId, StageName, TaskId
 from jobrunner.support.spec.column_types import describe_conflict, is_row_schema, is_schema, merge_schemas
+from jobrunner.support.spec.notes import add_traffic
 
 # --- schema unification -----------------------------------------------------------------------------------------------
 # All tables of an output end up with one schema, although each task writes its table independently.
@@ -208,6 +209,8 @@ def end_attempt(state: MasterState, reporter: SessionId, item: Ended) -> Verdict
     stage = job.stage(item.attempt.stage)
     if stage is None or not _was_assigned(stage, item):
         return Verdict.GONE
+    if item.traffic and item.token in state.assigned.by_token:  # A repeated report finds its attempt ended.
+        job.tally.traffic = add_traffic(job.tally.traffic, item.traffic)
     if isinstance(item, OutputResult):
         return _seal(state, job, stage, reporter, item)
     if isinstance(item, CommitTaskResult):

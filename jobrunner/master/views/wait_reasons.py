@@ -19,6 +19,7 @@ from jobrunner.master.state.jobs import JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any, needs_extra_resources
 from jobrunner.master.state.tasks import StageRecord, TaskState
+from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.status import ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 from jobrunner.support.ids import SessionId, StageName
@@ -60,6 +61,8 @@ def wait_reason(
         return WaitReason("a worker: all are draining", since_ms)
     if (needed := access.unmet_requirement(state, job)) is not None:
         return _access_reason(state, job, needed, since_ms)
+    if workers and (delay := _store_delay(job, workers)):
+        return WaitReason(f"its store: {delay}")
     due = commit_task_due(job.phase)
     if job.lacks_lock and (due in NEEDS_LOCK or (due is None and job.all_sealed())):
         return _lock_reason(state, job)
@@ -176,6 +179,15 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
     in_slots = [one for one in islice(running, _SCANNED_MAX) if one.token not in waiting.get(one.session, ())]
     held = [workers[one.session].held.get(one.token) for one in in_slots if one.session in workers]
     return bool(held) and all(one is not None and not one.running for one in held)
+
+
+def _store_delay(job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
+    running = (one for stage in job.all_stages() for one in stage.running.values())
+    for attempt in islice(running, _SCANNED_MAX):
+        held = workers[attempt.session].held.get(attempt.token) if attempt.session in workers else None
+        if held is not None and held.store_delay:
+            return sanitize(held.store_delay[:_MESSAGE_CHARS_MAX])
+    return ""
 
 
 def _wants_slots(job: JobRecord) -> bool:

@@ -12,6 +12,7 @@ import msgspec
 TEXT_CHARS_MAX = 200  # Of a warning about an import, and of the reason for a rerun or a failed call.
 FUNCTIONS_MAX = 32  # The user's functions whose time an attempt reports.
 FUNCTION_CHARS_MAX = 100
+_COUNT_MAX = 1 << 62  # Whatever workers report, a sum must fit in a snapshot.
 
 
 class FunctionLabel(msgspec.Struct, frozen=True, array_like=True):
@@ -53,6 +54,26 @@ class CallCounts(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True)
         if self.failed >= self.records:
             return True
         return max_error_rate is not None and self.failed / self.records > max_error_rate
+
+
+class StoreTraffic(msgspec.Struct, frozen=True):
+    """Requests to remote stores. `requests` includes the `retries`.
+
+    `wait_ms` is the time in which the submitter or a task waited for an answer, summed over all of them.
+    """
+
+    requests: int = 0
+    retries: int = 0
+    read_bytes: int = 0
+    written_bytes: int = 0
+    wait_ms: int = 0
+
+
+def add_traffic(one: StoreTraffic | None, other: StoreTraffic | None) -> StoreTraffic | None:
+    if one is None or other is None:
+        return one or other
+    pairs = zip(msgspec.structs.astuple(one), msgspec.structs.astuple(other), strict=True)
+    return StoreTraffic(*(max(0, min(sum(pair), _COUNT_MAX)) for pair in pairs))
 
 
 class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

@@ -50,6 +50,8 @@ class LocalAttempt(msgspec.Struct):
     timeout_s: float = 0.0
     started_at: float = 0.0
     progress_at: float = 0.0
+    store_delay: str = ""
+    delayed_until: float = 0.0
     waiting_since: float | None = None  # Set while it waits for input, and then for its slot.
     is_woken: bool = False  # It waits only for its slot.
     report: Ended | None = None
@@ -71,7 +73,13 @@ class LocalAttempt(msgspec.Struct):
         if self.phase is AttemptPhase.RUNNING and not self.is_waiting:
             run_ms = int(1000 * (now - self.started_at))
         waits = self.is_waiting or (self.phase is AttemptPhase.READY and self.stage in waiting_stages)
-        return HeldAttempt(self.start.token, self.phase in (AttemptPhase.RUNNING, AttemptPhase.ENDED), waits, run_ms)
+        return HeldAttempt(
+            self.start.token,
+            running=self.phase in (AttemptPhase.RUNNING, AttemptPhase.ENDED),
+            waits=waits,
+            run_ms=run_ms,
+            store_delay=self.store_delay if now < self.delayed_until else "",
+        )
 
 
 class SlotState(Enum):

@@ -553,6 +553,9 @@ class Agent:
         if isinstance(message, ipc.ProgressMade):
             self._core.progress(message.token)
             return
+        if isinstance(message, ipc.StoreDelayed):
+            self._core.delayed(message.token, message.reason, seconds=message.seconds)
+            return
         if isinstance(message, ipc.InputStalled | ipc.InputWanted):
             self._on_input_missing(slot, message)
             return

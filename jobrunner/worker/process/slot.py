@@ -22,7 +22,8 @@ from types import FrameType
 import msgspec
 
 from jobrunner.data.formats.textual.text import TextWriter
-from jobrunner.data.storage.traffic import REQUEST_THREAD
+from jobrunner.data.storage.retries import report_delays_to
+from jobrunner.data.storage.traffic import REQUEST_THREAD, traffic
 from jobrunner.engine.functions.context import PROGRESS_S, task
 from jobrunner.engine.functions.rate_limit import CallLimits, Reservation
 from jobrunner.engine.functions.reducers import Sum
@@ -55,6 +56,7 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.support.errors import CommitRefused, Fatal, JobrunnerError, Unavailable
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token, traceparent
+from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.portability import children
 from jobrunner.worker.core.attempts import USER_KINDS
@@ -104,13 +106,22 @@ class SlotProcess:
         reserve_calls_with(self._reserve_calls)
         decode = msgspec.msgpack.Decoder(ipc.ExecuteAttempt).decode
         while data := self._attempts.recv(ipc.ATTEMPT_BYTES_MAX):
-            ended = self._execute(decode(data))
+            run = decode(data)
+            report_delays_to(partial(self._report_delay, run.start.token))
+            traffic_before = traffic.counts()
+            ended = self._execute(run)
+            if own_traffic := traffic.since(traffic_before):
+                report = msgspec.structs.replace(ended.report, traffic=own_traffic)
+                ended = msgspec.structs.replace(ended, report=report)
             wait_for_reader()
             self._agent.send(ended)
             if isinstance(ended.report, AttemptFailure) or ended.spent:
                 while self._agent.receive() is not None:  # A cancelled call may still get its permits.
                     pass
                 return
+
+    def _report_delay(self, token: Token, reason: str, seconds: float) -> None:
+        self._agent.send(ipc.StoreDelayed(token, reason[:TEXT_CHARS_MAX], seconds))
 
     def _reserve_calls(self, limits: CallLimits, wanted: int) -> Reservation:
         """Reserve calls at the leader, through the agent. Thread-safe. Raises Fatal."""

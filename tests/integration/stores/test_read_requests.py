@@ -20,11 +20,14 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.cli.output.formatting import status_text
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.data.storage.filesystem import InputChanged, open_filesystem, open_input, read_exactly, stat_input
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.s3_filesystem import S3FileSystem
 from jobrunner.data.storage.traffic import READ_BYTES, map_in_background, traffic
+from jobrunner.testing import LocalCluster
+from jobrunner.testing.local import wait_until
 from tests.support.stores.proxy import CUT, DROPPED, Fault, Handler, Proxy, proxy_before
 from tests.support.stores.servers import KEY, SECRET, StoreServer
 
@@ -138,7 +141,7 @@ def test_footers_of_other_partitions_are_read_only_if_needed(lake: Lake) -> None
     ("read", "name", "data", "planning_max"),
     [
         (jr.read_json, "json.gz", gzip.compress(b'{"n": 1}', mtime=0), 17),
-        (jr.read_csv, "csv", b"n\n1\n", 100 + 32 + 17),
+        (jr.read_csv, "csv", b"n\n1\n", 100 + 64),
         (jr.read_parquet, "parquet", parquet({"n": [1]}), 100 + 1),
         (lambda url: jr.read_files(url).map(lambda file: file.read()), "bin", b"1", 1),
     ],
@@ -201,6 +204,28 @@ def test_each_request_may_fail_once(lake: Lake, fault: Fault) -> None:
 
     lake.proxy.fault_for = every_other
     assert jr.read_parquet(lake.url).collect(**INLINE) == [{"cents": day, "day": day} for day in range(3)]
+
+
+def test_status_explains_throttling_and_counts_every_request(lake: Lake, tmp_path: Path) -> None:
+    lake.put({"a.txt": b"tea " * 1_000})
+    answers: list[Fault | None] = []
+    is_over = threading.Event()
+
+    def throttle_tasks(request: Handler) -> Fault | None:
+        is_refused = request.headers["Range"] == "bytes=0-3999" and not is_over.is_set()
+        answers.append(Fault(deliveries=0, answer=503) if is_refused else None)
+        return answers[-1]
+
+    lake.proxy.fault_for = throttle_tasks
+    with LocalCluster(masters=1, workers=1, slots=1) as cluster:
+        job = cluster.client.submit(jr.Job(map=str.split, reduce=jr.Count()), input=lake.url, output=tmp_path / "out")
+        wait_until(lambda: "s3://test is throttling" in status_text(job.status()), what="the reason")
+        is_over.set()
+        status = job.wait(120).status
+    retries = len(answers) - answers.count(None)
+    assert f"store      {len(answers)} requests ({retries} retried)" in status_text(status)
+    assert status.traffic.read_bytes > 4_000 and status.traffic.wait_ms > 0
+    assert status.stages[0].attempts["failed"] == 0
 
 
 # --- credentials -----------------------------------------------------------------------------------------------------

@@ -135,9 +135,18 @@ export function counters({ job }) {
   const rows = [...Object.entries(job.counters), ...byFile("bad records", job.notes.bad_records),
     ...Object.entries(job.notes.failed_calls).map(([name, calls]) => [`records for which ${name} failed`, calls.failed]),
     ...byFile("undecodable lines", job.notes.undecodable_lines)];
-  return rows.length ? section("Counters", html`<dl class="pairs">${rows.map(([name, value]) => html`
-    <div><dt>${name}</dt><dd class="number">${counted(value)}</dd></div>`)}</dl>`) : nothing;
+  return rows.length ? section("Counters", pairs(rows.map(([name, value]) => [name, counted(value)]))) : nothing;
 }
+
+export function traffic({ job: { traffic: sums } }) {
+  if (!sums) return nothing;
+  const rows = [["requests", count(sums.requests)], ["retries", count(sums.retries)], ["read", bytes(sums.read_bytes)],
+    ["written", bytes(sums.written_bytes)], ["time spent waiting", duration(sums.wait_ms / 1000)]];
+  return section("Store traffic", pairs(rows), "planning and all attempts that have ended");
+}
+
+const pairs = (rows) => html`<dl class="pairs">${rows.map(([name, value]) => html`
+  <div><dt>${name}</dt><dd class="number">${value}</dd></div>`)}</dl>`;
 
 // JSON.parse rounds larger numbers. `jobrunner status` shows them exactly.
 const counted = (value) => Number.isSafeInteger(value) ? count(value) : `about ${value.toExponential(6)}`;

@@ -4,7 +4,7 @@ import { html, nothing } from "./lit-html/lit-html.js";
 import { get, post, Problem } from "./api.js";
 import { href, recorded } from "./address.js";
 import { bytes, count, duration, many, range } from "./format.js";
-import { advice, counters, earlier, functions, output, partitions, phases, sizes, history, timeline, unsuccessful } from "./details.js";
+import { advice, counters, earlier, functions, output, partitions, phases, sizes, history, timeline, traffic, unsuccessful } from "./details.js";
 import { bar, command, confirm, copyable, facts, stateMark, time } from "./parts.js";
 import { collect, decode } from "./tasks.js";
 import { whenReady } from "./timeline.js";
@@ -85,7 +85,7 @@ export function view(data, at, { now, put, reload, role, user }) {
     ${advice(data, at)}
     ${total > TASKS_MAX && !data.wanted ? html`<p><button type="button" @click=${load}>
       Load the timeline of ${many(total, "task")}, ${bytes(total * TASK_BYTES)}</button></p>` : timeline(data, at, put)}
-    <div class="columns">${functions(data)}${sizes(data, at, put)}${partitions(data)}${phases(data)}${earlier(data)}${counters(data)}</div>
+    <div class="columns">${functions(data)}${sizes(data, at, put)}${partitions(data)}${phases(data)}${traffic(data)}${earlier(data)}${counters(data)}</div>
     ${unsuccessful(data)}${output(data, put)}${history(data, put)}`;
 }
 

@@ -6,7 +6,7 @@ from email.utils import formatdate
 import pytest
 
 from jobrunner.data.storage import retries
-from jobrunner.data.storage.retries import TransientError, send, wait_reason
+from jobrunner.data.storage.retries import TransientError, report_delays_to, send
 from jobrunner.data.storage.traffic import REQUESTS, REQUESTS_MAX, RETRIES, traffic
 
 URL = "s3://lake/a"
@@ -33,18 +33,19 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     monkeypatch.setattr(retries, "time", clock)
     monkeypatch.setattr(retries, "_servers", {})
+    monkeypatch.setattr(retries, "_listeners", [])
     return clock
 
 
 def test_a_minute_of_throttling_is_survived_and_explained(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+    reasons = []
+    report_delays_to(lambda reason, seconds: reasons.append(reason))
     before = traffic.counts()
     assert send(URL, clock.failing(BUSY, until_s=60)) == "answer"
     counted = traffic.counts() - before
     assert counted[REQUESTS] - 1 == counted[RETRIES] == len(set(clock.pauses)) < 60
-    assert wait_reason() == "s3://lake is throttling requests or restarting: 503 SlowDown"
-    assert 1 <= caplog.text.count(wait_reason()) <= 5
-    clock.sleep(10)
-    assert wait_reason() == ""
+    assert reasons[0] == "s3://lake is throttling requests or restarting: 503 SlowDown"
+    assert 1 <= caplog.text.count(reasons[0]) <= 5
 
 
 def test_concurrency_falls_while_throttled_and_recovers(clock: Clock) -> None:
