@@ -145,6 +145,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     scan_tasks:  In the submitter, returns the number of tasks for a dataset's scan of so many bytes. Internal.
     grown:       In the submitter, returns the split size for so many bytes. Internal. See `split_bytes_for`.
     expected:    In the submitter, what a dataset knows about the columns. Internal.
+    has_read_footers: In the submitter, true if a dataset has found all files to be valid Parquet. Internal.
     """
 
     split_bytes: int = ENDLESS
@@ -160,6 +161,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     scan_tasks: Callable[[int, ScanWork], int] | None = None
     grown: Callable[[int], int] | None = None
     expected: ExpectedColumns = ExpectedColumns()
+    has_read_footers: bool = False
 
     def split_bytes_for(self, input_bytes: int) -> int:
         """Return the split size for an input of this size. It exceeds `split_bytes` for a very large one."""
@@ -391,6 +393,8 @@ class FileInputFormat(InputFormat):
         Override it for checks that involve all files.
         """
         whole = {number for number, file in enumerate(files) if file.bytes == UNSIZED or _decompresses(self, file)}
+        if context.has_read_footers:
+            return whole
         problems = []
         for number, head in _read_heads(self, files, context.split_bytes):
             try:

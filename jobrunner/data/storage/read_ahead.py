@@ -14,10 +14,11 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import Any, BinaryIO, cast
+
+import msgspec
 
 from jobrunner.data.storage.traffic import REQUESTS_MAX, BackgroundCall
 from jobrunner.support.spec.plan_values import InputFile
@@ -50,8 +51,7 @@ class _ByteBudget:
             self.used += count
 
 
-@dataclass(eq=False, slots=True)
-class _Piece:
+class _Piece(msgspec.Struct, eq=False):
     start: int
     end: int
     step: int = 0  # Reading a piece discards those of earlier steps.

@@ -266,24 +266,9 @@ class S3FileSystem(AbstractFileSystem):  # type: ignore[misc]
         self.rm_file(path)
 
     def _open(self, path: str, mode: str = "rb", **options: Any) -> AbstractBufferedFile:
-        return _S3File(self, path, mode, **options)
-
-
-class _S3File(AbstractBufferedFile):  # type: ignore[misc]
-    def _initiate_upload(self) -> None:
-        from jobrunner.data.storage.object_store import ManifestStore
-        from jobrunner.data.storage.s3 import S3Store
-
-        is_complete = self.forced
-        self._sink = None if is_complete else ManifestStore(S3Store(self.fs)).stage(self.path, self.path, {})
-
-    def _upload_chunk(self, final: bool = False) -> None:
-        if self._sink is None:
-            self.fs.pipe_file(self.path, self.buffer.getvalue())
-            return
-        self._sink.write(self.buffer.getbuffer())
-        if final:
-            self._sink.sync()
+        if mode != "rb":
+            raise OSError(errno.EOPNOTSUPP, "streams are written through S3Store", path)
+        return AbstractBufferedFile(self, path, **options)
 
 
 def parse_xml(response: urllib3.BaseHTTPResponse, *, root: str = "") -> ElementTree.Element:

@@ -325,7 +325,7 @@ class _FileCutter:
         self, files: list[InputFile], workload: Workload, format: FileInputFormat, tasks: int
     ) -> tuple[list[InputFile], set[int]]:
         """Return the files of one input with their cuts, and the positions of those that stay whole."""
-        context = read_context(self._section, tasks)
+        context = replace(read_context(self._section, tasks), has_read_footers=workload.scan is not None)
         if not tasks:
             files = self._with_ranges_for_slots(files, workload)
         if format.chooses_splits:

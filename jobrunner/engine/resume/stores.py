@@ -235,9 +235,14 @@ class RemoteStore(WorkStore):
             filesystem.rm(path, recursive=True)
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
-        with self._at(name) as (filesystem, path), filesystem.open(path, "wb") as file:
-            for chunk in chunks:
-                file.write(chunk)
+        with self._at(name) as (filesystem, path):
+            if scheme_of(self.url) == "s3":
+                from jobrunner.data.storage.s3 import write_object
+
+                write_object(filesystem, path, chunks)
+                return
+            with filesystem.open(path, "wb") as file:
+                file.writelines(chunks)
 
     def create(self, lineage: str) -> None:
         if scheme_of(self.url) not in _BUCKETS:

@@ -9,7 +9,7 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from jobrunner.data.storage.filesystem import open_input
+from jobrunner.data.storage.filesystem import open_filesystem, open_input
 
 WORDCOUNT = Path(__file__).parents[3] / "examples" / "wordcount.py"
 # Each script serves its working directory and prints its port.
@@ -83,7 +83,7 @@ def test_read_resumes_after_connection_closes(url: str, tmp_path: Path, monkeypa
     monkeypatch.setitem(fsspec.config.conf, url.partition(":")[0], {"password": "pin"})
     (tmp_path / "a").write_bytes(b"text")
     with open_input(f"{url}/a") as file:
-        file._filesystem.ftp.close()
+        open_filesystem(url)[0].ftp.close()
         assert file.read() == b"text"
 
 

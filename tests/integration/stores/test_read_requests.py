@@ -26,6 +26,7 @@ from jobrunner.data.storage.filesystem import InputChanged, open_filesystem, ope
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.s3_filesystem import S3FileSystem
 from jobrunner.data.storage.traffic import READ_BYTES, map_in_background, traffic
+from jobrunner.engine.resume.stores import RemoteStore
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.stores.proxy import CUT, DROPPED, Fault, Handler, Proxy, proxy_before
@@ -204,6 +205,13 @@ def test_each_request_may_fail_once(lake: Lake, fault: Fault) -> None:
 
     lake.proxy.fault_for = every_other
     assert jr.read_parquet(lake.url).collect(**INLINE) == [{"cents": day, "day": day} for day in range(3)]
+
+
+@pytest.mark.parametrize("chunks", [0, 2, 9])
+def test_object_of_any_size_is_written_whole(lake: Lake, chunks: int) -> None:
+    data = [os.urandom(1 << 20) for _ in range(chunks)]
+    RemoteStore(lake.url).write("a", data)
+    assert b"".join(RemoteStore(lake.url).chunks("a")) == open_input(f"{lake.url}/a").read() == b"".join(data)
 
 
 def test_status_explains_throttling_and_counts_every_request(lake: Lake, tmp_path: Path) -> None:

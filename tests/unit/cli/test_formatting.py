@@ -66,6 +66,7 @@ def test_status_json_matches_contract() -> None:
         "job_id": None,
         "report": None,
         "advice": [],
+        "traffic": None,
         "counters": {"lines": 5},
         "phases": {},
         "notes": {

@@ -29,6 +29,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from jobrunner.data.formats.detection import escape_surrogates
+from jobrunner.data.storage.traffic import REQUEST_THREAD
 from jobrunner.engine.shipping.loading import audit
 from jobrunner.engine.shipping.loading.importing import OWN_DIRECTORY, is_installed
 from jobrunner.support.system import portability
@@ -57,7 +58,7 @@ _OWN_IO_PATHS = (
 )
 _OWN_IO = tuple(OWN_DIRECTORY + path for path in _OWN_IO_PATHS)
 _OPEN_OUTPUT = (OWN_DIRECTORY + "commit/open_output.py", OWN_DIRECTORY + "commit/reader.py")  # The job calls it.
-_STORE_THREAD = "fsspecIO"  # It reads the credentials and certificates of object stores.
+_STORE_THREADS = ("fsspecIO", REQUEST_THREAD)  # They read the credentials and certificates of object stores.
 # These search the directories in sys.path, whose entries change with every output that is written beside the job.
 _MODULE_SEARCH = re.compile(r"importlib|pkg_resources")
 _MODULE_LISTING = re.compile(r"importlib|pkg_resources|pkgutil")  # A job may list its own plugins with pkgutil.
