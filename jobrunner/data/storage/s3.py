@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import errno
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 
 from jobrunner.data.storage.object_store import (
     UNKNOWN_REQUEST,
     Kind,
-    ManifestStore,
     ObjectSink,
     ObjectStatus,
     StagedObject,
@@ -209,21 +208,3 @@ class Upload:
 
     def _await_one(self) -> None:
         self._etags.append(self._sent.popleft().result())
-
-
-def write_object(filesystem: S3FileSystem, path: str, chunks: Iterable[bytes]) -> None:
-    """Write an object of any size, which appears only when it is complete. A small one takes one request."""
-    rest = iter(chunks)
-    head = bytearray()
-    for chunk in rest:
-        head += chunk
-        if len(head) >= _PART_BYTES:
-            break
-    else:
-        filesystem.pipe_file(path, bytes(head))
-        return
-    with closing(ManifestStore(S3Store(filesystem)).stage(path, path, {})) as sink:
-        sink.write(memoryview(head))
-        for chunk in rest:
-            sink.write(memoryview(chunk))
-        sink.sync()

@@ -154,12 +154,9 @@ class S3FileSystem(AbstractFileSystem):  # type: ignore[misc]
         try:
             response = self.request("GetObject", path, headers=headers)
         except OSError as error:
-            if error.errno != errno.ERANGE:
-                raise
-            info = self.file_info(path)
-            if start >= info["size"]:
+            if error.errno == errno.ERANGE and start >= (info := self.file_info(path))["size"]:
                 return b"", info
-            response = self.request("GetObject", path)  # SeaweedFS also rejects some ranges that only end too late.
+            raise
         data = response.data
         if "Content-Range" not in response.headers:
             return data[start:end], _info_of(response, path, size=len(data))

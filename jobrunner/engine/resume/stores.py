@@ -18,7 +18,9 @@ from typing import Any
 
 import msgspec
 
+from jobrunner.data.storage import capabilities
 from jobrunner.data.storage.filesystem import open_filesystem, stat_info
+from jobrunner.data.storage.object_store import ManifestStore, to_os_error
 from jobrunner.data.storage.urls import is_local, local_path, scheme_of, shown_url
 from jobrunner.engine.resume.records import JOURNAL, FinishedTask, digest, find_task
 from jobrunner.protocol.rpc.tls import Certificates
@@ -205,8 +207,6 @@ class RemoteStore(WorkStore):
     @contextlib.contextmanager
     def _at(self, name: str) -> Iterator[tuple[Any, str]]:
         """Yield the file system and a path in it, and convert the errors of its library."""
-        from jobrunner.data.storage.object_store import to_os_error
-
         try:
             filesystem, root = self._opened
             yield filesystem, f"{root}/{name}".rstrip("/")
@@ -236,13 +236,15 @@ class RemoteStore(WorkStore):
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
         with self._at(name) as (filesystem, path):
-            if scheme_of(self.url) == "s3":
-                from jobrunner.data.storage.s3 import write_object
-
-                write_object(filesystem, path, chunks)
+            if scheme_of(self.url) != "s3":
+                with filesystem.open(path, "wb") as file:
+                    file.writelines(chunks)
                 return
-            with filesystem.open(path, "wb") as file:
-                file.writelines(chunks)
+            store, _ = capabilities.open_store(self.url)
+            with contextlib.closing(ManifestStore(store).stage(path, path, {})) as sink:
+                for chunk in chunks:
+                    sink.write(memoryview(chunk))
+                sink.sync()
 
     def create(self, lineage: str) -> None:
         if scheme_of(self.url) not in _BUCKETS:

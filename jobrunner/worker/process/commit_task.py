@@ -17,7 +17,7 @@ import msgspec
 from jobrunner.commit.committer import retract_job
 from jobrunner.commit.directory.disk import DEFINITE
 from jobrunner.commit.registry import committer_for
-from jobrunner.data.storage.filesystem import InputChanged, check_unchanged
+from jobrunner.data.storage.filesystem import InputChanged, check_unchanged, map_urls
 from jobrunner.data.storage.mounts import ON_OVERLAY, is_on_overlay, may_hang, read_mounts
 from jobrunner.data.storage.urls import is_local, local_path, scheme_of, shown_url
 from jobrunner.engine.planner.plan import JobPlan, path_of_file
@@ -163,22 +163,25 @@ def _input_check(path: int, file: InputFile) -> _Check:
 def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
     """Run the checks, using threads for network mounts because a system call on a dead mount never returns.
 
-    Other checks run in this thread: object stores have timeouts, and fsspec would open a new session per thread.
+    Other checks are waited for, because requests to stores have timeouts.
     """
     results: dict[int, Denial | None] = {}
 
-    def run(path: int, check: Callable[[], None], tries: int) -> None:
+    def run(one: _Check) -> None:
+        path, url, check = one
+        tries = 1 if scheme_of(url) in _TRIED_ONCE else plan.output_settings.publish_attempts_max
         results[path] = _try(path, check, tries, plan.output_settings.retry_ms / 1000)
 
     mounts = read_mounts()
-    risky = {path: check for path, url, check in checks if is_local(url) and may_hang(local_path(url), mounts)}
-    threads = [threading.Thread(target=run, args=(*one, 1), name="access", daemon=True) for one in risky.items()]
+    risky = {
+        path: (path, url, check) for path, url, check in checks if is_local(url) and may_hang(local_path(url), mounts)
+    }
+    threads = [threading.Thread(target=run, args=(one,), name="access", daemon=True) for one in risky.values()]
     deadline = time.monotonic() + HANG_S
     for thread in threads:
         thread.start()
-    for path, url, check in checks:
-        if path not in risky:
-            run(path, check, 1 if scheme_of(url) in _TRIED_ONCE else plan.output_settings.publish_attempts_max)
+    others = [one for one in checks if one[0] not in risky]
+    list(map_urls(run, others, urls=[url for _, url, _ in others]))
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
     hung = {path: Denial(path, DenialKind.TEMPORARY, f"{url}: no response for {HANG_S:g} s") for path, url, _ in checks}

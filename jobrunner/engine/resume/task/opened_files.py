@@ -58,7 +58,7 @@ _OWN_IO_PATHS = (
 )
 _OWN_IO = tuple(OWN_DIRECTORY + path for path in _OWN_IO_PATHS)
 _OPEN_OUTPUT = (OWN_DIRECTORY + "commit/open_output.py", OWN_DIRECTORY + "commit/reader.py")  # The job calls it.
-_STORE_THREADS = ("fsspecIO", REQUEST_THREAD)  # They read the credentials and certificates of object stores.
+_STORE_THREAD = "fsspecIO"  # It reads the credentials and certificates of object stores.
 # These search the directories in sys.path, whose entries change with every output that is written beside the job.
 _MODULE_SEARCH = re.compile(r"importlib|pkg_resources")
 _MODULE_LISTING = re.compile(r"importlib|pkg_resources|pkgutil")  # A job may list its own plugins with pkgutil.
@@ -417,6 +417,8 @@ def _is_for_job(unless: re.Pattern[str] | None = None) -> bool:
 
     The job's function may itself come from a library, so anything that we are not known to do counts.
     """
+    if threading.current_thread().name == REQUEST_THREAD:
+        return False
     is_own_io = False
     callee = ""
     for file in _callers():
