@@ -85,12 +85,13 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
 
     formats = [input_format(node.source.format) for node in reads_of(root)]
     preload = ["jobrunner.dataset.operators", *(type(format).__module__ for format in formats if is_built_in(format))]
+    urls = [node.source.urls for node in reads_of(root)]
     if not any(map(may_know_columns, formats)):
-        return expecting_run(options, preload)
+        return expecting_run(options, preload, urls=urls)
     preload += ["jobrunner.dataset.tables.aggregation", "jobrunner.dataset.tables.joins"]
     if any("pyarrow.parquet" in format.preload for format in formats):
         preload.append("pyarrow.parquet")
-    return expecting_run(options, preload)
+    return expecting_run(options, preload, urls=urls)
 
 
 def _expecting_query(root: Node, options: CollectOptions) -> AbstractContextManager[None]:
@@ -108,7 +109,7 @@ class Runs:
         self._last: tuple[CompiledPlan, JobResult] | None = None
 
     def write(self, url: str | os.PathLike[str], format: OutputFormat | str, options: WriteOptions) -> JobResult:
-        with _expecting_run(self._node, options):
+        with _expecting_run(self._node, {**options, "output": url}):
             check_names(WriteOptions, options)
             deferred = DeferredPlan(self._node)
             job = deferred.to_job(format, **select_options(TaskOptions, options))

@@ -55,6 +55,7 @@ _EXCLUDED = {
     "ray": ("cluster",),
     "cluster": ("masters", "workers", "slots"),
 }
+_S3_MODULES = ("jobrunner.data.storage.s3", "jobrunner.commit.object_store.committer")
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,7 +96,8 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
 
 def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
     """Implement `Job.run`."""
-    with expecting_run(given):
+    urls = [source.urls for source in job.graph.sources]
+    with expecting_run({**given, "requirements": job.graph.requirements}, urls=urls):
         return _result(run_job(_python_launch(job, given), _notebook_progress))
 
 
@@ -119,8 +121,16 @@ def run_query(
 
 
 @contextmanager
-def expecting_run(given: Mapping[str, object], preload: Sequence[str] = ()) -> Iterator[None]:
-    """Begin to start the embedded cluster of a `Job.run` with these options, while the block prepares the job."""
+def expecting_run(
+    given: Mapping[str, object], preload: Sequence[str] = (), *, urls: Sequence[object] = ()
+) -> Iterator[None]:
+    """Begin to start the embedded cluster of a `Job.run` with these options, while the block prepares the job.
+
+    `urls` are its other inputs and outputs, as the user gave them. They are only a hint for what to import early.
+    """
+    has_requirements = bool(given.get("requirements"))  # They cannot replace a library that is already imported.
+    if not has_requirements and any("s3://" in str(url) for url in (given.get("input"), given.get("output"), *urls)):
+        preload = [*preload, *_S3_MODULES]
     with ExitStack() as stack:
         if not any(given.get(name) for name in _EXCLUDED):
             from jobrunner.cluster.kept import keeper
@@ -128,6 +138,8 @@ def expecting_run(given: Mapping[str, object], preload: Sequence[str] = ()) -> I
 
             with exclusive():  # The workers inherit the working directory.
                 keeper.stop_if_stale()
+                if has_requirements and "botocore" in sys.modules:  # The kept cluster may have it too.
+                    keeper.stop()
                 if not keeper.has_cluster:
                     stack.enter_context(head_start(forks_tasks=False, preload=preload, inheritance=Inheritance.read()))
         yield

@@ -306,7 +306,8 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
 
     assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.
     for name in preload:
-        import_module(name)
+        with contextlib.suppress(ImportError):  # The submitter reports a missing extra.
+            import_module(name)
     # Given a list, pyarrow would try to import pandas.
     numbers = jobrunner.data.columns.arrow.number_column(numpy.array([1, 2, 3]))
     table = pyarrow.table({"key": pyarrow.compute.cast(numbers, pyarrow.string()), "value": numbers})
