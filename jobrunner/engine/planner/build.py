@@ -10,10 +10,13 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import asdict, replace
 
+from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import manifest_entry, with_schema
 from jobrunner.data.formats.textual.text import HadoopText, Lines, Text
 from jobrunner.data.storage.mounts import is_on_overlay
+from jobrunner.data.storage.urls import is_local
+from jobrunner.engine.functions.decorators import user_functions
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.engine.planner.balancing import balancing_rules, stages_with_headers
 from jobrunner.engine.planner.counts import STAGE_TASKS
@@ -257,6 +260,8 @@ class _StagePlanner:
         reducers = [stage for stage in self._graph.stages if stage.is_reduce]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
         self._tasks = self._count_tasks(split_counts)
+        is_small = 0 <= division.data_bytes <= settings.output.regroup_bytes
+        self._files_cost_most = is_small and not is_local(request.output) and not request.options["mappers"]
         self._regrouped = self._find_regrouped(formats)
 
     def plan(self) -> list[StagePlan]:
@@ -321,6 +326,7 @@ class _StagePlanner:
         """Return the stages whose rows are regrouped, since each of their tasks would write a file to each partition.
 
         Those are the stages that follow a shuffle by hash. With a partitioner, the user has chosen each row's part.
+        A small copy to a remote store is regrouped too, because the requests for its files cost more than its rows.
         """
         hashed = set[str]()
         regrouped = set[str]()
@@ -331,9 +337,17 @@ class _StagePlanner:
                 is_hashed = not hashed.isdisjoint(stage.parents)
             if is_hashed:
                 hashed.add(stage.name)
-                if self._settings.output.regroup_bytes and stage.output and formats[stage.output].partitioning():
-                    regrouped.add(stage.name)
+            has_partitions = stage.output and formats[stage.output].partitioning()
+            if self._settings.output.regroup_bytes and has_partitions and (is_hashed or self._is_small_copy(stage)):
+                regrouped.add(stage.name)
         return regrouped
+
+    def _is_small_copy(self, stage: Stage) -> bool:
+        """Regrouping needs deterministic tasks, which only files and expressions guarantee."""
+        if not self._files_cost_most or len(self._graph.stages) > 1 or self._tasks[stage.name] < 2:
+            return False
+        has_only_files = all(isinstance(source.format.underlying, FileInputFormat) for source in stage.sources)
+        return has_only_files and not any(user_functions(source.map) for source in stage.sources)
 
     def _is_final(self, stage: Stage) -> bool:
         return bool(stage.output) and stage.name not in self._regrouped
