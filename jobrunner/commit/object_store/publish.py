@@ -483,12 +483,16 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
             lambda: withdraw_losers(paths, store),
             lambda: delete_replaced(paths, store),
         )
-    for _ in range(_ROUNDS_MAX):  # Other processes may still be writing.
-        if not delete_staging_files(paths, store, kept):
-            break
+    delete_staging_files(paths, store, kept)
     failpoint("commit.cleanup.after")
+
+    def delete_late_files() -> None:
+        for _ in range(_ROUNDS_MAX):  # Other processes may still be writing.
+            if not delete_staging_files(paths, store, kept):
+                break
+
     # Unlock only after the staged files are withdrawn, or a delayed release could overwrite a part of the next job.
-    unlock_output(paths, store)
+    concurrently(paths.url, delete_late_files, lambda: unlock_output(paths, store))
     if sentinel is None:
         return False
     store.delete(paths.sentinel)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
@@ -54,6 +55,17 @@ def test_requests_of_a_partitioned_output(proxy: Proxy, url: str, commit: str, f
     assert count(requests, "^GET .*begun") == 0
     assert count(requests, "prefix=") == count(requests, "prefix=[^&]*(out|_delta_log|_SUCCESS)")
     assert len(list(jr.open_output(url))) == DAYS
+
+
+def test_small_copy_writes_one_file_to_each_partition(proxy: Proxy, url: str, tmp_path: Path) -> None:
+    for name in "ab":
+        pq.write_table(SALES, tmp_path / f"{name}.parquet")
+    sales = jr.read_parquet(tmp_path)
+    options = {"inline": True, "slots": 2, "settings": {"input.split_bytes": 1024}}
+    for dataset, files in ((sales, DAYS), (sales.map(dict), 2 * DAYS)):  # A function may not be deterministic.
+        dataset.write_parquet(f"{url}-{files}", partition_by=["day"], **options)
+        output = jr.open_output(f"{url}-{files}")
+        assert (len(output.manifest.parts), len(list(output))) == (files, 2 * DAYS)
 
 
 def test_delta_log_is_loaded_once_to_plan_and_once_to_commit(proxy: Proxy, url: str) -> None:
