@@ -46,8 +46,8 @@ from jobrunner.commit.object_store.staging import (
     inspect_store_output,
     read_reservation,
     withdraw_all,
-    withdraw_losers,
     withdraw_success,
+    withdraw_unpublished,
 )
 from jobrunner.data.storage.concurrency import concurrently, map_concurrently, map_requests
 from jobrunner.data.storage.object_store import UNKNOWN_REQUEST, ObjectStatus, ObjectStore, StagedObject, create_or_read
@@ -480,7 +480,7 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
         concurrently(
             paths.url,
             lambda: withdraw_success(paths, store, reserved),
-            lambda: withdraw_losers(paths, store),
+            lambda: withdraw_unpublished(paths, store),
             lambda: delete_replaced(paths, store),
         )
     delete_staging_files(paths, store, kept)

@@ -18,6 +18,7 @@ from jobrunner.commit.object_store.paths import StorePaths
 from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.object_store import ObjectStore, StagedObject
 from jobrunner.data.storage.urls import shown_url
+from jobrunner.protocol.worker import Winner
 from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.failpoints import failpoint
 
@@ -135,18 +136,24 @@ def withdraw_success(paths: StorePaths, store: ObjectStore, reserved: str | None
         store.withdraw(StagedObject(paths.success, reserved))
 
 
-def withdraw_losers(paths: StorePaths, store: ObjectStore) -> None:
-    """Withdraw the files of a published job's other attempts. Those of the winners were consumed by their release."""
+def withdraw_unpublished(paths: StorePaths, store: ObjectStore) -> None:
+    """Withdraw what a published job has not released: the files of losers, and those that the record omits."""
 
-    def winners() -> set[str]:
+    def read_winners() -> Sequence[Winner]:
         try:
-            record = decode_record(store.read(paths.record)[0], where=paths.record)
+            return decode_record(store.read(paths.record)[0], where=paths.record).winners
         except (FileNotFoundError, CorruptData):
-            return set()
-        return {paths.attempt(partition=one.partition, attempt=one.attempt, token=one.token) for one in record.winners}
+            return ()
 
-    released, notes = concurrently(paths.url, winners, lambda: store.list_files(paths.attempts))
-    withdraw_begun(paths, store, [path for path in notes if posixpath.dirname(path) not in released])
+    winners, files = concurrently(paths.url, read_winners, lambda: store.list_files(paths.attempts))
+    notes = [path for path in files if path.endswith(".begun")]
+    # A note is named after the number of files begun so far. A higher number than was published reveals a further file.
+    expected = set[str]()
+    for winner in winners:
+        directory = paths.attempt(partition=winner.partition, attempt=winner.attempt, token=winner.token)
+        expected.update(f"{directory}/{count}.begun" for count in range(1, len(winner.files) + 1))
+    incomplete = {posixpath.dirname(path) for path in notes if path not in expected}
+    withdraw_begun(paths, store, [path for path in notes if posixpath.dirname(path) in incomplete])
 
 
 def delete_staging_files(paths: StorePaths, store: ObjectStore, kept: set[str]) -> bool:

@@ -269,7 +269,7 @@ class GenericStore:
         """Call the library under the retry policy. Raises OSError."""
         self.filesystem.invalidate_cache()
         with os_errors(path):
-            if self._scheme in ("hdfs", "viewfs"):  # That file system repeats its own requests.
+            if getattr(self.filesystem, "has_retry_policy", False):
                 return request()
             return send(f"{self._scheme}://{path}", request)
 
