@@ -206,10 +206,10 @@ class LakehouseCommitter(OutputCommitter):
         return LakehouseAttempt(job, token)
 
     def publish(self, winners: Winners) -> RunReport:
-        self.prove_access()
         record = record_of(self._plan, winners)
         report = report_of(record)
         if self._waits_for_rows(report):
+            self.prove_access()
             return replace(report, outcome=RunOutcome.NOTHING_NEW, committed_by=None)
         with proving_refusals(self):
             self._job.publish(self._target, record)

@@ -164,6 +164,9 @@ class TableJob:
     def record(self) -> TableRecord | None:
         return read_json(self.directory, self.record_path, TableRecord)
 
+    def _has_manifest(self) -> bool:
+        return self.directory.exists(self.manifest_path)
+
     def stored_commit(self) -> Commit | None:
         """Return what the job's manifest says, or None if there is none. Raises CorruptData."""
         stored = read_json(self.directory, self.manifest_path, TableManifest)
@@ -185,7 +188,7 @@ class TableJob:
         has_sentinel = self.directory.exists(self.sentinel)
         if has_sentinel and (not self._catalog_sentinel or os.path.exists(self._catalog_sentinel)):
             return
-        if not self.directory.exists(self.manifest_path):
+        if not self._has_manifest():
             if has_sentinel:
                 what = f"the SQLite catalog {self.address.catalog_file}"
             else:
@@ -200,12 +203,13 @@ class TableJob:
 
     def publish(self, target: LakehouseTarget, record: CommitRecord) -> None:
         """Commit the winners' files unless that has happened. Raises CommitRefused, CorruptData, StorageFailed."""
-        if self.directory.exists(self.manifest_path):
+        _, has_manifest = concurrently(self.directory.url, self.prove_access, self._has_manifest)
+        if has_manifest:
             return
         try:
             record = with_all_files(record, lambda winner: self.directory.read(self.listing_path(winner.token)))
         except FileNotFoundError as error:
-            if self.directory.exists(self.manifest_path):  # Another publisher has finished, and so has the cleanup.
+            if self._has_manifest():  # Another publisher has finished, and so has the cleanup.
                 return
             self._refuse_if_aborted()
             raise CorruptData(f"{shown_url(str(error.filename))} is missing", url=self.directory.url) from error
@@ -304,11 +308,12 @@ class TableJob:
 
     def _write_manifest(self, manifest: Manifest, version: int | None = None) -> None:
         """Write the manifest of a committed job. Only the process that made the commit knows its `version`."""
-        if self.directory.exists(self.manifest_path):
+        write_address = partial(self.directory.put, ADDRESS_FILE, msgspec.json.encode(self.address))
+        has_manifest, _ = concurrently(self.directory.url, self._has_manifest, write_address)
+        if has_manifest:
             return
         if version is None:
             version = self.committed_version()
-        self.directory.put(ADDRESS_FILE, msgspec.json.encode(self.address))
         stored = TableManifest(manifest, time.time_ns() // 1_000_000, version)
         self.directory.put(self.manifest_path, msgspec.json.encode(stored))
 
@@ -419,10 +424,10 @@ class TableJob:
         # Read the record before the manifest. A concurrent cleanup writes the manifest and then deletes the record, so
         # in the other order we could miss both, and report a committed job as aborted.
         stored = self.record()
-        if self.directory.exists(self.manifest_path):
+        if self._has_manifest():
             return JobOutcome.COMMITTED
         if stored is None or not self.directory.exists(self.sentinel):  # No transaction can be under way.
-            if self.directory.exists(self.manifest_path):
+            if self._has_manifest():
                 return JobOutcome.COMMITTED
             return JobOutcome.ABORTED
 
@@ -517,7 +522,7 @@ class TableJob:
                 os.unlink(self._catalog_sentinel)
 
     def is_committed(self) -> bool:
-        if self.directory.exists(self.manifest_path):
+        if self._has_manifest():
             return True
         return self.directory.exists(self.record_path) and self._mark() == JobOutcome.COMMITTED
 
@@ -541,7 +546,7 @@ class TableJob:
 
     def _has_lost_manifest(self) -> bool:
         """Return True if the job is committed although somebody has deleted its manifest."""
-        return not self.directory.exists(self.manifest_path) and self._mark() == JobOutcome.COMMITTED
+        return not self._has_manifest() and self._mark() == JobOutcome.COMMITTED
 
     def _mark(self) -> JobOutcome | None:
         with table_errors("read", self.address):
