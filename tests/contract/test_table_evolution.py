@@ -304,3 +304,21 @@ def test_incremental_merges_of_csv_whose_columns_and_types_vary(lake: Lake, tmp_
         load(lake, jr.read_csv(tmp_path / "in", incremental=True), "merge", on="id", schema_mode="merge")
     first = {"id": 1, "zip": "007", "price": 1.5, "delay": 3}
     assert_rows(lake, [first, {"id": 2, "zip": "123", "price": 2.0, "tip": 7}, {"id": 3, "zip": "1.50"}])
+
+
+@pytest.mark.parametrize("schema_mode", ["merge", "overwrite"])
+def test_imported_files_may_have_new_columns(tmp_path: Path, schema_mode: str) -> None:
+    lake = Lake("iceberg", tmp_path)
+    old = {"id": 1, "stops": [{"city": "Oslo"}]}
+    new = {"id": 2, "stops": [{"city": "Lima", "days": 3}], "guide": {"name": "Ann"}}
+
+    def add_file(row: dict[str, Any]) -> None:
+        path = f"{tmp_path}/{row['id']}.parquet"
+        pq.write_table(pa.Table.from_pylist([row]), path)
+        lake.table().add_files([path])
+
+    lake.write([old])
+    add_file(old)
+    lake.write([new], "overwrite", schema_mode=schema_mode)
+    add_file(new)
+    assert lake.read() == lake.rows() == [new, new]

@@ -31,9 +31,10 @@ from pyiceberg.partitioning import PartitionField as IcebergPartitionField
 from pyiceberg.partitioning import PartitionSpec
 from pyiceberg.schema import Schema
 from pyiceberg.table import Table as IcebergTable
-from pyiceberg.table import Transaction
+from pyiceberg.table import TableProperties, Transaction
 from pyiceberg.table.delete_file_index import DeleteFileIndex
 from pyiceberg.table.metadata import TableMetadata, new_table_metadata
+from pyiceberg.table.name_mapping import update_mapping
 from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
 from pyiceberg.table.update import (
     AddSchemaUpdate,
@@ -41,11 +42,13 @@ from pyiceberg.table.update import (
     AssertLastAssignedFieldId,
     SetCurrentSchemaUpdate,
 )
+from pyiceberg.table.update.schema import TABLE_ROOT_ID
 from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
 from pyiceberg.typedef import Record
 from pyiceberg.types import DoubleType, LongType, NestedField
 from pyiceberg.utils.datetime import date_to_days
 
+from jobrunner.data.columns.types import children
 from jobrunner.data.formats.lakehouse.catalog_requests import REJECTIONS, send_once, send_with_retries
 from jobrunner.data.formats.lakehouse.file_ranges import iceberg_range, within_partition
 from jobrunner.data.formats.lakehouse.iceberg_io import StorageFileIO, delete_file, url_of
@@ -558,6 +561,15 @@ def _set_schema(transaction: Transaction, fields: pa.Schema) -> None:
         AssertLastAssignedFieldId(last_assigned_field_id=metadata.last_column_id),  # type: ignore[call-arg]
     )
     transaction._apply(updates, requirements)
+    if (mapping := metadata.name_mapping()) is not None:  # Imported files have no field ids.
+        members = {int(field_id(field) or 0): children(field.type) for _, field in walk(list(fields))}
+        members[TABLE_ROOT_ID] = list(fields)
+        added = {}
+        for parent, own in members.items():
+            numbers = [int(field_id(field) or 0) for field in own if field_id(field) not in documented]
+            added[parent] = list(map(schema.find_field, numbers))
+        extended = update_mapping(mapping, updates={}, adds=added)
+        transaction.set_properties({TableProperties.DEFAULT_NAME_MAPPING: extended.model_dump_json()})
 
 
 def _data_files(metadata: TableMetadata, files: Sequence[DataFile]) -> Iterator[manifest.DataFile]:
