@@ -2,7 +2,7 @@
 
 A *suspicion* is a mistake that no single task can prove, such as a field name that none of its records has. Any task
 may raise it. A task of the same stage may refute it, and so may one of a parallel stage, such as another branch of a
-union. Once all these stages are complete, a suspicion that stands fails the job.
+union. Once all these stages are complete, a suspicion that stands fails the job. Any task may refute a warning too.
 
 The share of a function's calls that have failed is judged at the same time, because a function in the branches of a
 union runs in parallel stages.
@@ -256,10 +256,14 @@ class JobTally(msgspec.Struct, array_like=True):
     def sorted_notes(self) -> JobNotes:
         """Return a copy of the notes, with each dict in the order of its keys."""
         failed_calls = {name: replace(counts) for name, counts in self.calls.items() if counts.failed}
-        fields = msgspec.structs.astuple(replace(self.notes, failed_calls=failed_calls))
+        warnings = {text: tasks for text, tasks in self.notes.warnings.items() if not self._is_refuted(text)}
+        fields = msgspec.structs.astuple(replace(self.notes, warnings=warnings, failed_calls=failed_calls))
         if not any(fields):
             return JobNotes()
         return JobNotes(*(dict(sorted(by_name.items())) for by_name in fields))
+
+    def _is_refuted(self, warning: str) -> bool:
+        return any(warning in stage.refuted for stage in self.stages.values())
 
     def phases(self, kinds: Mapping[str, TaskKind]) -> dict[str, dict[str, PhaseTotals]]:
         """Return the totals by task kind and phase of the stages in `kinds`."""

@@ -530,3 +530,13 @@ def test_spark_reads_merged_tables(delta: Lake, iceberg: Lake, tmp_path: Path) -
     for kind in KINDS:
         lines = [line for part in tmp_path.glob(f"{kind}/part-*") for line in part.read_text().splitlines()]
         assert in_order(map(json.loads, lines)) == in_order(expected)
+
+
+def test_delete_column_that_no_row_has_is_reported(delta: Lake, caplog: pytest.LogCaptureFixture) -> None:
+    new = jr.from_items([{"id": 1}]).union(jr.from_items([{"id": 2, "gone": False}]))
+    merge(delta, new, delete_if="gone")
+    assert "delete_if" not in caplog.text
+    merge(delta, [{"id": 1}], delete_if="gone")
+    assert "no new row has the field 'gone'" in caplog.text
+    with pytest.raises(jr.SpecError, match="delete_if: found 'gone'"):
+        merge(delta, new.select("id"), delete_if="gone")

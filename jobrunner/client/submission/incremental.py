@@ -1,6 +1,6 @@
 """The choice of the files that a run's incremental sources read: those that its table has not loaded.
 
-    list the sources ─► drop the files in the table's record ─► NewFiles
+    list the sources ─► drop the files in the table's record ─► drop those that filters rule out ─► NewFiles
 
 Each source is listed here and nowhere else, so the job reads exactly the files that it records. The publisher checks
 the record again (`commit/lakehouse/loaded_files.py`).
@@ -8,7 +8,8 @@ the record again (`commit/lakehouse/loaded_files.py`).
 
 import logging
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import combinations
 
 import msgspec
@@ -17,13 +18,14 @@ from msgspec.structs import replace
 from jobrunner.client.submission.idle_runs import IdleRun, nothing_new
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.client.submission.pipes import pipe_name
-from jobrunner.commit.lakehouse.loaded_files import LoadedFiles, encode_files, file_key, read_loaded_files
+from jobrunner.commit.lakehouse.loaded_files import LoadedFiles, encode_files, file_key, read_loaded_files, shared_paths
 from jobrunner.commit.lakehouse.maintenance import location_of
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, planned_snapshot
 from jobrunner.data.formats.lakehouse.table import TableAddress, TableSnapshot, table_errors
+from jobrunner.data.storage.filesystem import exists
 from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
-from jobrunner.data.storage.urls import canonical_url, shown_url
+from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.engine.graph.stages import Source
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.run_options import parse_urls
@@ -52,7 +54,7 @@ class _ListingArguments(msgspec.Struct, frozen=True):
     def list_files(self, settings: Settings, *, warns: bool = True) -> Listing:
         listing = list_inputs(self.urls, as_records=self.as_records, may_be_empty=True)
         checked = check_directories(listing, refuses=settings.input.directory_checks == "fail", warns=warns)
-        return Listing(checked.files, missing=listing.missing)
+        return Listing(checked.files, missing=listing.missing, links=listing.links)
 
     def may_overlap(self, other: "_ListingArguments") -> bool:
         return any(a.startswith(b) or b.startswith(a) for a in self._prefixes() for b in other._prefixes())
@@ -109,11 +111,12 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     loaded = LoadedFiles()
     if format.mode != "overwrite":
         loaded = read_loaded_files(address, snapshot)
-    differences = {selection: _compare(listing, loaded) for selection, listing in listings.items()}
+    links = dict[str, set[str]]()
+    for listing in listings.values():
+        for url, paths in listing.links.items():
+            links.setdefault(url, set()).update(paths)
+    differences = {selection: _compare(listing, loaded, links) for selection, listing in listings.items()}
     _check_changes(graph.sources, differences, address)
-    new = [file for difference in differences.values() for file in difference.new]
-    if not new:
-        raise _nothing_new(request, snapshot)
 
     def with_files(source: Source) -> Source:
         if source.incremental is None:
@@ -123,9 +126,24 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         )
 
     graph = graph.with_sources(with_files)
+    if graph.logical_plan is not None:
+        graph = graph.logical_plan.with_wanted_files(graph, settings)
+    new = [file for source in graph.sources if source.incremental for file in source.incremental.files]
+    if not new:
+        if snapshot is not None and loaded.segment is not None:
+            _warn_if_empty(address, snapshot)
+        raise _nothing_new(request, snapshot)
     if snapshot is None and format.row_schema() is None and not any(map(_has_data, graph.sources)):
         raise _nothing_new(request, snapshot)  # A new table needs columns, so these files wait for the first rows.
-    return replace(request, graph=graph, new_files=encode_files(new, base=loaded.segment))
+    return replace(request, graph=graph, new_files=encode_files(new, base=loaded.segment, links=links))
+
+
+def _warn_if_empty(address: TableAddress, snapshot: TableSnapshot) -> None:
+    """The record outlives the rows of a table that another program has replaced."""
+    with suppress(SpecError), table_errors("read", address):  # A load may append to a table that it cannot read.
+        if not snapshot.scan().files:
+            fix = 'to load them again, run this job once with mode="overwrite"'
+            logger.warning("%s is empty, but the files of earlier runs still count as loaded; %s", address, fix)
 
 
 def _nothing_new(request: JobRequest, snapshot: TableSnapshot | None) -> IdleRun:
@@ -158,7 +176,7 @@ def _list_together(selections: Iterable[_ListingArguments], settings: Settings) 
     return listings
 
 
-def _compare(listing: Listing, loaded: LoadedFiles) -> _Difference:
+def _compare(listing: Listing, loaded: LoadedFiles, links: Mapping[str, set[str]]) -> _Difference:
     """Raise SpecError for a path that does not exist, unless files were loaded from it."""
     unloaded = {file_key(file.url): file for file in listing.files}
     missing = {file_key(url): problem for url, problem in listing.missing.items()}
@@ -169,10 +187,33 @@ def _compare(listing: Listing, loaded: LoadedFiles) -> _Difference:
             if file is not None and (change := version.change_in(file)):
                 changed[file.url] = change
         if missing:
-            missing = {url: missing[url] for url in missing.keys() - _with_parents(block)}
+            known = _with_parents(path for key, version in block.items() for path in (key, *version.links))
+            missing = {url: missing[url] for url in missing if known.isdisjoint([url, *links.get(url, ())])}
     refuse_inputs(sorted(missing.values()))
     urls = {file.url for file in unloaded.values()}  # Links may lead to one file, which is then listed several times.
+    if urls:
+        urls -= _moved(unloaded.values(), loaded, links)
     return _Difference([file for file in listing.files if file.url in urls], changed)
+
+
+def _moved(files: Iterable[InputFile], loaded: LoadedFiles, links: Mapping[str, set[str]]) -> set[str]:
+    """Return the URLs of the files that were loaded under the same path, when that led to another place."""
+    by_path = {path: file for file in files if is_local(file.url) for path in (file.url, *links.get(file.url, ()))}
+    moved = set[str]()
+    if not by_path:
+        return moved
+    copied = set[str]()
+    for block in loaded:
+        for path, key in shared_paths(block, by_path):
+            file = by_path[path]
+            if not block[key].change_in(file):
+                moved.add(file.url)
+            elif key == path or not exists(key):  # Otherwise a link such as `latest` has gone on to the next file.
+                copied.add(file.url)
+    if doubtful := sorted(copied - moved):
+        reason = "have taken the paths of loaded files, but count as new because their sizes or times differ"
+        logger.warning("input: these files %s: %s", reason, first_few(doubtful, _NAMED_MAX))
+    return moved
 
 
 def _with_parents(urls: Iterable[str]) -> set[str]:

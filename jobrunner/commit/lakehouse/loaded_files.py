@@ -18,7 +18,7 @@ import hashlib
 import logging
 import secrets
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
 import msgspec
@@ -51,8 +51,9 @@ class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
     bytes: int
     mtime_ns: int
     etag: str
+    links: tuple[str, ...] = ()  # The paths as written, if symbolic links make them differ from the resolved one.
 
-    def change_in(self, file: InputFile) -> str:
+    def change_in(self, file: "InputFile | FileVersion") -> str:
         """Describe how a file differs from this version, or return "". What the store does not report is ignored."""
         if file.bytes != self.bytes and UNSIZED not in (file.bytes, self.bytes):
             return f"it had {self.bytes} bytes and has {file.bytes}"
@@ -93,9 +94,12 @@ def file_key(url: str) -> str:
     return f"{shown}#{hashlib.sha256(url.encode()).hexdigest()}"
 
 
-def encode_files(files: Iterable[InputFile], *, base: int | None) -> NewFiles:
+def encode_files(files: Iterable[InputFile], *, base: int | None, links: Mapping[str, set[str]] = {}) -> NewFiles:
     """Return the files as a plan carries them. `base` is the `LoadedFiles.segment` that lacks them."""
-    versions = {file_key(file.url): FileVersion(file.bytes, file.mtime_ns, file.etag) for file in files}
+    versions = {}
+    for file in files:
+        written = tuple(sorted(links.get(file.url, ())))
+        versions[file_key(file.url)] = FileVersion(file.bytes, file.mtime_ns, file.etag, written)
     entries = iter(versions.items())
     blocks = []
     while block := dict(islice(entries, _BLOCK_FILES)):
@@ -106,6 +110,14 @@ def encode_files(files: Iterable[InputFile], *, base: int | None) -> NewFiles:
 def _decode_blocks(blocks: Iterable[bytes]) -> Iterator[Mapping[str, FileVersion]]:
     for block in blocks:
         yield _block_decoder.decode(zlib.decompress(block))
+
+
+def shared_paths(block: Mapping[str, FileVersion], paths: Container[str]) -> Iterator[tuple[str, str]]:
+    """Yield those of `paths` that a loaded file had, resolved or as written, each with that file's key."""
+    for key, version in block.items():
+        for path in (key, *version.links):
+            if path in paths:
+                yield path, key
 
 
 class LoadedFiles(msgspec.Struct, frozen=True):
@@ -154,9 +166,12 @@ def check_not_loaded(target: LakehouseTarget, new_files: NewFiles | None, snapsh
         return
     if segment is None:
         raise SpecError(f"{address} has lost its record of loaded files while the job ran")
-    own = {key for block in _decode_blocks(new_files.blocks) for key in block}
+    own = {key: version for block in _decode_blocks(new_files.blocks) for key, version in block.items()}
+    by_path = {path: version for key, version in own.items() for path in (key, *version.links)}
     for block in read_loaded_files(address, snapshot):
-        if both := own.intersection(block):
+        both = own.keys() & block.keys()
+        both.update(path for path, key in shared_paths(block, by_path) if not block[key].change_in(by_path[path]))
+        if both:
             raise SpecError(f"another job has loaded {min(both)} into {address} while this one ran: run the job again")
 
 

@@ -84,6 +84,7 @@ class Listing(msgspec.Struct, frozen=True):
     missing: Mapping[str, str] = {}  # With `may_be_empty`: the canonical URLs that do not exist, each with its problem.
     skipped: Sequence[str] = ()  # The paths that look like data, but have hidden names.
     warnings: Sequence[str] = ()  # Those of `check_directories`.
+    links: Mapping[str, set[str]] = {}  # With `may_be_empty`: the other absolute paths that led to each canonical one.
 
 
 class _ListingNotes(msgspec.Struct):
@@ -96,6 +97,11 @@ class _ListingNotes(msgspec.Struct):
     may_be_empty: bool = False
     missing: dict[str, str] = {}
     skipped: list[str] = []
+    links: dict[str, set[str]] = {}
+
+    def note_link(self, real: str, link: str) -> None:
+        if self.may_be_empty and link != real and is_text(link):
+            self.links.setdefault(real, set()).add(link)
 
     def is_wanted(self, match: str, pattern: str) -> bool:
         """Like `_wanted`, but note a skipped path that may be or hold a match."""
@@ -176,7 +182,7 @@ def list_inputs(
         distinct = tuple({file.link or file.url: file for file in files}.values())
     else:
         distinct = _distinct(files)
-    return Listing(distinct, (*notes.directories, *named), notes.missing, sorted(set(notes.skipped)))
+    return Listing(distinct, (*notes.directories, *named), notes.missing, sorted(set(notes.skipped)), links=notes.links)
 
 
 def list_names(url: str, *, prefixes: Sequence[str] = ()) -> list[str]:
@@ -318,6 +324,7 @@ def _named(path: str, notes: _ListingNotes) -> Iterator[InputFile]:
     try:
         status = os.stat(real)
     except FileNotFoundError as error:
+        notes.note_link(real, link)
         notes.note_missing(real, f"{path}: {error.strerror}")
         return
     if stat.S_ISDIR(status.st_mode):
@@ -347,6 +354,7 @@ def _refuse_hidden(names: Sequence[str], text: str, notes: _ListingNotes) -> Non
 def _file(real: str, link: str, status: os.stat_result, notes: _ListingNotes) -> Iterator[InputFile]:
     """Yield the file at `real`, reached through `link`, or report why it is unreadable."""
     problems = notes.problems
+    notes.note_link(real, link)
     if link == real or (not notes.as_records and path_columns(link).items() <= path_columns(real).items()):
         link = ""
     if not is_text(real + link):

@@ -63,10 +63,11 @@ def compile_plan(
     if rule is None:
         branches = _in_parts(compiler, parts, is_collected=is_collected)
     else:
-        from jobrunner.dataset.planning.merging import merged, stored_columns  # Lazy: it imports pyarrow.
+        from jobrunner.dataset.planning.merging import check_new_columns, merged  # Lazy: it imports pyarrow.
 
+        check_new_columns(plan, rule)
         if schema is not None:
-            schema = stored_columns(schema, rule)
+            schema = rule.stored_schema(schema)
         branches = [merged(stages, compiler.final_branches(needs_order=False), rule, place=plan.root.call.place)]
     for branch in branches:
         stage = stages.close(branch.then(_last_operator(sink, branch)))

@@ -11,13 +11,14 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Job
+from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.text import Lines, Text
+from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.plan import (
-    KeyedNode,
-    LimitNode,
     Node,
     ReadNode,
     reads_of,
@@ -28,11 +29,10 @@ from jobrunner.dataset.plan import (
 from jobrunner.dataset.planning.compiler import CompiledPlan, Sink, compile_plan
 from jobrunner.dataset.planning.destination import with_destination_types
 from jobrunner.dataset.planning.schemas import resolve
-from jobrunner.dataset.scans.interface import UnreadableSourceError
+from jobrunner.dataset.scans.interface import UnreadableSourceError, local_context
 from jobrunner.engine.functions.decorators import FunctionTraits
 from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
 from jobrunner.protocol.values import MAIN_OUTPUT
-from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 
 
@@ -73,19 +73,30 @@ class DeferredPlan:
         graph = JobGraph(stages=tuple(stages), outputs=outputs, recipe=summary(self._root), logical_plan=self)
         return Job.from_graph(graph, **options)
 
-    def compile(self, graph: JobGraph, *, output: str | None, settings: Settings | None, parts: int | None) -> JobGraph:
+    def _as_submitted(self, graph: JobGraph) -> Node:
         sources = dict(zip(reads_of(self._root), graph.sources, strict=True))
 
-        def as_submitted(node: ReadNode) -> ReadNode:
+        def change(node: ReadNode) -> ReadNode:
             source = sources[node]
             given = dataclasses.replace(node.source, urls=source.urls, format=source.format)
-            incremental = source.incremental
-            if incremental and settings:
-                incremental = _without_bare_headers(node, incremental, settings)
-            return replace(node, source=given, incremental=incremental)
+            return replace(node, source=given, incremental=source.incremental)
 
-        root = with_reads(self._root, as_submitted)
-        _refuse_limits(root)
+        return with_reads(self._root, change)
+
+    def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
+        from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
+
+        root = self._as_submitted(graph)
+        refuse_limits(root)
+        refuse_joins(root)
+        conditions = row_conditions(root, settings)
+        reads = iter(reads_of(root))
+        return graph.with_sources(lambda source: _narrowed(source, conditions[next(reads)], settings))
+
+    def compile(self, graph: JobGraph, *, output: str | None, settings: Settings | None, parts: int | None) -> JobGraph:
+        root = self._as_submitted(graph)
+        if settings and graph.is_incremental:
+            root = with_reads(root, lambda node: _without_bare_headers(node, settings))
         format = graph.output_format
         if output is None:
             plan = resolve(root, settings, tolerated=UnreadableSourceError)
@@ -98,28 +109,25 @@ class DeferredPlan:
         return self.compiled.graph
 
 
-def _refuse_limits(root: Node) -> None:
-    """Raise SpecError if a limit may end the reading of new files, whose other rows no later job would load."""
-    streamed = set[Node]()  # The nodes that get the records of new files while those are being read.
-    for node in topological(root):
-        is_new = isinstance(node, ReadNode) and node.incremental is not None
-        if isinstance(node, KeyedNode) or (not is_new and streamed.isdisjoint(node.inputs)):
-            continue
-        streamed.add(node)
-        if isinstance(node, LimitNode):
-            raise SpecError(
-                f"incremental: given together with limit({node.count}), which would record files that are not read in "
-                "full; to try the job, use show() or take()"
-            )
+def _narrowed(source: Source, condition: Expression, settings: Settings) -> Source:
+    incremental = source.incremental
+    names = set(condition.columns)
+    if incremental is None or all(names.isdisjoint(file_columns(file)) for file in incremental.files):
+        return source
+    from jobrunner.dataset.scans.directories import wanted_files  # Lazy, because it imports pyarrow.
+
+    assert isinstance(source.format, FileInputFormat)
+    files = wanted_files(source.format, incremental.files, condition, local_context(settings.input))
+    return replace(source, incremental=replace(incremental, files=files))
 
 
-def _without_bare_headers(node: ReadNode, incremental: IncrementalOptions, settings: Settings) -> IncrementalOptions:
+def _without_bare_headers(node: ReadNode, settings: Settings) -> ReadNode:
     """Read no CSV files if none has a row, since a new table would get only columns of text."""
     format = node.source.format
-    if type(format) is not Csv:
-        return incremental
+    if type(format) is not Csv or node.incremental is None:
+        return node
     from jobrunner.dataset.scans.files import has_rows
 
-    if has_rows(format, incremental.files, settings.input):
-        return incremental
-    return replace(incremental, files=())
+    if has_rows(format, node.incremental.files, settings.input):
+        return node
+    return replace(node, incremental=replace(node.incremental, files=()))

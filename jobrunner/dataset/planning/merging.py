@@ -2,12 +2,11 @@
 
 from collections.abc import Sequence
 
-import pyarrow as pa
-
 from jobrunner.data.columns.types import NO_CATEGORY_ORDER, is_ordered_categorical
 from jobrunner.data.formats.lakehouse.table import MergeRule
-from jobrunner.dataset.plan import CallSite
+from jobrunner.dataset.plan import CallSite, ProjectNode, is_selection
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
+from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.tables.columns import is_condition
 from jobrunner.dataset.tables.keys import is_comparable
 from jobrunner.dataset.tables.merging import ByMergeKey, Decide, NewBatches, NewRecords, Rewrite, Search
@@ -39,14 +38,15 @@ def _step(call: CallSite, step: str) -> CallSite:
     return CallSite(method=f"{call.method}-{step}", arguments=call.arguments, place=call.place)
 
 
-def stored_columns(schema: pa.Schema, rule: MergeRule) -> pa.Schema:
-    """Check the columns of the new rows, and return those that the table stores. Raises SpecError."""
-    named = list(rule.compared_columns())
-    if rule.delete_if is not None:
-        named.append(("delete_if", rule.delete_if))
-    for option, name in named:
-        if name not in schema.names:
-            raise SpecError(f"{option}: found {name!r}, allowed: a column of the new rows: {', '.join(schema.names)}")
+def check_new_columns(plan: ResolvedPlan, rule: MergeRule) -> None:
+    """Raise SpecError unless the new rows can have the columns that the rule names."""
+    schema = plan.schemas.get(plan.root)
+    names = _column_names(plan)
+    for option, name in rule.named_columns():
+        if names is not None and name not in names:
+            raise SpecError(f"{option}: found {name!r}, allowed: a column of the new rows: {', '.join(names)}")
+        if schema is None:
+            continue
         kind = schema.field(name).type
         if option == "delete_if" and not is_condition(kind):
             fix = "compute it with with_columns() and a comparison"
@@ -56,4 +56,15 @@ def stored_columns(schema: pa.Schema, rule: MergeRule) -> pa.Schema:
         if kind.num_fields and not is_comparable(kind):
             allowed = "a column that is not a list, a map or a struct"
             raise SpecError(f"{option}: found {name!r} of type {kind}, allowed: {allowed}")
-    return rule.stored_schema(schema)
+
+
+def _column_names(plan: ResolvedPlan) -> list[str] | None:
+    """Return the columns of the result, if it has a schema or a final `select`."""
+    node = plan.root
+    if node in plan.schemas:
+        return list(plan.schemas[node].names)
+    while is_selection(node):
+        (node,) = node.inputs
+    if isinstance(node, ProjectNode) and not node.projection.keeps_others:
+        return list(node.projection.computed)
+    return None

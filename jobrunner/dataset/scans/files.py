@@ -137,7 +137,7 @@ def _open_listed(
     return _FileScan(urls, format, listing, context, stored)
 
 
-def _directory_type(texts: pa.Array) -> pa.DataType:
+def directory_type(texts: pa.Array) -> pa.DataType:
     """Infer a type that keeps directories apart. Floats would not, once 3.10 joins 3.1."""
     if texts.null_count == len(texts):
         return pa.null()
@@ -211,7 +211,7 @@ class _FileScan(Scan):
         elif isinstance(self._format, Csv) and self._format.infer_types is False:
             kind = pa.string()
         else:
-            kind = self._context.expected.choose_type(name, texts, _directory_type(texts), is_lenient=True)
+            kind = self._context.expected.choose_type(name, texts, directory_type(texts), is_lenient=True)
         try:
             return value_texts.parse_texts(texts, kind)
         except value_texts.TextParseError as error:

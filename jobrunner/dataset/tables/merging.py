@@ -67,7 +67,7 @@ from jobrunner.dataset.tables.exchange import ByHash, Edges, Part, Partitioner, 
 from jobrunner.dataset.tables.joins import HashJoin, ShuffleJoin
 from jobrunner.dataset.tables.keys import Codes, SortKey, comparable, group_starts, is_comparable, sort_order
 from jobrunner.dataset.tables.sorting import sorted_batches
-from jobrunner.engine.functions.context import StoredBatches, task
+from jobrunner.engine.functions.context import StoredBatches, refute, task
 from jobrunner.protocol.values import FOOTPRINT
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.column_types import ColumnType
@@ -147,6 +147,7 @@ class NewRecords(Operator, frozen=True):
                     reader.column(rows, name)
                 deletes = pa.nulls(len(rows))
                 if self.rule.delete_if is not None:
+                    _note_delete_column(self.rule, is_found=any(self.rule.delete_if in row for row in rows))
                     values = [row.pop(self.rule.delete_if, None) for row in rows]
                     deletes = row_values.column_of(values, None, self.rule.delete_if)
                 if known is None:
@@ -173,6 +174,7 @@ class NewBatches(NewRecords, frozen=True):
                     raise Fatal(f"sequence_by: found {self.rule.sequence_by!r}: {NO_CATEGORY_ORDER}")
                 deletes = pa.nulls(len(batch))
                 if self.rule.delete_if is not None:
+                    _note_delete_column(self.rule, is_found=self.rule.delete_if in columns)
                     deletes = columns.pop(self.rule.delete_if, deletes)
                 converted = struct_of(columns, len(batch))
                 if known is not None:
@@ -191,6 +193,15 @@ def _known_columns() -> KnownColumns | None:
 def _sequence_reader(rule: MergeRule) -> FieldReader:
     """Return a reader that fails the job if no row has the sequence column, since they would all silently lose."""
     return FieldReader("sequence_by", [name for name in [rule.sequence_by] if name is not None])
+
+
+def _note_delete_column(rule: MergeRule, *, is_found: bool) -> None:
+    """Warn unless some task finds the column. It is no error, because a night may have no deletions."""
+    warning = f"delete_if: no new row has the field {rule.delete_if!r:.100}, so none was deleted; check its name"
+    if is_found:
+        refute(warning)
+    else:
+        task().warnings.add(warning)
 
 
 def _new_rows(rows: pa.StructArray, deletes: pa.Array, rule: MergeRule) -> pa.RecordBatch:

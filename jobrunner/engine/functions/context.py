@@ -368,7 +368,7 @@ def suspect(message: str, detail: str = "") -> None:
 
 
 def refute(message: str) -> None:
-    """Prevent the failure that `suspect` announces with this message. See protocol/tally.py."""
+    """Prevent the failure that `suspect` announces with this message, or withdraw a warning. See protocol/tally.py."""
     task().refuted.add(message)
 
 

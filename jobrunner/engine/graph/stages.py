@@ -143,6 +143,10 @@ class Stage(msgspec.Struct, frozen=True):
 class LogicalPlan(Protocol):
     """The operations of a dataset, whose stages depend on its files and its output."""
 
+    def with_wanted_files(self, graph: "JobGraph", settings: Settings) -> "JobGraph":
+        """Drop the new files whose directories the filters rule out. Raises SpecError if a load would lose rows."""
+        ...
+
     def compile(
         self, graph: "JobGraph", *, output: str | None, settings: Settings | None, parts: int | None
     ) -> "JobGraph":

@@ -514,3 +514,110 @@ def test_command_resumes_and_says_when_nothing_is_new(site: Site, tmp_path: Path
     assert "1 of 3 tasks can be reused" in finish(start(tmp_path, *run, *SMALL, "--resume", BROKEN=str(broken)))
     assert "no new files" in finish(start(tmp_path, *run, *SMALL, "--resume", BROKEN=str(broken)))
     assert site.numbers() == [1, 2, 3, 4]
+
+
+# --- which files count as loaded -------------------------------------------------------------------------------------
+
+REGION = jr.col("region")
+IN_EU = REGION == "eu"
+NUMBERS = jr.from_arrow(pa.table({"n": [1]}))
+
+
+def deliver_row(site: Site, directory: str, kind: str, **row: Any) -> None:
+    name = f"{directory}/{row['n']}.{kind}"
+    site.put(name, json.dumps(row) if kind == "json" else f"{','.join(row)}\n{','.join(map(str, row.values()))}\n")
+    if kind == "parquet":
+        pq.write_table(pa.Table.from_pylist([row]), f"{site.landing}/{name}")
+
+
+@pytest.mark.parametrize("kind", ["csv", "json", "parquet"])
+def test_ruled_out_partition_waits_for_later_load(site: Site, kind: str) -> None:
+    new = getattr(jr, f"read_{kind}")(site.landing, incremental=True)
+    deliver_row(site, "region=eu", kind, n=1)
+    deliver_row(site, "region=7", kind, n=2)
+    deliver_row(site, "region=8", kind, n=3, other="a column that the table lacks")
+    assert site.write(new.filter(REGION == "7")) == "committed"
+    assert site.write(new.filter(IN_EU)) == "committed"
+    assert site.write(new.filter(IN_EU)) == "nothing new"
+    assert site.numbers() == [1, 2]
+
+
+def recorded(site: Site, dataset: Any) -> list[int]:
+    request = make_request(dataset.to_job(site.lake.format(mode="append")), output=site.lake.name)
+    (block,) = loaded_files.LoadedFiles(1, incremental.with_new_files(request, Settings()).new_files.blocks)
+    return sorted(int(Path(url).stem) for url in block)
+
+
+@pytest.mark.parametrize(
+    ("build", "numbers"),
+    [
+        (lambda new: new.filter(IN_EU).union(new.filter(REGION == "us")), [1, 2]),
+        (lambda new: new.filter(IN_EU).union(new), [1, 2, 3]),
+        (lambda new: new.filter(IN_EU & (jr.col("n") > 5)), [1]),
+        (lambda new: new.filter(IN_EU | (jr.col("n") > 5)), [1, 2, 3]),
+        (lambda new: new.filter(REGION.is_null()), [3]),
+        (lambda new: new.filter(bool).select(area=REGION.str.to_uppercase()).filter(jr.col("area") == "US"), [2]),
+        (lambda new: new.with_columns(region=jr.col("n").cast("string")).filter(IN_EU), [1, 2, 3]),
+        (lambda new: new.map(dict).filter(IN_EU), [1, 2, 3]),
+        (lambda new: new.distinct("n").filter(IN_EU), [1, 2, 3]),
+        (lambda new: new.sort("n").limit(1).filter(IN_EU), [1, 2, 3]),
+        (lambda new: new.distinct().groupby("region").aggregate(n=jr.Count()).filter(IN_EU), [1]),
+        (lambda new: NUMBERS.join(new, on="n", suffix="_new").filter(IN_EU), [1]),
+        (lambda new: NUMBERS.join(new, on="n", how="left").filter(REGION.is_null()), [1, 2, 3]),
+        (lambda new: new.join(new, on="n", how="semi").filter(IN_EU), [1, 2, 3]),
+    ],
+)
+def test_file_is_recorded_unless_every_use_rules_it_out(site: Site, build: Any, numbers: list[int]) -> None:
+    for number, directory in enumerate(["region=eu", "region=us", "other"], 1):
+        deliver_row(site, directory, "json", n=number)
+    assert recorded(site, build(site.source())) == numbers
+
+
+@pytest.mark.parametrize("kind", ["csv", "json", "parquet"])
+def test_own_column_takes_precedence_over_directory(site: Site, kind: str) -> None:
+    deliver_row(site, "day=2/region=us", kind, n=1, region="eu")
+    deliver_row(site, "day=2/region=us", kind, n=2, region="us")
+    deliver_row(site, "day=1/region=us", kind, n=3, region="eu")
+    new = getattr(jr, f"read_{kind}")(site.landing, incremental=True)
+    assert recorded(site, new.filter(IN_EU & (jr.col("day") > 1))) == [1]
+
+
+def test_directory_may_move_behind_link(site: Site, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    landing = Path(site.landing)
+    site.deliver(1)
+    site.load()
+    landing.symlink_to(landing.rename(tmp_path / "second"))
+    site.deliver(2)
+    late = site.stage()
+    landing.unlink()
+    landing.symlink_to((tmp_path / "second").rename(tmp_path / "third"))
+    site.load()
+    with pytest.raises(CommitRefused, match="another job has loaded"):
+        late.publish()
+    landing.unlink()
+    (tmp_path / "third").rename(landing)
+    assert site.load() == "nothing new" and site.numbers() == [1, 2]
+    site.put("2.json", '{"n": 22}')
+    assert site.load() == "committed" and "count as new" in caplog.text
+
+
+def test_join_of_different_incremental_sources_is_refused(site: Site) -> None:
+    paid = site.source("orders*").map(dict).join(site.source("payments*").distinct(), on="n")
+    with pytest.raises(SpecError, match=r"different incremental sources.*read_delta"):
+        site.write(paid)
+
+
+@pytest.mark.parametrize("site", ON_DISK, indirect=True)
+def test_emptied_table_is_reported(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    site.deliver(1)
+    site.load()
+    assert site.load() == "nothing new" and "is empty" not in caplog.text
+    table = site.lake.table()
+    if site.lake.kind == "delta":
+        table.create(site.lake.name, table.schema(), mode="overwrite")
+    else:
+        table.delete()
+    assert site.load() == "nothing new"
+    assert "is empty" in caplog.text and 'mode="overwrite"' in caplog.text
+    site.load("overwrite")
+    assert site.numbers() == [1]

@@ -114,6 +114,12 @@ class MergeRule(msgspec.Struct, frozen=True):
         if self.sequence_by is not None:
             yield "sequence_by", self.sequence_by
 
+    def named_columns(self) -> Iterator[tuple[str, str]]:
+        """Like `compared_columns`, with `delete_if`."""
+        yield from self.compared_columns()
+        if self.delete_if is not None:
+            yield "delete_if", self.delete_if
+
     def stored_schema(self, rows: pa.Schema) -> pa.Schema:
         return pa.schema([field for field in rows if field.name != self.delete_if])
 

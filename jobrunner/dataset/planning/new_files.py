@@ -1,0 +1,141 @@
+"""What a plan allows its incremental sources, and which of their new files it wants.
+
+A load reads exactly the files that it records. So the files that filters rule out are dropped before the plan is
+compiled, by rules that depend neither on the optimizer nor on the columns of those files.
+"""
+
+import operator
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial, reduce
+
+from jobrunner.data.storage.urls import canonical_url
+from jobrunner.dataset.expressions.tree import Column, Expression, conjuncts, substitute
+from jobrunner.dataset.plan import (
+    HIDDEN,
+    AggregateNode,
+    DistinctNode,
+    ExplodeNode,
+    FilterNode,
+    JoinNode,
+    Key,
+    KeyedNode,
+    LimitNode,
+    MapNode,
+    Node,
+    ProjectNode,
+    ReadNode,
+    SampleNode,
+    SortNode,
+    UnionNode,
+    topological,
+)
+from jobrunner.dataset.planning.schemas import resolve
+from jobrunner.protocol.run_options import parse_urls
+from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.structs import Settings
+
+_UNKNOWN = Column(f"{HIDDEN}unknown")  # No directory has it, so it may have any value.
+
+
+def refuse_limits(root: Node) -> None:
+    """Raise SpecError if a limit may end the reading of new files, whose other rows no later job would load."""
+    streamed = set[Node]()  # The nodes that get the records of new files while those are being read.
+    for node in topological(root):
+        is_new = isinstance(node, ReadNode) and node.incremental is not None
+        if isinstance(node, KeyedNode) or (not is_new and streamed.isdisjoint(node.inputs)):
+            continue
+        streamed.add(node)
+        if isinstance(node, LimitNode):
+            raise SpecError(
+                f"incremental: given together with limit({node.count}), which would record files that are not read in "
+                "full; to try the job, use show() or take()"
+            )
+
+
+def refuse_joins(root: Node) -> None:
+    """Raise SpecError for a join of different incremental sources, whose rows meet only if they arrive together."""
+    urls: dict[Node, set[str]] = {}  # Those of the incremental sources that each node depends on.
+    for node in topological(root):
+        sides = [urls[source] for source in node.inputs]
+        urls[node] = set().union(*sides)
+        if isinstance(node, ReadNode) and node.incremental:
+            urls[node].update(map(canonical_url, parse_urls("input", node.source.urls)))
+        if isinstance(node, JoinNode) and all(sides) and sides[0] != sides[1]:
+            raise SpecError(
+                f"join at {node.call.place}: found different incremental sources on its two sides, so rows that arrive "
+                "in different runs would never meet; load the side that arrives earlier into a table first, as in "
+                'orders.write_delta("lake/orders", mode="append"), and join the other with jr.read_delta("lake/orders")'
+            )
+
+
+def row_conditions(root: Node, settings: Settings) -> Mapping[Node, Expression]:
+    """Return for each node a condition that its rows must meet to affect the output, in any of their uses."""
+    conditions: dict[Node, Expression] = {root: _UNKNOWN}
+    for node in reversed(topological(root)):
+        later = conditions[node]
+        if isinstance(node, FilterNode):
+            later = reduce(operator.and_, map(_without_functions, conjuncts(node.condition)), later)
+        for position, source in enumerate(node.inputs):
+            origin_of = partial(_origin, node, position, settings)
+            origins = {name: origin_of(name) for name in later.columns if name != _UNKNOWN.name}
+            condition = substitute(later, origins)
+            if source in conditions:
+                condition = condition | conditions[source]
+            if set(condition.columns) == {_UNKNOWN.name}:
+                condition = _UNKNOWN
+            conditions[source] = condition
+    return conditions
+
+
+def _without_functions(expression: Expression) -> Expression:
+    if expression.functions:
+        return _UNKNOWN
+    return expression
+
+
+def _origin(node: Node, position: int, settings: Settings, name: str) -> Expression:
+    """Return a column of a node in terms of one input, if filtering that input by it changes no other row."""
+    source = None
+    match node:
+        case ProjectNode(projection=projection) if name in projection.computed:
+            return _without_functions(projection.computed[name])
+        case ProjectNode(projection=projection):
+            source = projection.copied_column(name)
+        case FilterNode() | SortNode() | SampleNode() | UnionNode() | MapNode(method="filter"):
+            source = name
+        case DistinctNode(key=Key(fields=(None,))):
+            source = name
+        case ExplodeNode() if name != node.name:
+            source = name
+        case AggregateNode(key=key) | DistinctNode(key=key):
+            source = next((field for field in key.fields if isinstance(field, str) and field == name), None)
+        case JoinNode():
+            source = _joined_column(node, position, settings, name)
+    if source is None:
+        return _UNKNOWN
+    return Column(source)
+
+
+def _joined_column(node: JoinNode, position: int, settings: Settings, name: str) -> str | None:
+    spec = node.spec
+    if name in spec.shared:
+        return name
+    if spec.how == "outer":
+        return None
+    if position == 0:
+        return name
+    for left_field, right_field in zip(spec.left.fields, spec.right.fields, strict=False):
+        if isinstance(left_field, str) and isinstance(right_field, str) and left_field == name:
+            return right_field
+    if spec.how != "inner":
+        return None
+    if spec.suffix is None:
+        return name
+    left = node.inputs[0]
+    with suppress(SpecError, KeyError):  # Without its schema, the left side may have any column.
+        taken = resolve(left, settings).schemas[left].names
+        if name not in taken:
+            bare = name.removesuffix(spec.suffix)
+            return bare if bare in taken else name
+    return None

@@ -1,0 +1,123 @@
+"""The files that a condition rules out by the names of their directories, for a source with or without a schema."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import compress
+from typing import Any, cast
+
+import pyarrow as pa
+from msgspec.structs import replace
+
+from jobrunner.data.columns.arrow import batch_of, text_column
+from jobrunner.data.columns.types import value_type
+from jobrunner.data.formats.column_options import ColumnOptions
+from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, ignore_record, open_range
+from jobrunner.data.formats.lazy_imports import value_texts
+from jobrunner.data.formats.tabular.columnar import ColumnFormat
+from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_of, constant_range, has_bounds
+from jobrunner.data.formats.textual.csv import Csv
+from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.storage.compression import BadCompression
+from jobrunner.data.storage.filesystem import map_urls
+from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.dataset.expressions.errors import ExpressionError
+from jobrunner.dataset.expressions.evaluation import Evaluator
+from jobrunner.dataset.expressions.tree import Expression
+from jobrunner.dataset.scans.factory import may_know_columns
+from jobrunner.dataset.scans.files import directory_type
+from jobrunner.dataset.scans.pruning import may_match
+from jobrunner.support.errors import BadInput
+from jobrunner.support.spec.plan_values import InputFile
+
+
+def wanted_files(
+    format: FileInputFormat, files: Sequence[InputFile], condition: Expression, context: ReadContext
+) -> Sequence[InputFile]:
+    """Return the files that may have a row for which the condition is true. Raises OSError."""
+    columns_of = format.partition_columns
+    if isinstance(format, JsonLines):  # Its reader adds them.
+        columns_of = partial(ColumnOptions.partition_columns, format)
+    names = {name for file in files for name in columns_of(file)}.intersection(condition.columns)
+    texts = {name: text_column([file_columns(file).get(name) for file in files]) for name in names}
+    declared = _declared_types(format, files, context)
+    inferred = {name: directory_type(column) for name, column in texts.items()} | declared
+    as_text = dict.fromkeys(names, pa.string()) | declared
+    # The files that no load wants stay new, and their names alone may suggest a type that the condition cannot take.
+    choices = [inferred, as_text]
+    if not may_know_columns(format) or (isinstance(format, Csv) and format.infer_types is False):
+        choices.reverse()
+    types = next((choice for choice in choices if _accepts(condition, choice)), choices[0])
+    overridden: dict[InputFile, set[str]] = {}
+
+    def ranges_of(name: str, kind: pa.DataType) -> list[ValueRange]:
+        if name in texts and has_bounds(kind):
+            with suppress(value_texts.TextParseError):  # The job reports it.
+                values = bounds_of(value_texts.parse_texts(texts[name], kind))
+                pairs = zip(files, map(constant_range, values), strict=True)
+                return [UNKNOWN if name in overridden.get(file, ()) else known for file, known in pairs]
+        return [UNKNOWN] * len(files)
+
+    def possible_files() -> list[InputFile]:
+        return list(
+            compress(files, may_match([condition], _schema_for(condition, types), ranges_of, blocks=len(files)))
+        )
+
+    others = list(set(files).difference(possible_files()))
+    own_context = replace(context, partitioned=False, skip_record=ignore_record)
+    found = map_urls(partial(_overridden, format, names, own_context), others, urls=[file.url for file in others])
+    overridden.update(zip(others, found, strict=True))
+    # Text must stay text, even if only names of digits are left.
+    kept_types = tuple((name, "string") for name in sorted(names - declared.keys()) if inferred[name] == pa.string())
+    return [replace(file, partition_types=file.partition_types + kept_types) for file in possible_files()]
+
+
+def _declared_types(
+    format: FileInputFormat, files: Sequence[InputFile], context: ReadContext
+) -> dict[str, pa.DataType]:
+    type_names = {name: kind for file in files for name, kind in file.partition_types}
+    if isinstance(format, ColumnOptions):
+        type_names |= format.types
+    types = {name: value_texts.named_type(kind) for name, kind in type_names.items()}
+    if isinstance(format, JsonLines):
+        types |= {field.name: field.type for field in format.table_schema((), context) or ()}
+    return types
+
+
+def _schema_for(condition: Expression, types: Mapping[str, pa.DataType]) -> pa.Schema:
+    return pa.schema({name: value_type(types.get(name, pa.null())) for name in condition.columns})
+
+
+def _accepts(condition: Expression, types: Mapping[str, pa.DataType]) -> bool:
+    columns = {field.name: pa.nulls(0, field.type) for field in _schema_for(condition, types)}
+    try:
+        Evaluator([condition]).evaluate(batch_of(columns, 0))
+    except ExpressionError:
+        return False
+    return True
+
+
+def _overridden(format: FileInputFormat, names: set[str], context: ReadContext, file: InputFile) -> set[str]:
+    """Return the columns for which a file has other values than its path. Those take precedence."""
+    differing = set[str]()
+    if not file.bytes:
+        return differing
+    texts = file_columns(file)
+    if type(format) is JsonLines:
+        format = JsonLines(encoding=format.encoding)
+    elif isinstance(format, Csv):
+        format = replace(format, infer_types=False, types={}, columns=(), _path_column=None)
+    with suppress(BadInput, BadCompression):  # The load that wants the file reports it.
+        if isinstance(format, Csv | ColumnFormat) and (stored := format.table_schema([file], context)) is not None:
+            if names.isdisjoint(stored.names):
+                return differing
+            format = replace(cast(Any, format), columns=sorted(names.intersection(stored.names)))
+        may_have_own = not names.issubset(texts)
+        for records in open_range(format, ByteRange(file, 0, abs(file.bytes), context)):
+            own = {(name, str(row[name])) for row in records if type(row) is dict for name in names if name in row}
+            differing.update(name for name, text in own if text != str(texts.get(name)))
+            may_have_own |= bool(own)
+            # Without this shortcut, every run would read all the files that it does not want.
+            if not may_have_own or differing == names:
+                break
+    return differing
