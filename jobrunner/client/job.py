@@ -446,7 +446,7 @@ class Job(JobDefinition):
 def _check_merge(graph: JobGraph, format: OutputFormat) -> None:
     if graph.recipe or format.merge_rule() is None:  # Only a dataset has a recipe.
         return
-    fix = 'write jr.read_json(...).flat_map(function).to_job(jr.Delta(mode="merge", on=...)), or use write_delta()'
+    fix = f'write jr.read_json(...).flat_map(function).to_job(jr.{type(format).__name__}(mode="merge", on=...))'
     raise SpecError(f"output_format: found mode merge, which only a dataset can plan; {fix}")
 
 

@@ -611,7 +611,15 @@ class Dataset(Generic[T]):
 
     @takes_options(WriteOptions)
     def write_database(
-        self, url: str, table: str, *, mode: "DatabaseMode" = "error", **options: Unpack[WriteOptions]
+        self,
+        url: str,
+        table: str,
+        *,
+        mode: "DatabaseMode" = "error",
+        on: str | Sequence[str] = (),
+        sequence_by: str | None = None,
+        delete_if: str | None = None,
+        **options: Unpack[WriteOptions],
     ) -> "JobResult":
         """Run the job and write the rows to a table in PostgreSQL or SQLite, in one transaction and exactly once.
 
@@ -619,7 +627,8 @@ class Dataset(Generic[T]):
         """
         from jobrunner.data.formats.database.format import Database
 
-        return self.write(table, Database(url, table=table, mode=mode), **options)
+        format = Database(url, table=table, mode=mode, on=on, sequence_by=sequence_by, delete_if=delete_if)
+        return self.write(table, format, **options)
 
     @takes_options(WriteOptions)
     def write_csv(

@@ -61,6 +61,7 @@ NAMES: dict[str, str] = {
     "database.attempt.written": "slot: a part is staged, not yet reported",
     "database.publish.locked": "worker: the transaction holds the job's row, the table is unchanged",
     "database.publish.inserting": "worker: one block of rows is sent",
+    "database.merge.decided": "worker: a temporary table has the best new row of each key, the table is unchanged",
     "database.publish.before": "worker: all rows are inserted, about to commit",
     "database.publish.after": "worker: committed to the database, not yet reported",
     "database.cleanup.settled": "worker: the job's outcome is final, its staging is not yet deleted",

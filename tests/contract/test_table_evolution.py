@@ -322,3 +322,13 @@ def test_imported_files_may_have_new_columns(tmp_path: Path, schema_mode: str) -
     lake.write([new], "overwrite", schema_mode=schema_mode)
     add_file(new)
     assert lake.read() == lake.rows() == [new, new]
+
+
+def test_one_error_names_all_unfit_columns(tmp_path: Path) -> None:
+    lake = Lake("delta", tmp_path)
+    waits = pa.array([1], pa.duration("us"))
+    unfit = jr.from_arrow(pa.table({"a": waits, "id": [1], "b": waits}))
+    for _table in ("new", "existing"):
+        with pytest.raises(jr.SpecError, match=r"'a'.*'b'"):
+            unfit.write_delta(lake.name, mode="append", inline=True)
+        lake.write([{"a": 1, "id": 1}])

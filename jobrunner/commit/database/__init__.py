@@ -10,6 +10,7 @@ Only the submitter creates the staging, which is also the job's sentinel. Once i
 
 committer.py    the steps of a job, and validation
 protocol.py     the transactions that publish or abort a job, and cleanup
+merging.py      the statements of the mode "merge"
 session.py      what the protocol needs from a database; postgresql.py and sqlite.py implement it
 maintenance.py  `recover` and `gc`
 """

@@ -7,7 +7,10 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
+from msgspec.structs import replace
+
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
+from jobrunner.commit.database.merging import key_terms
 from jobrunner.commit.database.protocol import DatabaseJob, commit_of_key, is_created, opened, resolve_table
 from jobrunner.commit.database.session import OWN_PREFIX
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
@@ -56,18 +59,21 @@ class DatabaseCommitter(OutputCommitter):
         if request.is_trial:  # It must not change a table, even one that appears while it runs.
             mode = "error"
         table = resolve_table(address, table)
+        target = DatabaseTarget(address=address, table=table, mode=mode, merge=format.merge_rule())
         columns = None
         if is_created(address):
             with opened(address, table, f"write to {table}") as session:
                 session.check_replication()
                 columns = session.columns()
                 if columns is not None:
-                    session.check_writable(deletes=mode == "overwrite")
+                    session.check_writable(target)
+                    if target.merge is not None:
+                        key_terms(session, target.merge)
         if columns is not None and request.is_trial:
             raise SpecError(f"limit: {table} exists in {address}, and a trial must not change it; choose another table")
         if columns is not None and mode == "error":
-            raise SpecError(f"output: {table} exists in {address}; set mode to append or overwrite")
-        target = DatabaseTarget(address=address, table=table, mode=mode, columns=columns)
+            raise SpecError(f"output: {table} exists in {address}; set mode to append, merge or overwrite")
+        target = replace(target, columns=columns)
         return OutputTarget(cls.locate(request), "database", format=format.bound_to(target))
 
     @classmethod

@@ -14,11 +14,20 @@ from typing import Any
 
 import psycopg
 
-from jobrunner.commit.database.session import CREATE_JOBS, JOBS, OWN_PREFIX, DatabaseSession, Send, definition, names
+from jobrunner.commit.database.session import (
+    CREATE_JOBS,
+    JOBS,
+    OWN_PREFIX,
+    DatabaseSession,
+    MergeSteps,
+    Send,
+    definition,
+    names,
+)
 from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.data.formats.database import postgresql
-from jobrunner.data.formats.database.address import DatabaseAddress, DatabaseError, TableName
-from jobrunner.data.formats.database.writing.parts import RowBlock, TargetColumn, read_blocks
+from jobrunner.data.formats.database.address import DatabaseAddress, DatabaseError, TableName, quoted
+from jobrunner.data.formats.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn, read_blocks
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
@@ -53,8 +62,15 @@ FROM step JOIN pg_attribute USING (attnum) JOIN pg_type base ON base.oid = type 
 WHERE attrelid = to_regclass($1) ORDER BY attnum, depth DESC"""
 _ABILITIES = """
 SELECT relkind IN ('r', 'p'), row_security_active(oid), has_any_column_privilege(oid, 'INSERT'),
-    has_table_privilege(oid, 'DELETE')
+    has_table_privilege(oid, 'DELETE'),
+    has_any_column_privilege(oid, 'SELECT') AND has_table_privilege(oid, 'UPDATE')
+        AND has_database_privilege(current_database(), 'TEMPORARY')
 FROM pg_class WHERE oid = to_regclass($1)"""
+_UNIQUE_INDEXES = """
+SELECT array_agg(attname::text)
+FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1])
+WHERE indrelid = to_regclass($1) AND indisunique AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+GROUP BY indexrelid"""
 # A DELETE also reaches partitions and the tables that inherit.
 _FAMILY = """
 WITH RECURSIVE family AS (
@@ -86,6 +102,9 @@ WHERE datname = current_database() AND usename = session_user AND application_na
 
 
 class PostgresSession(DatabaseSession):
+    temporary = TableName("pg_temp", f"{OWN_PREFIX}rows")
+    row_id = "ctid"
+
     def __init__(self, address: DatabaseAddress, table: TableName, *, wait_s: float) -> None:
         super().__init__(table)
         self._wait_s = wait_s
@@ -156,15 +175,18 @@ class PostgresSession(DatabaseSession):
             return None
         return tuple(TargetColumn(*row) for row in self.execute(_COLUMNS, self.table.sql))
 
-    def check_writable(self, *, deletes: bool) -> None:
-        [(is_table, has_policies, may_insert, may_delete)] = self.execute(_ABILITIES, self.table.sql)
+    def check_writable(self, target: DatabaseTarget) -> None:
+        deletes = target.mode == "overwrite"
+        [(is_table, has_policies, may_insert, may_delete, may_merge)] = self.execute(_ABILITIES, self.table.sql)
         if not is_table:
             raise SpecError(f"{self.table} is a view or another kind of relation; name a table")
         if has_policies:
             raise SpecError(f"{self.table} has row-level security, which COPY lacks; use a role that bypasses it")
         if not may_insert:
             raise SpecError(f"the role lacks the privilege INSERT on {self.table}")
-        if deletes and not may_delete:
+        if target.merge and not may_merge:
+            raise SpecError(f"a merge needs the privileges SELECT and UPDATE on {self.table}, and TEMPORARY")
+        if (deletes or (target.merge and target.merge.delete_if)) and not may_delete:
             raise SpecError(f"the role lacks the privilege DELETE on {self.table}")
         if deletes and (others := self.execute(_CASCADING, self.table.sql)):
             raise self.cascade_error(others[0][0])
@@ -203,22 +225,22 @@ class PostgresSession(DatabaseSession):
         self.run(f"LOCK TABLE {self.table.sql} IN {mode} MODE")
         return self.columns()
 
-    def create(self, columns: Sequence[TargetColumn]) -> None:
+    def create(self, columns: Sequence[TargetColumn], *, key: Sequence[str]) -> None:
         self.check_replication()
         try:
-            self.run(f"CREATE TABLE {self.table.sql} ({definition(columns)})")
+            self.run(f"CREATE TABLE {self.table.sql} ({definition(columns, key)})")
         except _LOST_RACE as error:
             raise DatabaseError(f"cannot create {self.table}: its name is in use", is_transient=True) from error
-        # Otherwise a table without a key refuses DELETE once it is published.
-        self.execute("ALTER TABLE {table} REPLICA IDENTITY FULL")
+        if not key:  # Otherwise the table refuses DELETE once it is published.
+            self.execute("ALTER TABLE {table} REPLICA IDENTITY FULL")
 
     def has_rows(self) -> bool:
         [(may_select,)] = self.execute("SELECT has_any_column_privilege($1, 'SELECT')", self.table.sql)
         return bool(may_select) and super().has_rows()
 
-    def insert(self, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None:
+    def insert(self, table: TableName, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None:
         # One statement, because foreign keys and triggers act at the end of each.
-        statement = f"COPY {self.table.sql} ({names(columns)}) FROM STDIN (FORMAT csv)"
+        statement = f"COPY {table.sql} ({names(columns)}) FROM STDIN (FORMAT csv)"
         with contextlib.closing(_ByteSpool()) as spool:
             for block in blocks:
                 block.write_to(spool.write)
@@ -226,6 +248,31 @@ class PostgresSession(DatabaseSession):
                 for block in read_blocks(spool.drain()):
                     copy.write(block.data)
                     failpoint("database.publish.inserting")
+
+    def unique_indexes(self) -> list[dict[str, str]]:
+        return [{name: quoted(name) for name in key} for (key,) in self.execute(_UNIQUE_INDEXES, self.table.sql)]
+
+    def sort_term(self, value: str, type: str) -> str:
+        if type.startswith(("real", "double precision", "numeric")):
+            return f"nullif({value}, 'NaN')"
+        if type.startswith(("text", "character", "bpchar", "citext")):
+            return f'({value}::text COLLATE "C")'
+        return value
+
+    def difference(self, these: Sequence[str], those: Sequence[str]) -> str:
+        # This operator compares the stored bytes, so it also takes types without equality, such as json.
+        return f"(ROW({', '.join(these)})::record *<> ROW({', '.join(those)})::record)"
+
+    def change(self, statements: MergeSteps[str]) -> MergeSteps[int]:
+        # One statement, because foreign keys are checked at the end of each. A step runs when its rows are counted.
+        steps = []
+        counts = []
+        for number, statement in enumerate(statements):
+            query = f"{statement} RETURNING 1" if statement else "SELECT LIMIT 0"
+            steps.append(f"step_{number} AS ({query})")
+            counts.append(f"(SELECT count(*) FROM step_{number})")
+        [row] = self.run(f"WITH {', '.join(steps)} SELECT {', '.join(counts)}")
+        return MergeSteps(*row)
 
     def end_stalled(self) -> None:
         """Roll back the transactions of paused processes that work on this table."""

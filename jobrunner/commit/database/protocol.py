@@ -17,7 +17,9 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, TypeVar, cast
 
 import msgspec
+from msgspec.structs import replace
 
+from jobrunner.commit.database.merging import SqlMerge
 from jobrunner.commit.database.session import DatabaseSession, StagingArea
 from jobrunner.data.formats.database.address import EXTRAS, DatabaseAddress, DatabaseError, TableName, database_errors
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn, read_blocks
@@ -216,10 +218,10 @@ class DatabaseJob:
                         raise self._refusal(f"job {self.job} was aborted, and nothing was published")
                     return self._own_commit(session)
                 failpoint("database.publish.locked")
-                self._write(session, target, winners, commit)
+                written = self._write(session, target, winners, commit)
                 failpoint("database.publish.before")
             failpoint("database.publish.after")
-            return commit
+            return written
 
         try:
             return self.retrying("write to", run)
@@ -235,7 +237,7 @@ class DatabaseJob:
 
     def _write(
         self, session: DatabaseSession, target: DatabaseTarget, winners: Sequence[Winner], commit: Commit
-    ) -> None:
+    ) -> Commit:
         parts = [winner for winner in winners if winner.files]
         staging = session.staging(self.job)
         # PostgreSQL empties an unlogged table when it recovers from a crash, so a sealed part may be gone.
@@ -247,19 +249,30 @@ class DatabaseJob:
         columns = self._columns_of(staging, with_rows or parts)
         # Lock before reading the columns, so that ALTER TABLE cannot slip in between the check and the insert. An
         # overwrite also excludes writers: its DELETE would miss their uncommitted rows, and the table would keep both.
-        found = session.lock(excludes_writers=target.mode == "overwrite")
+        # So does a merge, which must not take a key for missing that another transaction is inserting.
+        found = session.lock(excludes_writers=target.mode in ("overwrite", "merge"))
+        stored = [column for column in columns if target.stores(column.name)]
         self._record(session, commit, is_new_table=found is None)
         if found is None:
-            self._create(session, target, columns)
+            self._create(session, target, stored)
         else:
-            self._check_table(target, columns, found)
-            session.check_writable(deletes=target.mode == "overwrite")
+            self._check_table(target, stored, found)
+            session.check_writable(target)
             if target.mode == "overwrite":
                 session.execute("DELETE FROM {table}")  # After TRUNCATE, older snapshots would see an empty table.
                 if session.has_rows():
                     raise self._refusal("a trigger or a rule has kept rows from DELETE; append, or disable it")
-        if with_rows:
-            session.insert(columns, (block for winner in with_rows for block in self._blocks(staging, winner, columns)))
+        if not with_rows:
+            return commit
+        blocks = (block for winner in with_rows for block in self._blocks(staging, winner, columns))
+        if target.merge is None:
+            session.insert(self.table, columns, blocks)
+            return commit
+        rows = SqlMerge(session, target.merge, columns).apply(blocks)
+        report = replace(commit.report, rows_inserted=rows.insert, rows_updated=rows.update, rows_deleted=rows.delete)
+        merged = replace(commit, report=report)
+        session.execute("UPDATE {jobs} SET record = $2 WHERE job = $1", self.job, msgspec.json.encode(merged).decode())
+        return merged
 
     def _record(self, session: DatabaseSession, commit: Commit, *, is_new_table: bool) -> None:
         """Store the commit in the job's row. The unique index excludes a concurrent job with the same key."""
@@ -279,7 +292,7 @@ class DatabaseJob:
         if not columns:
             fix = "create the table first, or give the dataset a schema"
             raise self._refusal(f"the job has no rows, so the columns of the new table are unknown; {fix}")
-        session.create(columns)
+        session.create(columns, key=target.merge.on if target.merge else ())
 
     def _check_table(
         self, target: DatabaseTarget, written: Sequence[TargetColumn], found: Sequence[TargetColumn]

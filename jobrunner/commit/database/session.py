@@ -3,17 +3,18 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
 from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.data.formats.database.address import TableName, quoted
-from jobrunner.data.formats.database.writing.parts import RowBlock, TargetColumn
+from jobrunner.data.formats.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
 
 JOBS = "_jobrunner_jobs"
 OWN_PREFIX = "_jobrunner_"
 
+T = TypeVar("T")
 Send = Callable[[Callable[[], object]], object]  # Runs a request of a part, with the caller's retries and errors.
 
 CREATE_JOBS = """
@@ -26,6 +27,14 @@ CREATE TABLE IF NOT EXISTS {jobs} (
     record text,
     UNIQUE (table_name, job_key)
 )"""
+
+
+class MergeSteps(NamedTuple, Generic[T]):
+    """The statements of a merge, or their numbers of rows. Each step may free unique values for the next."""
+
+    delete: T
+    update: T
+    insert: T
 
 
 class StagingArea(Protocol):
@@ -55,6 +64,9 @@ class StagingArea(Protocol):
 class DatabaseSession(ABC):
     """A connection for the work on one table. It waits for a lock for a limited time."""
 
+    temporary: ClassVar[TableName]  # A name for a table that only this connection sees.
+    row_id: ClassVar[str]  # The hidden column that identifies a row of that table.
+
     def __init__(self, table: TableName) -> None:
         self.table = table
 
@@ -64,6 +76,10 @@ class DatabaseSession(ABC):
     @abstractmethod
     def execute(self, template: str, *values: object) -> list[tuple[Any, ...]]:
         """Run a statement and return its rows. It may have `{table}`, `{jobs}`, and parameters such as `$1`."""
+
+    @abstractmethod
+    def run(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
+        """Like `execute`, for a statement in the database's own syntax."""
 
     def statement(self, template: str) -> str:
         return template.format(table=self.table.sql, jobs=TableName(self.table.schema, JOBS).sql)
@@ -93,8 +109,8 @@ class DatabaseSession(ABC):
         """Return the table's columns, or None if it does not exist."""
 
     @abstractmethod
-    def check_writable(self, *, deletes: bool) -> None:
-        """Raise SpecError unless rows can be added to the existing table, and deleted without changing other tables."""
+    def check_writable(self, target: DatabaseTarget) -> None:
+        """Raise SpecError unless the existing table allows the mode. An overwrite must not change other tables."""
 
     @abstractmethod
     def check_replication(self) -> None:
@@ -108,10 +124,26 @@ class DatabaseSession(ABC):
         """
 
     @abstractmethod
-    def create(self, columns: Sequence[TargetColumn]) -> None: ...
+    def create(self, columns: Sequence[TargetColumn], *, key: Sequence[str]) -> None: ...
 
     @abstractmethod
-    def insert(self, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None: ...
+    def insert(self, table: TableName, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None: ...
+
+    @abstractmethod
+    def unique_indexes(self) -> list[dict[str, str]]:
+        """Return the columns of each unique index on all rows, with the SQL by which the index compares them."""
+
+    @abstractmethod
+    def sort_term(self, value: str, type: str) -> str:
+        """Return SQL that orders the values of a column of this type as a dataset does, with null for NaN."""
+
+    @abstractmethod
+    def difference(self, these: Sequence[str], those: Sequence[str]) -> str:
+        """Return the condition that two lists of values are not identical, whatever their collations."""
+
+    @abstractmethod
+    def change(self, statements: MergeSteps[str]) -> MergeSteps[int]:
+        """Run the statements that are not empty, and count their rows. Foreign keys are not checked in between."""
 
     def has_rows(self) -> bool:
         """Return True if the table has a row that this role can see."""
@@ -122,8 +154,11 @@ class DatabaseSession(ABC):
         return SpecError(f"{self.table} cannot be overwritten, because {reason}; append, or change its ON DELETE")
 
 
-def definition(columns: Sequence[TargetColumn]) -> str:
-    return ", ".join(f"{quoted(column.name)} {column.type}" for column in columns)
+def definition(columns: Sequence[TargetColumn], key: Sequence[str]) -> str:
+    parts = [f"{quoted(column.name)} {column.type}" for column in columns]
+    if key:
+        parts.append(f"PRIMARY KEY ({', '.join(map(quoted, key))})")
+    return ", ".join(parts)
 
 
 def names(columns: Sequence[TargetColumn]) -> str:

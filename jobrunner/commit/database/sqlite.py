@@ -5,15 +5,26 @@ import errno
 import os
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime
+from decimal import Decimal
 from typing import Any, cast
 
 import msgspec
 
-from jobrunner.commit.database.session import CREATE_JOBS, JOBS, DatabaseSession, Send, definition, names
+from jobrunner.commit.database.session import (
+    CREATE_JOBS,
+    JOBS,
+    OWN_PREFIX,
+    DatabaseSession,
+    MergeSteps,
+    Send,
+    definition,
+    names,
+)
 from jobrunner.commit.directory.disk import PosixDisk, WritableFile
 from jobrunner.data.formats.database import sqlite
-from jobrunner.data.formats.database.address import DatabaseAddress, TableName
-from jobrunner.data.formats.database.writing.parts import RowBlock, TargetColumn
+from jobrunner.data.formats.database.address import DatabaseAddress, TableName, quoted
+from jobrunner.data.formats.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn
 from jobrunner.data.storage.filesystem import is_directory
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
@@ -26,21 +37,32 @@ _CASCADING = """
 SELECT other.name FROM sqlite_master AS other, pragma_foreign_key_list(other.name) AS key
 WHERE other.type = 'table' AND key."table" = $1 COLLATE NOCASE AND other.name <> $1 COLLATE NOCASE
     AND key.on_delete NOT IN ('NO ACTION', 'RESTRICT')"""
+_CASCADING_WITHIN = """
+SELECT 1 FROM pragma_foreign_key_list($1) WHERE "table" = $1 COLLATE NOCASE AND on_delete = 'CASCADE'"""
 
 
 class SqliteSession(DatabaseSession):
+    temporary = TableName("temp", f"{OWN_PREFIX}rows")
+    row_id = "_rowid_"
+
     def __init__(self, address: DatabaseAddress, table: TableName, *, wait_s: float, may_create: bool) -> None:
         super().__init__(table)
         self._address = address
         self._connection = sqlite.connect(address, mode="rwc" if may_create else "rw")
         self._connection.execute(f"PRAGMA busy_timeout = {round(wait_s * 1000)}")
         self._connection.execute("PRAGMA foreign_keys = ON")
+        self._connection.create_collation("jobrunner_decimal", _compare_decimals)
+        self._connection.create_function("jobrunner_time", 1, _sortable_time, deterministic=True)
+        self._connection.text_factory = lambda data: data.decode(errors="backslashreplace")  # A key may be bytes.
 
     def close(self) -> None:
         self._connection.close()
 
     def execute(self, template: str, *values: object) -> list[tuple[Any, ...]]:
-        return self._connection.execute(self.statement(template.replace("$", "?")), values).fetchall()
+        return self.run(self.statement(template.replace("$", "?")), *values)
+
+    def run(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
+        return self._connection.execute(statement, values).fetchall()
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
@@ -71,7 +93,8 @@ class SqliteSession(DatabaseSession):
             )
         return tuple(columns) or None
 
-    def check_writable(self, *, deletes: bool) -> None:
+    def check_writable(self, target: DatabaseTarget) -> None:
+        deletes = target.mode == "overwrite"
         if self.execute(_KIND, self.table.name) == [("view",)]:
             raise SpecError(f"{self.table} is a view; name a table")
         if deletes and (others := self.execute(_CASCADING, self.table.name)):
@@ -83,14 +106,53 @@ class SqliteSession(DatabaseSession):
     def lock(self, *, excludes_writers: bool) -> tuple[TargetColumn, ...] | None:
         return self.columns()  # The transaction has locked the whole file.
 
-    def create(self, columns: Sequence[TargetColumn]) -> None:
-        self._connection.execute(f"CREATE TABLE {self.table.sql} ({definition(columns)})")
+    def create(self, columns: Sequence[TargetColumn], *, key: Sequence[str]) -> None:
+        self._connection.execute(f"CREATE TABLE {self.table.sql} ({definition(columns, key)})")
 
-    def insert(self, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None:
-        statement = f"INSERT INTO {self.table.sql} ({names(columns)}) VALUES ({', '.join('?' * len(columns))})"
+    def insert(self, table: TableName, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None:
+        statement = f"INSERT INTO {table.sql} ({names(columns)}) VALUES ({', '.join('?' * len(columns))})"
         for block in blocks:
             self._connection.executemany(statement, zip(*msgspec.msgpack.decode(block.data), strict=True))
             failpoint("database.publish.inserting")
+
+    def unique_indexes(self) -> list[dict[str, str]]:
+        indexes = []
+        table = self.table.name
+        for (index,) in self.execute('SELECT name FROM pragma_index_list($1) WHERE "unique" AND NOT partial', table):
+            key = self.execute("SELECT coalesce(name, ''), coll FROM pragma_index_xinfo($1) WHERE key", index)
+            indexes.append({name: f"{quoted(name)} COLLATE {quoted(collation)}" for name, collation in key})
+        primary = self.execute("SELECT name FROM pragma_table_info($1) WHERE pk", table)  # An integer has no index.
+        return [*indexes, {name: quoted(name) for (name,) in primary}]
+
+    def sort_term(self, value: str, type: str) -> str:
+        if type.upper().startswith("DECIMAL TEXT"):
+            return f"{value} COLLATE jobrunner_decimal"
+        if type.upper().startswith(("TIMESTAMP", "DATETIME")):
+            return f"jobrunner_time({value})"
+        return f"{value} COLLATE BINARY"
+
+    def difference(self, these: Sequence[str], those: Sequence[str]) -> str:
+        exact = [f"{value} COLLATE BINARY" for value in these]
+        return f"(({', '.join(exact)}) IS NOT ({', '.join(those)}))"
+
+    def change(self, statements: MergeSteps[str]) -> MergeSteps[int]:
+        order = list(statements)
+        if self.execute(_CASCADING_WITHIN, self.table.name):  # A row must leave its parent before that is deleted.
+            order = [statements.update, statements.delete, statements.insert]
+        counts = {statement: self._connection.execute(statement).rowcount for statement in order if statement}
+        return MergeSteps(*(counts.get(statement, 0) for statement in statements))
+
+
+def _compare_decimals(one: str, other: str) -> int:
+    return int(Decimal(one).compare(Decimal(other)))
+
+
+def _sortable_time(value: Any) -> Any:
+    """Give all forms of ISO 8601 one spelling, since other programs write a T or an offset."""
+    with contextlib.suppress(TypeError, ValueError):
+        time = datetime.fromisoformat(value)
+        return time.replace(tzinfo=time.tzinfo or UTC).astimezone(UTC).isoformat(timespec="microseconds")
+    return value
 
 
 class DirectoryStaging:

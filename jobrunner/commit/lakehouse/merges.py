@@ -13,8 +13,9 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.lakehouse.formats import load_snapshot
-from jobrunner.data.formats.lakehouse.table import Footprint, LakehouseTarget, MergeRule, TableSnapshot, table_errors
+from jobrunner.data.formats.lakehouse.table import Footprint, LakehouseTarget, TableSnapshot, table_errors
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CorruptData, SpecError
 

@@ -39,7 +39,7 @@ from jobrunner.support.spec.column_types import ColumnType, encode_schema, merge
 from jobrunner.support.spec.plan_values import InputFile, OutputPlan
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.table import MergeRule
+    from jobrunner.data.formats.merge_rule import MergeRule
     from jobrunner.data.formats.values.known_columns import KnownColumns
 
 CHUNK_PAIRS = 4_096

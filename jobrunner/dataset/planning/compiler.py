@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from jobrunner.data.formats.outputs import OutputFormat
-from jobrunner.data.formats.registry import output_format
+from jobrunner.data.formats.registry import is_database, output_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.plan import (
@@ -59,13 +59,15 @@ def compile_plan(
     schema = None
     if sink == "rows":
         schema = plan.schemas.get(plan.root)
-    rule = output_format(format).merge_rule()
-    if rule is None:
-        branches = _in_parts(compiler, parts, is_collected=is_collected)
-    else:
+    format = output_format(format)
+    rule = format.merge_rule()
+    if rule is not None:
         from jobrunner.dataset.planning.merging import check_new_columns, merged  # Lazy: it imports pyarrow.
 
-        check_new_columns(plan, rule)
+        check_new_columns(plan, rule, must_be_known=is_database(format))
+    if rule is None or is_database(format):  # A database merges the rows itself.
+        branches = _in_parts(compiler, parts, is_collected=is_collected)
+    else:
         if schema is not None:
             schema = rule.stored_schema(schema)
         branches = [merged(stages, compiler.final_branches(needs_order=False), rule, place=plan.root.call.place)]

@@ -64,7 +64,9 @@ def with_destination_types(root: Node, url: str, table: OutputFormat, settings: 
     if not has_files or not isinstance(table, LakehouseFormat | Database):
         return root
     types = _database_types(url, table) if isinstance(table, Database) else _lakehouse_types(url, table)
-    sequence_by = getattr(table, "sequence_by", None) or ""
+    if table.delete_if is not None:  # It is empty on a night without deletions.
+        types[table.delete_if] = pa.bool_()
+    sequence_by = table.sequence_by or ""
     sequences = _sequence_columns(root, sequence_by, is_text=sequence_by in types and types[sequence_by] == pa.string())
     targets = carried_columns(root, types)
     named = _named_columns(root, settings)
@@ -96,8 +98,6 @@ def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]
     with table_errors("write to", address):
         if table.schema_mode != "overwrite" and (snapshot := planned_snapshot(address)) is not None:
             types = {field.name: field.type for field in snapshot.layout("append").schema}
-    if table.delete_if is not None:  # It is empty on a night without deletions.
-        types[table.delete_if] = pa.bool_()
     return types
 
 

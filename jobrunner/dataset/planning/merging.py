@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from jobrunner.data.columns.types import NO_CATEGORY_ORDER, is_ordered_categorical
-from jobrunner.data.formats.lakehouse.table import MergeRule
+from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.dataset.plan import CallSite, ProjectNode, is_selection
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.schemas import ResolvedPlan
@@ -38,10 +38,15 @@ def _step(call: CallSite, step: str) -> CallSite:
     return CallSite(method=f"{call.method}-{step}", arguments=call.arguments, place=call.place)
 
 
-def check_new_columns(plan: ResolvedPlan, rule: MergeRule) -> None:
+def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, must_be_known: bool) -> None:
     """Raise SpecError unless the new rows can have the columns that the rule names."""
     schema = plan.schemas.get(plan.root)
     names = _column_names(plan)
+    if names is None and must_be_known:
+        raise SpecError(
+            "mode: found merge for rows without a schema, so the columns to set would depend on the data; end the "
+            "dataset with select(), or give it a schema"
+        )
     for option, name in rule.named_columns():
         if names is not None and name not in names:
             raise SpecError(f"{option}: found {name!r}, allowed: a column of the new rows: {', '.join(names)}")

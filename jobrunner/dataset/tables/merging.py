@@ -44,7 +44,8 @@ from jobrunner.data.formats.lakehouse.merging import (
     united,
 )
 from jobrunner.data.formats.lakehouse.scan import SnapshotScan, read_scan, without_rows
-from jobrunner.data.formats.lakehouse.table import Footprint, Interval, KeyRanges, MergeRule
+from jobrunner.data.formats.lakehouse.table import Footprint, Interval, KeyRanges
+from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.formats.tabular.value_ranges import bounds_of
 from jobrunner.data.formats.values.known_columns import KnownColumns

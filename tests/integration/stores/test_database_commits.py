@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
+import pyarrow as pa
 import pytest
 
 import jobrunner as jr
@@ -27,7 +28,8 @@ from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES
 from tests.support.clusters.crash_faults import Faults, process_state, worker_of
 from tests.support.clusters.testbed import Testbed
-from tests.support.stores.databases import Db, new_database, prepare, run_job, stage
+from tests.support.commits.commit_fixtures import run_attempt
+from tests.support.stores.databases import Db, LineCommitter, new_database, prepare, run_job, stage
 from tests.support.stores.postgres import Postgres, postgres
 
 PUBLISHING = [name for name in NAMES if name.startswith("database.publish.")]
@@ -100,6 +102,25 @@ def test_killed_publisher_is_finished_by_another(db: Db, point: str) -> None:
     assert Committer(plan).publish(winners).rows_inserted == 2
     Committer(plan).clean_up()
     assert db.lines() == whole(1) + whole(2) and db.leftovers() == []
+
+
+def test_merge_survives_a_kill_at_each_step(db: Db) -> None:
+    before = [(1, "old"), (2, "old")]
+    db.run("CREATE TABLE t (id bigint PRIMARY KEY, note text)", "INSERT INTO t VALUES (1, 'old'), (2, 'old')")
+    plan = db.plan(1, "merge", on="id", delete_if="gone")
+    Committer(plan).write_sentinel()
+    batch = pa.record_batch({"id": [1, 2, 3], "note": ["new"] * 3, "gone": [True, False, None]})
+    winners = Winners([run_attempt(LineCommitter(plan, batch), 0)], {})
+    for point in [*LOCKING, "database.merge.decided", "database.publish.after"]:
+        assert db.run("SELECT * FROM t ORDER BY id") == before
+        with paused(point, plan, winners):
+            pass
+    assert db.run("SELECT * FROM t ORDER BY id") == [(2, "new"), (3, "new")]
+    db.run("UPDATE t SET note = 'later'")
+    report = Committer(plan).publish(winners)
+    Committer(plan).clean_up()
+    assert (report.rows_inserted, report.rows_updated, report.rows_deleted) == (1, 1, 1)
+    assert db.run("SELECT note FROM t") == [("later",)] * 2 and db.leftovers() == []
 
 
 @only_postgresql

@@ -347,7 +347,7 @@ def test_bad_requests_are_refused_before_any_work(db: Db) -> None:
 
     for message, attempt in {
         "exists in .*; set mode": lambda: write(db, [{"n": 1}], "error"),
-        "mode 'merge'": lambda: write(db, [{"n": 1}], "merge"),
+        "mode 'upsert'": lambda: write(db, [{"n": 1}], "upsert"),
         "'x'.* no such column, only n, m": lambda: write_table(db, pa.table({"n": [1], "x": [1]})),
         "lack the field 'n'": lambda: write_table(db, pa.table({"m": [1]})),
         "'n': found string": lambda: write_table(db, pa.table({"n": ["1"]})),

@@ -79,9 +79,12 @@ class Db:
     def location(self) -> OutputLocation:
         return open_location(self.url)
 
-    def plan(self, number: int = 1, mode: Any = "error", *, table: str = "t", key: str = "") -> CommitPlan:
+    def plan(
+        self, number: int = 1, mode: Any = "error", *, table: str = "t", key: str = "", **merge: Any
+    ) -> CommitPlan:
         """Validate a job as a submitter does. Its waits are short."""
-        target = DatabaseCommitter.validate(OutputRequest(table, "error", format=Database(self.url, mode=mode)))
+        format = Database(self.url, mode=mode, **merge)
+        target = DatabaseCommitter.validate(OutputRequest(table, "error", format=format))
         plan = make_plan(number, target.url, commit=target.commit, format=target.format, key=key)
         return msgspec.structs.replace(plan, output_settings=OutputSection(publish_attempts_max=6, retry_ms=25))
 
@@ -118,7 +121,11 @@ class DatabaseOutput(Output):
 
 
 class LineCommitter(DatabaseCommitter):
-    """The committer, with attempts that convert lines of text to rows."""
+    """The committer, with attempts that convert lines of text to rows, or write `batch` instead."""
+
+    def __init__(self, plan: CommitPlan, batch: pa.RecordBatch | None = None) -> None:
+        super().__init__(plan)
+        self._batch = batch
 
     @property
     def paths(self) -> SimpleNamespace:
@@ -131,10 +138,10 @@ class LineCommitter(DatabaseCommitter):
         return files
 
     def _write(self, file: OutputWriter, text: bytes, records: int) -> None:
-        batch = pa.record_batch({"line": text.decode().splitlines()})
+        batch = self._batch or pa.record_batch({"line": text.decode().splitlines()})
         with writing_rows(self._plan.output, file, batch.schema) as writer:
             writer.write_batch(batch)
-        file.records += records
+        file.records += len(batch)
 
 
 def stage(plan: CommitPlan, partition: int) -> Winner:

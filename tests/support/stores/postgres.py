@@ -99,9 +99,9 @@ class Postgres:
 
 
 @contextmanager
-def postgres(*, fsync: bool = False, wal_level: str = "replica") -> Iterator[Postgres]:
-    """Run a new server, or skip the test if PostgreSQL is not installed."""
-    initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+def postgres(*, fsync: bool = False, wal_level: str = "replica", path: str | None = None) -> Iterator[Postgres]:
+    """Run a new server, or skip the test if PostgreSQL is not installed. `path` is searched instead of PATH."""
+    initdb = shutil.which("initdb", path=path) or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
     if initdb is None:
         pytest.skip("PostgreSQL is not installed")
     programs = Path(initdb).resolve().parent

@@ -22,6 +22,7 @@ from jobrunner.data.formats.database.address import (
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget, Mode
 from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.outputs import OutputFormat, RowWriter
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
@@ -40,8 +41,12 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
     partition_on: For input, a column of numbers, dates or times. Each task reads one range of its values, in its own
                   transaction. By default, a single task reads all rows.
     columns:      For input, the columns to read. The default is all of them.
-    mode:         For output to a table that exists: "error", "append", or "overwrite", which replaces its rows and
-                  keeps its definition. A table that does not exist is created with the types of the rows.
+    mode:         For output to a table that exists: "error", "append", "overwrite", which replaces its rows and keeps
+                  its definition, or "merge". A table that does not exist is created with the types of the rows.
+    on:           For "merge", the columns of a unique index, or the primary key of a new table. A dataset with a schema
+                  or a final `select` sets its columns in the rows with the same key, and inserts the other rows.
+    sequence_by:  For "merge", the column whose greatest value wins, as for `Delta`.
+    delete_if:    For "merge", a boolean column that marks the rows to delete, as for `Delta`.
 
     On input, a record is a row as a dict. On output, the job's rows become visible in one transaction, exactly once.
     Their fields go to the columns of the same names, and a value that would be rounded fails the job. Raises SpecError.
@@ -53,6 +58,9 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
     partition_on: str | None = None
     columns: tuple[str, ...] = ()
     mode: Mode = "error"
+    on: Sequence[str] = ()
+    sequence_by: str | None = None
+    delete_if: str | None = None
     _target: str = ""  # Set by the submitter: the `DatabaseTarget` as JSON.
 
     extension = ".blocks"
@@ -71,12 +79,13 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
                 raise SpecError("Database: found both table and query, allowed: one of them")
         if self.mode not in get_args(Mode):
             raise SpecError(f"Database: found mode {self.mode!r}, allowed: {', '.join(get_args(Mode))}")
-        names = self.columns
-        if not isinstance(names, list | tuple):
-            names = (names,)
-        if not all(isinstance(name, str) for name in names) or len(set(names)) < len(names):
-            raise SpecError(f"Database: found columns {self.columns!r:.200}, allowed: a list of distinct column names")
-        force_setattr(self, "columns", tuple(names))
+        for option in ("columns", "on"):
+            given = getattr(self, option)
+            names = tuple(given) if isinstance(given, list | tuple) else (given,)
+            if not all(isinstance(name, str) for name in names) or len(set(names)) < len(names):
+                raise SpecError(f"Database: found {option} {given!r:.200}, allowed: a list of distinct column names")
+            force_setattr(self, option, names)
+        MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check("Database", mode=self.mode)
 
     @property
     def address(self) -> DatabaseAddress:
@@ -159,6 +168,11 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
             if getattr(self, option):
                 raise SpecError(f"output_format: found Database({option}=...), which is only for input")
 
+    def merge_rule(self) -> MergeRule | None:
+        if self.mode != "merge":
+            return None
+        return MergeRule(tuple(self.on), self.sequence_by, self.delete_if)
+
     def output_url(self, text: str) -> str:
         """Return the name under which locks, reports and `gc` know the table that a run's `output` names."""
         return f"{self.url}#{quote(str(self.table_name(text)), safe='')}"
@@ -167,12 +181,13 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
     def target(self) -> DatabaseTarget:
         """The table to write. Until the submitter has looked at it, as in `run_inline`, it is assumed to be new."""
         if not self._target:
-            return DatabaseTarget(address=self.address, table=TableName("", self.table or "table"), mode=self.mode)
+            table = TableName("", self.table or "table")
+            return DatabaseTarget(address=self.address, table=table, mode=self.mode, merge=self.merge_rule())
         return _decode_target(self._target)
 
     def bound_to(self, target: DatabaseTarget) -> Database:
         """Return the format with which tasks write to a table."""
-        return Database(self.url, mode=self.mode, _target=msgspec.json.encode(target).decode())
+        return Database(self.url, mode=self.mode, on=self.on, _target=msgspec.json.encode(target).decode())
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         from jobrunner.data.formats.database.writing.writer import check_schema

@@ -26,6 +26,7 @@ from jobrunner.data.formats.database.source import (
     text_constant,
 )
 
+_VECTORS = ("vector", "halfvec")  # From pgvector.
 # The candidates of each type, by its name in pg_type.
 _TYPES = {
     "bool": [pa.bool_()],
@@ -44,6 +45,7 @@ _TYPES = {
     "uuid": [pa.uuid()],
     "json": [pa.json_()],
     "jsonb": [pa.json_()],
+    **{name: [pa.list_(pa.float32())] for name in _VECTORS},
     **{name: [pa.string()] for name in ("text", "varchar", "bpchar", "char", "name", "citext", "enum", "timetz")},
 }
 _SENT_AS_TEXT = ("numeric", "jsonb", "char", "name", "citext", "enum", "timetz")
@@ -106,7 +108,8 @@ class _PostgresqlSource(DatabaseSource):
             return "enum"
         if category == "A":
             return f"{self._type_name(item, modifier)}[]"
-        if schema != "pg_catalog" and (name, category) != ("citext", "S"):
+        is_known_extension = sort == "b" and name in ("citext", *_VECTORS)
+        if schema != "pg_catalog" and not is_known_extension:
             return f"{schema}.{name}"
         if name == "numeric" and modifier >= 0:
             precision, low_bits = divmod(modifier - 4, 1 << 16)
@@ -116,7 +119,7 @@ class _PostgresqlSource(DatabaseSource):
 
     def candidates(self, declared: str) -> Sequence[pa.DataType]:
         kinds = _item_candidates(declared.removesuffix("[]"))
-        if not kinds:
+        if not kinds or declared in [f"{name}[]" for name in _VECTORS]:
             raise InexactValueError(
                 f"has the type {declared}, which Arrow lacks; read it with a query that has column::text"
             )
@@ -224,6 +227,8 @@ def _item_candidates(declared: str) -> list[pa.DataType]:
 def _sent(column: SourceColumn) -> str:
     """Return the SQL for a column in the form that `decode` expects."""
     item_type = column.declared.removesuffix("[]").partition("(")[0]
+    if item_type in _VECTORS:
+        return f"{column.sql}::real[]"
     if item_type not in _SENT_AS_TEXT:
         return column.sql
     if column.declared.endswith("[]"):

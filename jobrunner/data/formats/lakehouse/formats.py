@@ -16,7 +16,6 @@ from jobrunner.data.formats.lakehouse.table import (
     Kind,
     LakehouseTable,
     LakehouseTarget,
-    MergeRule,
     Mode,
     PartitionField,
     SchemaMode,
@@ -25,6 +24,7 @@ from jobrunner.data.formats.lakehouse.table import (
     table_errors,
 )
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.outputs import RowWriter
 from jobrunner.data.formats.tabular.tables import TableFormat
 from jobrunner.data.storage.filesystem import open_input
@@ -100,19 +100,8 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
     def _check_merge_options(self) -> None:
         name = type(self).__name__
-        others = [column for column in (self.sequence_by, self.delete_if) if column is not None]
-        if self.mode != "merge":
-            if self.on or others:
-                raise SpecError(f"{name}: found on, sequence_by or delete_if, allowed: only with mode merge")
-            return
-        if not self.on:
-            raise SpecError(f'{name}: found mode merge without on, allowed: the columns of the key, as in on="id"')
-        found = f"sequence_by {self.sequence_by!r} and delete_if {self.delete_if!r}"
-        if not all(isinstance(column, str) and column for column in others):
-            raise SpecError(f"{name}: found {found}, allowed: the name of one column, or None")
-        if len({*self.on, *others}) < len(self.on) + len(others):
-            raise SpecError(f"{name}: found on {list(self.on)}, {found}, allowed: different columns")
-        if self.delete_if in [field.column for field in self.partition_fields()]:
+        MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check(name, mode=self.mode)
+        if self.delete_if and self.delete_if in [field.column for field in self.partition_fields()]:
             raise SpecError(
                 f"{name}: found delete_if {self.delete_if!r} in partition_by, but that column is not stored"
             )

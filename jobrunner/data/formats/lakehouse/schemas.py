@@ -108,18 +108,23 @@ def unstorable(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
 
     Unless it `is_final`, other tasks may still find the types of columns that have no values.
     """
+    reasons = []
     seen: dict[str, str] = {}
     for path, field in walk(list(schema)):
         other = seen.setdefault(path.lower(), path)
         if other != path:
-            return f"the columns {other!r} and {path!r} differ only in case, which most readers ignore: rename one"
+            reasons.append(
+                f"the columns {other!r} and {path!r} differ only in case, which most readers ignore: rename one"
+            )
         if field.type in (pa.null(), pa.struct([])):
             if is_final:
                 fix = f'pass schema= to {format.title()}(), or schema_mode="merge" to add it once it has a value'
-                return f"column {path!r} has no values, so its type is unknown: {fix}"
+                reasons.append(f"column {path!r} has no values, so its type is unknown: {fix}")
         elif not _is_storable(field.type, format):
-            return f"{format.title()} has no type for column {path!r} ({field.type}): convert it to a number or text"
-    return ""
+            reasons.append(
+                f"{format.title()} has no type for column {path!r} ({field.type}): convert it to a number or text"
+            )
+    return "; ".join(reasons)
 
 
 def _is_storable(given: pa.DataType, format: str) -> bool:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import msgspec
 
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.ids import JobId
@@ -98,30 +99,6 @@ class TableLayout(msgspec.Struct, frozen=True):
     @property
     def schema(self) -> pa.Schema:
         return pa.ipc.read_schema(pa.py_buffer(self.encoded_schema))
-
-
-class MergeRule(msgspec.Struct, frozen=True):
-    """The options of the mode "merge"."""
-
-    on: tuple[str, ...]
-    sequence_by: str | None = None
-    delete_if: str | None = None
-
-    def compared_columns(self) -> Iterator[tuple[str, str]]:
-        """Yield the columns whose values are compared, each after the option that names it."""
-        for name in self.on:
-            yield "on", name
-        if self.sequence_by is not None:
-            yield "sequence_by", self.sequence_by
-
-    def named_columns(self) -> Iterator[tuple[str, str]]:
-        """Like `compared_columns`, with `delete_if`."""
-        yield from self.compared_columns()
-        if self.delete_if is not None:
-            yield "delete_if", self.delete_if
-
-    def stored_schema(self, rows: pa.Schema) -> pa.Schema:
-        return pa.schema([field for field in rows if field.name != self.delete_if])
 
 
 class Footprint(msgspec.Struct, frozen=True):

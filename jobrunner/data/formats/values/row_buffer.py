@@ -17,10 +17,10 @@ schema is narrower than the job's (`jobrunner.master.apply.transitions`).
 import json
 from array import array
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice, pairwise
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -45,6 +45,8 @@ _ARRAYS_MAX = 1 << 12  # Small batches are joined once they have this many colum
 _PARCEL_BYTES = 1 << 20
 _GOLDEN = 2_654_435_761  # Multiplicative hashing, because the CRCs of similar names are correlated.
 
+T = TypeVar("T")
+U = TypeVar("U")
 Parcel = tuple[str, bytes]  # Converted rows: the `types` of their buffer, and an IPC stream.
 
 
@@ -57,17 +59,39 @@ def as_bad_output() -> Iterator[None]:
         raise BadOutput(str(error)) from None
 
 
+def map_columns(function: Callable[[T], U], columns: Iterable[T]) -> list[U]:
+    """Return the result for each column, or raise one BadOutput for all that fail."""
+    results = []
+    problems = []
+    for column in columns:
+        try:
+            results.append(function(column))
+        except (BadOutput, ColumnTypeError) as error:
+            problems.append(str(error))
+    if problems:
+        raise BadOutput("; ".join(dict.fromkeys(problems)))
+    return results
+
+
 def written_schema(format: OutputFormat, given: pa.Schema) -> pa.Schema:
     """Return the schema with which a format writes batches of the schema `given`. Raises BadOutput, SpecError."""
     declared = format.row_schema()
     known = format.known_columns()
-    with as_bad_output():
-        (empty,) = row_values.capture_table(pa.Table.from_batches([], given))
+
+    def check_types(*fields: pa.Field) -> None:
+        (empty,) = row_values.capture_table(pa.Table.from_batches([], pa.schema(fields, given.metadata)))
         row_values.check_widths(row_values.row_type(empty.type))
         if known is not None:
             known.convert(empty)
         elif declared is not None:
             conform(empty, pa.struct(list(declared)))
+
+    with as_bad_output():
+        try:
+            check_types(*given)
+        except ColumnTypeError:
+            map_columns(check_types, given)
+            raise
     schema = given if declared is None else declared
     partition_by = () if format.derives_partitions else format.partitioning()
     for name in partition_by:

@@ -8,8 +8,9 @@ import msgspec
 
 from jobrunner.data.formats.database.address import DatabaseAddress, TableName
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.merge_rule import MergeRule
 
-Mode = Literal["error", "append", "overwrite"]
+Mode = Literal["error", "append", "overwrite", "merge"]
 
 _LENGTH = struct.Struct("<Q")
 _CODEC = "lz4"
@@ -31,6 +32,11 @@ class DatabaseTarget(msgspec.Struct, frozen=True):
     table: TableName
     mode: Mode
     columns: tuple[TargetColumn, ...] | None = None  # None if the job creates the table.
+    merge: MergeRule | None = None
+
+    def stores(self, name: str) -> bool:
+        """Return False for the field that only marks the rows to delete."""
+        return self.merge is None or name != self.merge.delete_if
 
 
 class RowBlock(msgspec.Struct, frozen=True, array_like=True):

@@ -97,6 +97,8 @@ def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
         return conform(values, _ARROW_TYPES[type_name], name)
     if type_name in _PARSED:
         return _strings(values, name)
+    if type_name.rpartition(".")[2] in ("vector", "halfvec"):  # pgvector's schema may not be on the search path.
+        return _vectors(values, name, *modifiers)
     if type_name not in _CONVERTERS:
         raise misfit(name, "jobrunner cannot write this type of column")
     return _CONVERTERS[type_name](values, name, *modifiers)
@@ -197,6 +199,24 @@ def _intervals(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
     if values.type == pa.month_day_nano_interval():
         return texts.each_text(values, text_of_parts)
     return texts.each_text(conform(values, pa.duration("us"), name).view(pa.int64()), text_of_duration)
+
+
+def _vectors(values: pa.Array, name: str, dimensions: int | None = None) -> pa.Array:
+    """Unlike other numbers, those of an embedding may be rounded: that is what its column is for."""
+    if isinstance(values.type, pa.FixedShapeTensorType) and len(values.type.shape) == 1:
+        values = values.storage
+    if family(values.type) is Family.TEXT:
+        return _strings(values, name)
+    lists = conform(values, pa.list_(pa.float32()), name)
+    items = lists.flatten()
+    if pc.is_finite(items).true_count < len(items):
+        raise misfit(name, "a vector cannot hold None, NaN or infinity")
+    for length in python_values(pc.list_value_length(lists).drop_null().unique()):
+        if dimensions not in (None, length):
+            raise misfit(name, f"found a list of {length} numbers, allowed: {dimensions}")
+    opening, comma, closing, nothing = text_column(["[", ",", "]", ""])
+    numbers = pc.binary_join(pa.concat_arrays([lists]).cast(pa.list_(pa.string())), comma)
+    return pc.binary_join_element_wise(opening, numbers, closing, nothing)
 
 
 def _array_texts(values: pa.Array, item: TargetColumn) -> pa.Array:

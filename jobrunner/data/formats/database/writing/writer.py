@@ -3,20 +3,20 @@
 import re
 from collections.abc import Callable, Sequence
 from datetime import time
-from functools import lru_cache
+from functools import lru_cache, partial
 from numbers import Number
 from types import ModuleType
 from typing import BinaryIO
 
 import pyarrow as pa
 
-from jobrunner.data.columns.types import ColumnTypeError, misfit
+from jobrunner.data.columns.types import ColumnTypeError, misfit, value_type
 from jobrunner.data.formats.database.address import Kind
 from jobrunner.data.formats.database.writing import postgresql_values, sqlite_values
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget, TargetColumn, write_block
 from jobrunner.data.formats.database.writing.texts import json_text
 from jobrunner.data.formats.outputs import BadOutput, RowWriter
-from jobrunner.data.formats.values.row_buffer import as_bad_output, size_of
+from jobrunner.data.formats.values.row_buffer import as_bad_output, map_columns, size_of
 
 _BLOCK_BYTES = 1 << 21  # Of Arrow data.
 _ZONED_TIME = re.compile(r"time(\(\d\))? with time zone")
@@ -34,10 +34,15 @@ class BlockWriter(RowWriter):
         self._has_rows = False
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
+        for name in self._target.merge.on if self._target.merge else ():
+            keyless = batch.filter(batch.column(name).is_null())
+            for row in keyless.slice(0, 1).to_pylist():
+                raise BadOutput(f"merge: the row {row!r:.500} has None for the key {name!r}; filter() such rows out")
         rows_max = max(1, len(batch) * _BLOCK_BYTES // size_of(batch))
         for start in range(0, len(batch), rows_max):
             rows = batch.slice(start, rows_max)
-            data = _VALUES[self._target.address.kind].encode(_converted(rows.columns, self._columns, self._target))
+            converted = map_columns(partial(_converted, self._target, rows), self._columns)
+            data = _VALUES[self._target.address.kind].encode(converted)
             write_block(self._stream, self._columns, len(rows), data)
             self._has_rows = True
 
@@ -48,7 +53,9 @@ class BlockWriter(RowWriter):
 
 def check_schema(schema: pa.Schema, target: DatabaseTarget) -> None:
     """Check all that a schema tells about a job's rows."""
-    _converted([pa.nulls(0, kind) for kind in schema.types], columns_for(schema, target), target)
+    columns_for(schema, target)
+    if target.merge is not None:  # Only the rows that it inserts need the required columns.
+        return
     for column in target.columns or ():
         if column.is_required and column.name not in schema.names:
             raise BadOutput(f"the rows lack the field {column.name!r}, which {target.table} requires")
@@ -60,29 +67,37 @@ def source_types(kind: Kind, columns: Sequence[TargetColumn]) -> dict[str, pa.Da
 
 
 def columns_for(schema: pa.Schema, target: DatabaseTarget) -> tuple[TargetColumn, ...]:
-    """Return the column for each field."""
-    if target.columns is None:
-        return _new_columns(schema, target)
-    by_name = {column.name: column for column in target.columns}
-    for name in schema.names:
-        if name not in by_name:
-            found = f"{target.table} has no such column, only {', '.join(by_name)}"
-            raise BadOutput(f"field {name!r}: {found}; drop or rename the field, or add the column")
-        if by_name[name].is_generated:
-            raise BadOutput(f"field {name!r}: {target.table} always generates this column; drop the field")
-    return tuple(by_name[name] for name in schema.names)
-
-
-def _new_columns(schema: pa.Schema, target: DatabaseTarget) -> tuple[TargetColumn, ...]:
-    values = _VALUES[target.address.kind]
-    for name in schema.names:
-        if not 0 < len(name.encode()) <= values.NAME_BYTES_MAX or "\0" in name:
-            allowed = f"1 to {values.NAME_BYTES_MAX} bytes without NUL"
-            raise BadOutput(f"field {name!r}: the name of a column must have {allowed}; rename the field")
-    if target.address.kind == "sqlite":
+    """Return the column for each field. One error names all fields whose names or types do not fit."""
+    if target.columns is None and target.address.kind == "sqlite":
         _check_cases(schema.names)
-    with as_bad_output():
-        return tuple(TargetColumn(field.name, values.new_type(field.type, field.name)) for field in schema)
+    existing = {column.name: column for column in target.columns or ()}
+    empty = pa.RecordBatch.from_arrays([pa.nulls(0, kind) for kind in schema.types], names=schema.names)
+
+    def column_for(field: pa.Field) -> TargetColumn:
+        name = field.name
+        if not target.stores(name):
+            if value_type(field.type) not in (pa.bool_(), pa.null()):
+                raise BadOutput(f"delete_if: found {name!r} of type {field.type}, allowed: a column of booleans")
+            return TargetColumn(name, "boolean")
+        column = _new_column(field, target) if target.columns is None else existing.get(name)
+        if column is None:
+            found = f"{target.table} has no such column, only {', '.join(existing)}"
+            raise BadOutput(f"field {name!r}: {found}; drop or rename the field, or add the column")
+        if column.is_generated:
+            raise BadOutput(f"field {name!r}: {target.table} always generates this column; drop the field")
+        _converted(target, empty, column)
+        return column
+
+    return tuple(map_columns(column_for, schema))
+
+
+def _new_column(field: pa.Field, target: DatabaseTarget) -> TargetColumn:
+    values = _VALUES[target.address.kind]
+    name = field.name
+    if not 0 < len(name.encode()) <= values.NAME_BYTES_MAX or "\0" in name:
+        allowed = f"1 to {values.NAME_BYTES_MAX} bytes without NUL"
+        raise BadOutput(f"field {name!r}: the name of a column must have {allowed}; rename the field")
+    return TargetColumn(name, values.new_type(field.type, name))
 
 
 def _check_cases(names: Sequence[str]) -> None:
@@ -93,14 +108,11 @@ def _check_cases(names: Sequence[str]) -> None:
             raise BadOutput(f"field {name!r}: SQLite cannot tell this name from {other!r}; rename the field")
 
 
-def _converted(arrays: Sequence[pa.Array], columns: Sequence[TargetColumn], target: DatabaseTarget) -> list[pa.Array]:
-    converted = []
-    for array, column in zip(arrays, columns, strict=True):
-        try:
-            converted.append(_VALUES[target.address.kind].converted(array, column))
-        except (ColumnTypeError, pa.ArrowException) as error:
-            raise BadOutput(f"{error} ({target.table}.{column.name} has the type {column.type})") from None
-    return converted
+def _converted(target: DatabaseTarget, rows: pa.RecordBatch, column: TargetColumn) -> pa.Array:
+    try:
+        return _VALUES[target.address.kind].converted(rows.column(column.name), column)
+    except (ColumnTypeError, pa.ArrowException) as error:
+        raise BadOutput(f"{error} ({target.table}.{column.name} has the type {column.type})") from None
 
 
 def adapt_rows(rows: list[dict[str, object]], target: DatabaseTarget) -> None:
@@ -108,7 +120,7 @@ def adapt_rows(rows: list[dict[str, object]], target: DatabaseTarget) -> None:
     for column in target.columns or ():
         name = column.name
         to_text = _text_function(target.address.kind, column.type)
-        if to_text is None:
+        if to_text is None or not target.stores(name):
             continue
         with as_bad_output():
             for row in rows:

@@ -1,0 +1,134 @@
+"""The merge of a job's rows into a table, inside the transaction that publishes them. Other writers are locked out.
+
+    staged rows ─► a temporary table ─► the best row of each key ─► DELETE, UPDATE where a value differs, INSERT
+
+The database compares the keys, because only it knows which its index takes for equal. `INSERT ... ON CONFLICT` would
+need values for required columns even to update a row, and would use up an identity for each row that exists.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from jobrunner.commit.database.session import DatabaseSession, MergeSteps, names
+from jobrunner.data.formats.database.address import quoted
+from jobrunner.data.formats.database.writing.parts import RowBlock, TargetColumn
+from jobrunner.data.formats.merge_rule import MergeRule
+from jobrunner.support.errors import SpecError
+from jobrunner.support.failpoints import failpoint
+
+
+def key_terms(session: DatabaseSession, rule: MergeRule) -> list[str]:
+    """Return the SQL for the columns of the key, as its index compares them. Raises SpecError."""
+    for index in session.unique_indexes():
+        if index.keys() == set(rule.on):
+            return [index[name] for name in rule.on]
+    name = quoted("_".join([session.table.name, *rule.on]))
+    create = f"CREATE UNIQUE INDEX {name} ON {session.table.sql} ({', '.join(map(quoted, rule.on))})"
+    raise SpecError(f"on: {session.table} has no unique index on exactly {', '.join(rule.on)}; run: {create};")
+
+
+class SqlMerge:
+    """One merge of rows with these `columns`. In its statements, `given` is a new row and `stored` one of the table."""
+
+    def __init__(self, session: DatabaseSession, rule: MergeRule, columns: Sequence[TargetColumn]) -> None:
+        self._session = session
+        self._rule = rule
+        self._columns = columns
+        self._stored = [column for column in columns if column.name != rule.delete_if]
+        self._values = [quoted(column.name) for column in self._stored if column.name not in rule.on]
+        self._keys = key_terms(session, rule)
+        self._rows = session.temporary.sql
+
+    def apply(self, blocks: Iterable[RowBlock]) -> MergeSteps[int]:
+        """Change the table, and return the numbers of rows. Raises SpecError, and the driver's errors."""
+        session = self._session
+        selected = names(self._stored)
+        if self._rule.delete_if is not None:
+            selected += f", false AS {quoted(self._rule.delete_if)}"
+        session.run(f"CREATE TABLE {self._rows} AS SELECT {selected} FROM {session.table.sql} LIMIT 0")
+        session.insert(session.temporary, self._columns, blocks)
+        session.run(f"ANALYZE {self._rows}")
+        self._keep_best()
+        failpoint("database.merge.decided")
+        counts = session.change(self._statements())
+        session.run(f"DROP TABLE {self._rows}")
+        return counts
+
+    def _keep_best(self) -> None:
+        """Leave one new row for each key. Raises SpecError if the choice would depend on their order."""
+        session = self._session
+        key = self._key("given")
+        repeated = session.run(f"{self._select_key()} GROUP BY {key} HAVING count(*) > 1 LIMIT 1")
+        if not repeated:
+            return
+        if self._rule.sequence_by is None:
+            fix = 'name the column that decides with sequence_by="column", or remove the duplicates with distinct()'
+            raise SpecError(f"the key {self._shown(repeated[0])} occurs twice in the new rows; {fix}")
+        row_id = session.row_id
+        ranked = f"""(
+            SELECT {row_id} AS own, first_value({row_id}) OVER by_key AS winner, rank() OVER by_key AS place
+            FROM {self._rows} AS given
+            WINDOW by_key AS (PARTITION BY {key} ORDER BY {self._sequence("given")} DESC NULLS LAST)) AS ranked"""
+        tied = session.run(f"""
+            {self._select_key()} JOIN {ranked} ON given.{row_id} = ranked.own
+                JOIN {self._rows} AS best ON best.{row_id} = ranked.winner
+            WHERE ranked.place = 1 AND ranked.own <> ranked.winner
+                AND ({self._differs_from("best")} OR {self._deletes("given")} <> {self._deletes("best")})
+            LIMIT 1""")
+        if tied:
+            raise SpecError(
+                f"two new rows with the key {self._shown(tied[0])} tie in {self._rule.sequence_by!r}, but differ; "
+                "remove one, or choose a sequence_by that tells them apart"
+            )
+        session.run(f"DELETE FROM {self._rows} WHERE {row_id} IN (SELECT own FROM {ranked} WHERE own <> winner)")
+
+    def _statements(self) -> MergeSteps[str]:
+        table = self._session.table.sql
+        deletes = self._deletes("given")
+        matches = " AND ".join(f"stored.{term} = given.{term}" for term in self._keys)
+        wins = matches
+        if self._rule.sequence_by is not None:
+            old = self._sequence("stored")
+            wins += f" AND ({old} IS NULL OR {self._sequence('given')} >= {old})"
+        delete = ""
+        if self._rule.delete_if is not None:
+            delete = f"""
+                DELETE FROM {table} WHERE ({", ".join(self._keys)}) IN (
+                    SELECT {self._key("given")} FROM {self._rows} AS given, {table} AS stored
+                    WHERE {wins} AND {deletes})"""
+        update = ""
+        if self._values:
+            update = f"""
+                UPDATE {table} AS stored SET {", ".join(f"{name} = given.{name}" for name in self._values)}
+                FROM {self._rows} AS given WHERE {wins} AND NOT {deletes} AND {self._differs_from("stored")}"""
+        # The sort finds all missing rows before the first is inserted. Otherwise a plan for an empty table might scan
+        # the growing table once for each row.
+        insert = f"""
+            INSERT INTO {table} ({names(self._stored)})
+            WITH _jobrunner_missing AS MATERIALIZED (
+                SELECT {names(self._stored)} FROM {self._rows} AS given
+                WHERE NOT {deletes} AND NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {matches}))
+            SELECT * FROM _jobrunner_missing ORDER BY {", ".join(self._keys)}"""
+        return MergeSteps(delete=delete, update=update, insert=insert)
+
+    def _key(self, row: str) -> str:
+        return ", ".join(f"{row}.{term}" for term in self._keys)
+
+    def _select_key(self) -> str:
+        texts = ", ".join(f"CAST(given.{term} AS text)" for term in self._keys)
+        return f"SELECT {texts} FROM {self._rows} AS given"
+
+    def _shown(self, key: Sequence[str]) -> str:
+        return ", ".join(f"{name}={text:.100}" for name, text in zip(self._rule.on, key, strict=True))
+
+    def _sequence(self, row: str) -> str:
+        (column,) = (column for column in self._columns if column.name == self._rule.sequence_by)
+        return self._session.sort_term(f"{row}.{quoted(column.name)}", column.type)
+
+    def _deletes(self, row: str) -> str:
+        if self._rule.delete_if is None:
+            return "(1 = 0)"
+        return f"coalesce({row}.{quoted(self._rule.delete_if)}, 1 = 0)"
+
+    def _differs_from(self, row: str) -> str:
+        given = [f"given.{name}" for name in self._values]
+        return self._session.difference(given, [f"{row}.{name}" for name in self._values])

@@ -1,0 +1,49 @@
+"""The options of the mode "merge", which Delta, Iceberg and databases share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.support.errors import SpecError
+
+
+class MergeRule(msgspec.Struct, frozen=True):
+    """The options of the mode "merge"."""
+
+    on: tuple[str, ...]
+    sequence_by: str | None = None
+    delete_if: str | None = None
+
+    def check(self, name: str, *, mode: str) -> None:
+        """Raise SpecError unless the format `name` may have these options in this mode."""
+        others = [column for column in (self.sequence_by, self.delete_if) if column is not None]
+        if mode != "merge":
+            if self.on or others:
+                raise SpecError(f"{name}: found on, sequence_by or delete_if, allowed: only with mode merge")
+            return
+        if not self.on:
+            raise SpecError(f'{name}: found mode merge without on, allowed: the columns of the key, as in on="id"')
+        found = f"sequence_by {self.sequence_by!r} and delete_if {self.delete_if!r}"
+        if not all(isinstance(column, str) and column for column in others):
+            raise SpecError(f"{name}: found {found}, allowed: the name of one column, or None")
+        if len({*self.on, *others}) < len(self.on) + len(others):
+            raise SpecError(f"{name}: found on {list(self.on)}, {found}, allowed: different columns")
+
+    def compared_columns(self) -> Iterator[tuple[str, str]]:
+        """Yield the columns whose values are compared, each after the option that names it."""
+        for name in self.on:
+            yield "on", name
+        if self.sequence_by is not None:
+            yield "sequence_by", self.sequence_by
+
+    def named_columns(self) -> Iterator[tuple[str, str]]:
+        """Like `compared_columns`, with `delete_if`."""
+        yield from self.compared_columns()
+        if self.delete_if is not None:
+            yield "delete_if", self.delete_if
+
+    def stored_schema(self, rows: pa.Schema) -> pa.Schema:
+        return pa.schema([field for field in rows if field.name != self.delete_if])

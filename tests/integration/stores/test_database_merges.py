@@ -1,0 +1,195 @@
+"""Merges into PostgreSQL and SQLite, as the drivers read them back. test_database_commits.py has the faults."""
+
+import math
+import os
+import random
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+import jobrunner as jr
+from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.testing.local import wait_until
+from tests.support.stores.databases import Db, new_database
+from tests.support.stores.postgres import Postgres, postgres
+
+only_postgresql = pytest.mark.parametrize("db", ["postgresql"], indirect=True)
+INLINE: dict[str, Any] = {"inline": True, "settings": {"attempt.failures_max": 1}}
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Postgres]:
+    with postgres(path=os.environ.get("JOBRUNNER_PGVECTOR_BIN")) as server:
+        yield server
+
+
+@pytest.fixture(params=["postgresql", "sqlite"])
+def db(request: pytest.FixtureRequest, tmp_path: Path) -> Db:
+    return new_database(request.param, tmp_path, lambda: request.getfixturevalue("server"))
+
+
+def merge(db: Db, new: Any, on: Any = "id", **options: Any) -> tuple[int, int, int]:
+    """Merge a dataset or a dict of columns, and return how many rows were inserted, updated and deleted."""
+    if isinstance(new, dict):
+        new = jr.from_arrow(pa.table(new))
+    report = new.write_database(db.url, "t", mode="merge", on=on, **INLINE, **options).report
+    return report.rows_inserted, report.rows_updated, report.rows_deleted
+
+
+def test_nights_agree_with_model(db: Db) -> None:
+    rng = random.Random(1)
+    names = ["id", 'a "{shop}" $1 %s', "place", "own", "gone"]
+    model: dict[tuple[Any, ...], tuple[Any, ...]] = {}
+    for night in range(6):
+        changes = {}
+        for _ in range(40):
+            version = (rng.randrange(12), rng.choice("aA"), rng.choice([None, 1, 2, night + 8]))
+            changes[version] = (*version, rng.choice([None, "", "x"]), rng.choice([None, False, True]))
+        before = dict(model)
+        best = {row[:2]: row for row in sorted(changes.values(), key=lambda row: row[2] or 0)}
+        for key, row in best.items():
+            if key not in model or (row[2] or 0) >= (model[key][2] or 0):
+                model[key] = row[:4]
+                if row[4]:
+                    del model[key]
+        rows = [dict(zip(names, row, strict=True)) for row in [*changes.values()] * 2]
+        new = jr.from_items(rows).select(*names) if night % 2 else jr.from_arrow(pa.Table.from_pylist(rows))
+        counts = merge(db, new, names[:2], sequence_by="place", delete_if="gone", mappers=3)
+        assert {row[:2]: row for row in db.run("SELECT * FROM t")} == model
+        updated = sum(model.get(key, row) != row for key, row in before.items())
+        assert counts == (len(model.keys() - before), updated, len(before.keys() - model))
+    assert merge(db, new.filter(jr.col("id") < 0), names[:2], delete_if="gone") == (0, 0, 0)
+    assert db.leftovers() == []
+
+
+def test_other_columns_and_references_stay(db: Db, tmp_path: Path) -> None:
+    db.run(
+        "CREATE TABLE t (id integer PRIMARY KEY, zip text NOT NULL, note json, tier text DEFAULT 'basic')",
+        "CREATE TABLE orders (customer integer REFERENCES t)",
+        "INSERT INTO t VALUES (1, '01', '[]', 'gold'), (2, '02', '[]', 'gold')",
+        "INSERT INTO orders VALUES (1)",
+    )
+    (tmp_path / "new.csv").write_text("id,zip,gone\n1,07,\n2,02,\n3,03,\n")
+    for _ in range(2):
+        assert merge(db, jr.read_csv(tmp_path / "new.csv"), delete_if="gone", job_id="monday") == (1, 1, 0)
+    assert merge(db, {"id": [1, 2], "note": ["[]", "{}"]}) == (0, 1, 0)
+    with pytest.raises(JobrunnerError, match=r"(?i)foreign key"):
+        merge(db, {"id": [1, 2], "gone": [True, True]}, delete_if="gone")
+    assert db.run("SELECT zip, tier FROM t ORDER BY id") == [("07", "gold"), ("02", "gold"), ("03", "basic")]
+
+
+@pytest.mark.parametrize("action", ["NO ACTION", "CASCADE"])
+def test_row_moves_from_deleted_parent_to_new_one(db: Db, action: str) -> None:
+    db.run(
+        f"CREATE TABLE t (id int PRIMARY KEY, parent int REFERENCES t ON DELETE {action}, name text UNIQUE, n int)",
+        "INSERT INTO t VALUES (1, NULL, 'root', 0), (2, 1, 'leaf', 7)",
+    )
+    new = {"id": [1, 2, 3], "parent": [None, 3, None], "name": [None, "leaf", "root"], "gone": [True, False, False]}
+    assert merge(db, new, delete_if="gone") == (1, 1, 1)
+    assert db.run("SELECT * FROM t ORDER BY id") == [(2, 3, "leaf", 7), (3, None, "root", None)]
+
+
+def test_index_compares_keys_and_bytes_compare_values(db: Db) -> None:
+    caseless = "text COLLATE NOCASE"
+    if not db.is_sqlite:
+        caseless = "citext"
+        db.run("CREATE EXTENSION citext")
+    db.run(f"CREATE TABLE t (id {caseless} UNIQUE, name {caseless})", "INSERT INTO t VALUES ('a', 'ann')")
+    assert merge(db, {"id": ["A"], "name": ["Ann"]}, sequence_by="name") == (0, 0, 0)
+    assert merge(db, {"id": ["A"], "name": ["Ann"]}) == (0, 1, 0)
+    with pytest.raises(JobrunnerError, match="occurs twice"):
+        merge(db, {"id": ["a", "A"]})
+    assert merge(db, {"id": ["A"], "gone": [True]}, delete_if="gone") == (0, 0, 1)
+
+
+@pytest.mark.parametrize(
+    ("db", "declared", "stored", "new"),
+    [
+        ("postgresql", "float8", "NaN", [math.nan, 1.0]),
+        ("sqlite", "DECIMAL TEXT(5,1)", "9.0", [Decimal("9.5"), Decimal("10.0")]),
+        ("sqlite", "DATETIME", "2026-01-01T08:00", [datetime(2026, 1, 1, 7), datetime(2026, 1, 1, 9)]),
+    ],
+    indirect=["db"],
+)
+def test_sequence_is_ordered_by_value(db: Db, declared: str, stored: str, new: list[Any]) -> None:
+    db.run(f"CREATE TABLE t (id int UNIQUE, seq {declared}, n int)", f"INSERT INTO t VALUES (1, '{stored}', 0)")
+    merge(db, {"id": [1, 1], "seq": new, "n": [1, 2]}, sequence_by="seq")
+    assert db.run("SELECT n FROM t") == [(2,)]
+
+
+def test_doubtful_merge_changes_nothing(db: Db) -> None:
+    db.run("CREATE TABLE t (id integer PRIMARY KEY, seq int, n int)", "CREATE UNIQUE INDEX few ON t (n) WHERE n > 9")
+    twice = {"id": [1, 1], "seq": [5, 5]}
+    for new, options, message in [
+        (twice, {}, "id=1 occurs twice"),
+        (twice | {"n": [1, None]}, {"sequence_by": "seq"}, "id=1 tie"),
+        (twice | {"gone": [True, None]}, {"sequence_by": "seq", "delete_if": "gone"}, "id=1 tie"),
+        ({"id": [1, None], "n": [1, 2]}, {}, "'n': 2.*None for the key 'id'"),
+        ({"n": [1]}, {"on": "n"}, "CREATE UNIQUE INDEX"),
+        ({"n": [1]}, {}, "on: found 'id'"),
+        ({"id": [1]}, {"on": ()}, "without on"),
+        ({"id": [1]}, {"delete_if": "gone"}, "delete_if: found 'gone'"),
+        (jr.from_items([{"id": 1, "gone": "no"}]).select("id", "gone"), {"delete_if": "gone"}, "booleans"),
+        (jr.from_items([{"id": 1}]), {}, "select"),
+        ({"id": [1], "seq": ["a"], "other": [1], "n": [b"b"]}, {}, "'seq'.*'other'.*'n'"),
+    ]:
+        with pytest.raises(JobrunnerError, match=message):
+            merge(db, new, **options)
+    assert db.run("SELECT * FROM t") == [] and db.leftovers() == []
+
+
+@only_postgresql
+def test_merge_waits_for_uncommitted_row(db: Db) -> None:
+    db.run("CREATE TABLE t (id int, n int, UNIQUE (id) INCLUDE (n)) PARTITION BY RANGE (id)")
+    db.run("CREATE TABLE rest PARTITION OF t DEFAULT")
+    with db.connection() as application, ThreadPoolExecutor() as pool:
+
+        def commit() -> None:
+            wait_until(lambda: db.run("SELECT 1 FROM pg_locks WHERE NOT granted"), what="the merge to wait")
+            application.execute("COMMIT")
+
+        application.execute("BEGIN; INSERT INTO t VALUES (1, 1)")
+        pool.submit(commit)
+        assert merge(db, {"id": [1], "n": [2]}) == (0, 1, 0)
+
+
+@only_postgresql
+def test_merges_share_one_pooled_connection(db: Db, server: Postgres) -> None:
+    with server.pooled(db.url, mode="transaction") as url:
+        assert [merge(Db(url), {"id": [1], "n": [n]}) for n in (1, 2)] == [(1, 0, 0), (0, 1, 0)]
+
+
+@only_postgresql
+def test_missing_privilege_is_refused_early(db: Db) -> None:
+    db.run("CREATE TABLE t (id int UNIQUE)", "CREATE USER loader", "GRANT INSERT ON t TO loader")
+    with pytest.raises(SpecError, match="SELECT and UPDATE"):
+        merge(Db(db.url.replace("postgres@", "loader@")), {"id": [1]})
+
+
+@only_postgresql
+@pytest.mark.parametrize(("kind", "precision"), [("public.vector", np.float32), ("extra.halfvec", np.float16)])
+def test_pgvector_columns_are_lists_of_floats(db: Db, kind: str, precision: Any) -> None:
+    if not db.run("SELECT 1 FROM pg_available_extensions WHERE name = 'vector'"):
+        pytest.skip("pgvector is not installed")
+    db.run("CREATE SCHEMA extra", f"CREATE EXTENSION vector SCHEMA {kind.partition('.')[0]}")
+    db.run(f"CREATE TABLE t (id int UNIQUE, v {kind}(3))")
+    vector = [1 / 3, -2, 1e-5]
+    rows = [{"id": 1, "v": vector}, {"id": 2, "v": None}]
+    jr.from_items(rows).write_database(db.url, "t", mode="append", **INLINE)
+    stored = jr.read_database(db.url, "t")
+    rounded = np.array(vector, precision)
+    assert [row["v"] for row in stored.collect(inline=True)] == [rounded.tolist(), None]
+    tensors = pa.FixedShapeTensorArray.from_numpy_ndarray(rounded.reshape(1, 3))
+    arrays = jr.from_items([{"id": 1, "v": rounded}]).select("id", "v")
+    for same in (stored, arrays, {"id": [1], "v": tensors}, {"id": [1], "v": [str(vector)]}):
+        assert merge(db, same) == (0, 0, 0)
+    for bad, message in [([1.0], "allowed: 3"), ([1.0, None, 2.0], "cannot hold None")]:
+        with pytest.raises(JobrunnerError, match=message):
+            merge(db, {"id": [1], "v": [bad]})
