@@ -79,11 +79,20 @@ def test_stale_worker_changes_nothing(torn: StoreTestbed, point: str) -> None:
         else:
             torn.cluster.resume([slot])
             wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the zombie's step to finish")
+        expired = count_expiries(torn)
         torn.cluster.resume(stopped)
-        wait_until(lambda: not process_state(slot), what="the zombie to exit")
+        # The worker then kills the slot, unless that has already reported the end of its step and is idle.
+        wait_until(lambda: count_expiries(torn) > expired, what="the zombie's worker to stop its attempts")
+        if point == "commit.setup.before":
+            wait_until(lambda: not process_state(slot), what="the zombie to exit")
         # The stale setup has recreated the staging files; its agent then learns that the job has finished.
         wait_until(lambda: is_alone(torn.store, path), what="deletion of its stale files")
     torn.check_output(status)
+
+
+def count_expiries(torn: StoreTestbed) -> int:
+    logs = torn.cluster.directory.glob("worker-*/worker.log")
+    return sum(log.read_text().count("stopping its attempts") for log in logs)
 
 
 def is_alone(store: ObjectStore, path: str) -> bool:
