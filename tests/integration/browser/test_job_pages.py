@@ -3,6 +3,9 @@
 import re
 import subprocess
 import sys
+import threading
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -65,6 +68,17 @@ def test_job_page_updates_without_reload(cluster: LocalCluster, tmp_path: Path, 
     page.get_by_role("link", name="Jobs").click()
     expect(page.locator("tr", has_text="watched")).to_contain_text("committed")
     assert page.evaluate("window.first")
+
+
+def test_job_page_shows_store_traffic(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+    (tmp_path / "a.txt").write_text("tea")
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}/a.txt"
+        status = cluster.client.submit(WORDS, input=url, output=tmp_path / "out").wait(60).status
+        server.shutdown()
+    section = visit().open(f"?job={status.id}").locator("section", has_text="Store traffic")
+    expect(section).to_contain_text(f"requests{status.traffic.requests}")
 
 
 def test_page_report_and_terminal_give_the_same_advice(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
