@@ -26,6 +26,7 @@ from jobrunner.data.storage.blobs import read_stored
 from jobrunner.data.storage.filesystem import (
     changed,
     check_read,
+    has_checked_reads,
     map_urls,
     open_input,
     read_exactly,
@@ -33,7 +34,7 @@ from jobrunner.data.storage.filesystem import (
     reading_ahead,
 )
 from jobrunner.data.storage.partition_columns import file_column_types, file_columns
-from jobrunner.data.storage.read_ahead import FileQueue, RemoteFile
+from jobrunner.data.storage.read_ahead import SMALL_BYTES, FileQueue, RemoteFile
 from jobrunner.data.storage.urls import compression_of, is_local, shown_url
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import BadInput, JobrunnerError, SpecError, TaskError
@@ -439,8 +440,12 @@ def sample_of(files: Sequence[InputFile]) -> Sequence[InputFile]:
 
 
 def map_files(read: Callable[[InputFile], T], files: Sequence[InputFile]) -> Iterator[T]:
-    """Yield the result for each file, in order. Files in object stores are read concurrently."""
-    return map_urls(read, files, urls=[file.url for file in files])
+    """Yield the results of a function that calls `open_input(file)`, in order. Remote files are read ahead."""
+    if any(not has_checked_reads(file) or file.bytes > SMALL_BYTES for file in files):
+        yield from map_urls(read, files, urls=[file.url for file in files])
+        return
+    with reading_ahead((file, RemoteFile.expect_start) for file in files):
+        yield from map(read, files)
 
 
 def is_archive(url: str) -> bool:
@@ -490,7 +495,8 @@ def _read_heads(
         except PermissionError:  # Workers may have permissions that this client lacks.
             return None
 
-    return zip(wanted, map_files(head, [files[number] for number in wanted]), strict=True)
+    opened = [files[number] for number in wanted]
+    return zip(wanted, map_urls(head, opened, urls=[file.url for file in opened]), strict=True)
 
 
 # --- reading in a task -----------------------------------------------------------------------------------------------
@@ -667,11 +673,16 @@ class _FileReader(_FormatReader):
         return {name: path_value(self._format, file, name, kind) for name, kind in types.items()}
 
 
+@lru_cache(maxsize=64)
+def _parsed_text(text: str | None, kind: pa.DataType) -> pa.Array:
+    return value_texts.parse_texts(arrow.text_column([text]), kind)
+
+
 def path_value(format: FileInputFormat, file: InputFile, name: str, kind: pa.DataType) -> pa.Array:
     """Return the value of a file's partition column as an array of length one. Raises BadInput."""
     text = format.path_texts(file)[name]
     try:
-        return value_texts.parse_texts(arrow.text_column([text]), kind)
+        return _parsed_text(text, kind)
     except value_texts.TextParseError as error:
         why = f"column {name} in its path: {text!r} is not a valid {kind}"
         raise BadInput(f"{file.url}: {why}", url=file.url, offset=0) from error

@@ -16,18 +16,19 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar, cast
 
 from jobrunner.data.storage.blobs import hash_of_blob, is_blob_name, open_blob
 from jobrunner.data.storage.object_store import Info, os_errors, to_os_error
-from jobrunner.data.storage.read_ahead import SMALL_BYTES, FileQueue, Prepare, RemoteFile, take_opened
+from jobrunner.data.storage.read_ahead import SMALL_BYTES, FileQueue, Prepare, RemoteFile, small_files, take_opened
 from jobrunner.data.storage.retries import send
 from jobrunner.data.storage.traffic import READ_BYTES, map_in_background, traffic
 from jobrunner.data.storage.urls import is_http, is_local, local_path, plain_url, scheme_of, server_of, shown_url
 from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.extras import install_command
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
+from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.portability import REMOTE_IO_ERROR
 
 if TYPE_CHECKING:
@@ -99,11 +100,7 @@ def open_filesystem(url: str) -> tuple[AbstractFileSystem, str]:
     """Return the fsspec filesystem for a URL, without listing cache, and the path in it. Raises SpecError, OSError."""
     from fsspec.core import url_to_fs  # Slow to import.
 
-    for name in _SILENCED_LOGGERS:
-        if not logging.getLogger(name).handlers:
-            logging.getLogger(name).addHandler(logging.NullHandler())
-    if logging.getLogger(_HEADER_LOGGER).level == logging.NOTSET:
-        logging.getLogger(_HEADER_LOGGER).setLevel(logging.WARNING)
+    _silence_libraries()
     try:
         if scheme_of(url) in _HDFS:
             from jobrunner.data.storage.native_hdfs import NativeHdfs
@@ -128,6 +125,15 @@ def open_filesystem(url: str) -> tuple[AbstractFileSystem, str]:
     if scheme_of(url) == "gs":
         filesystem = without_grpc(filesystem)
     return filesystem, path
+
+
+@cache
+def _silence_libraries() -> None:
+    for name in _SILENCED_LOGGERS:
+        if not logging.getLogger(name).handlers:
+            logging.getLogger(name).addHandler(logging.NullHandler())
+    if logging.getLogger(_HEADER_LOGGER).level == logging.NOTSET:
+        logging.getLogger(_HEADER_LOGGER).setLevel(logging.WARNING)
 
 
 def _check_webhdfs_read(response: Any, **_: Any) -> None:
@@ -175,7 +181,7 @@ def preload(urls: Iterable[str]) -> None:
     """
     for scheme in {scheme_of(url) for url in urls} - {"file"}:
         for module in ("fsspec.core", _LIBRARIES.get(scheme, "fsspec")):
-            with suppress(ImportError):
+            with suppress(ImportError), gc_paused(freezes=False):
                 importlib.import_module(module)
 
 
@@ -186,7 +192,7 @@ def open_input(source: str | InputFile) -> BinaryIO:
     mix two versions.
     """
     if isinstance(source, InputFile) and has_checked_reads(source):
-        return cast(BinaryIO, take_opened(source) or _open_remote(source))
+        return cast(BinaryIO, take_opened(source) or small_files.open(source) or _open_remote(source))
     url = source if isinstance(source, str) else source.url
     if is_blob_name(url):
         return open_blob(url)
@@ -217,17 +223,23 @@ def reading_ahead(files: Iterable[tuple[InputFile, Prepare]]) -> FileQueue:
     """Return a context in which `open_input` expects these files in this order, and requests them ahead."""
     remote: dict[InputFile, Prepare] = {}
     for file, prepare in files:
-        if has_checked_reads(file) and not is_file_server(file.url):
+        if has_checked_reads(file) and not is_file_server(file.url) and not small_files.has(file):
             remote.setdefault(file, prepare)
-    return FileQueue(remote, _open_remote)
+    return FileQueue(remote, partial(_open_remote, is_ahead=True))
 
 
-def _open_remote(file: InputFile) -> RemoteFile:
-    fetch = partial(_read_version, *open_filesystem(file.url), file)
-    return RemoteFile(fetch, file.bytes, is_concurrent=not is_file_server(file.url))
+def _open_remote(file: InputFile, *, is_ahead: bool = False) -> RemoteFile:
+    filesystem, path = open_filesystem(file.url)
+    early = None
+    if is_ahead and file.bytes <= SMALL_BYTES and scheme_of(file.url) == "s3":
+        early = filesystem.request_early(path, file.bytes)
+    fetch = partial(_read_version, filesystem, path, file, early=early)
+    return RemoteFile(fetch, file.bytes, uses_threads=early is None and not is_file_server(file.url))
 
 
-def _read_version(filesystem: AbstractFileSystem, path: str, file: InputFile, start: int, end: int) -> bytes:
+def _read_version(
+    filesystem: AbstractFileSystem, path: str, file: InputFile, start: int, end: int, *, early: object
+) -> bytes:
     """Return exactly the bytes [start, end) of one version of a file. Raises InputChanged, OSError."""
     data = b""
     while len(data) < end - start:
@@ -235,7 +247,7 @@ def _read_version(filesystem: AbstractFileSystem, path: str, file: InputFile, st
             with os_errors(shown_url(file.url)):
                 if is_file_server(file.url):  # The server may have closed an idle connection.
                     filesystem, _ = open_filesystem(file.url)
-                more, info = read_range(filesystem, path, start=start + len(data), end=end)
+                more, info = read_range(filesystem, path, start=start + len(data), end=end, early=early)
                 info = info or file_info(filesystem, path)
         except FileNotFoundError as error:
             raise changed(file.url, "is gone", is_missing=True) from error
@@ -243,6 +255,8 @@ def _read_version(filesystem: AbstractFileSystem, path: str, file: InputFile, st
         if not more:
             raise truncated_download(path, received=start + len(data), size=file.bytes)
         data += more
+    if len(data) == file.bytes:
+        small_files.add(file, data)
     return data[: end - start]
 
 
@@ -329,13 +343,15 @@ def read_head(url: str, size: int) -> bytes:
         return read_range(filesystem, path, start=0, end=size)[0][:size]
 
 
-def read_range(filesystem: AbstractFileSystem, path: str, *, start: int, end: int) -> tuple[bytes, Info]:
+def read_range(
+    filesystem: AbstractFileSystem, path: str, *, start: int, end: int, early: object = None
+) -> tuple[bytes, Info]:
     """Return bytes [start, end) of a remote file, and its version if the response tells it, or else {}.
 
-    Propagates the client library's errors.
+    `early` is S3's `EarlyRequest` for those bytes, if any. Propagates the client library's errors.
     """
     if "s3" in filesystem.protocol:
-        return cast("tuple[bytes, Info]", filesystem.read_range(path, start, end))
+        return cast("tuple[bytes, Info]", filesystem.read_range(path, start, end, early))
     read = _cat_range
     if is_http(path):
         from jobrunner.data.storage.http_files import read_range as read

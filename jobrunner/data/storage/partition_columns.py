@@ -73,14 +73,18 @@ def partition_directory(name: str, value: str | int | date | None) -> str:
     return f"{name}={text}"
 
 
-@lru_cache(maxsize=256)
 def path_columns(url: str) -> dict[str, str | None]:
     """Return the partition columns in a path, outermost directory first."""
     if "=" not in url:
         return {}
+    return _directory_columns(url.rpartition("/")[0])
+
+
+@lru_cache(maxsize=4_096)
+def _directory_columns(directory: str) -> dict[str, str | None]:
     from urllib.parse import unquote  # Spark percent-encodes some characters, such as %3A.
 
-    pairs = [part.partition("=") for part in url.split("/")[:-1] if "=" in part[1:]]
+    pairs = [part.partition("=") for part in directory.split("/") if "=" in part[1:]]
     return {unquote(name): None if value == _NULL else unquote(value) for name, _, value in pairs}
 
 

@@ -65,13 +65,14 @@ class _Piece(msgspec.Struct, eq=False):
 class RemoteFile(io.RawIOBase):
     """A seekable file whose reads may be short. Not thread-safe. `fetch` returns exactly the bytes of a span.
 
-    `range_end` is where consecutive reads will probably stop. Without `is_concurrent`, nothing is requested ahead.
+    `range_end` is where consecutive reads will probably stop. Without `uses_threads`, nothing is requested ahead.
     """
 
-    def __init__(self, fetch: Callable[[int, int], bytes], size: int, *, is_concurrent: bool = True) -> None:
+    def __init__(self, fetch: Callable[[int, int], bytes], size: int, *, uses_threads: bool = True) -> None:
         self.size = size
         self.range_end = size
-        self.window_max = WINDOW_BYTES if is_concurrent else 0
+        self.uses_threads = uses_threads
+        self.window_max = WINDOW_BYTES
         self._fetch = fetch
         self._position = 0
         self._current = (0, b"")  # The start and content of the piece that was read last.
@@ -116,7 +117,7 @@ class RemoteFile(io.RawIOBase):
         """Return an independent stream, which does not fetch the current piece again."""
         if self._position == 0 and not self.closed:
             self.seek(-len(self.read(1)), io.SEEK_CUR)
-        other = RemoteFile(self._fetch, self.size, is_concurrent=False)
+        other = RemoteFile(self._fetch, self.size, uses_threads=False)
         other.keep(*self._current)
         return cast(BinaryIO, other)
 
@@ -201,7 +202,7 @@ class RemoteFile(io.RawIOBase):
 
     def _request_ahead(self) -> None:
         room = min(self._window, self.window_max) - sum(piece.bytes for piece in self._requested)
-        while self._queued and len(self._requested) < 2 * REQUESTS_MAX:
+        while self.uses_threads and self._queued and len(self._requested) < 2 * REQUESTS_MAX:
             if self._queued[0].bytes > min(room, BUDGET_BYTES - _budget.used):
                 return
             room -= self._queued[0].bytes
@@ -209,7 +210,7 @@ class RemoteFile(io.RawIOBase):
 
     def _request(self, piece: _Piece) -> None:
         fetch = partial(self._fetch, piece.start, piece.end)
-        self._requested[piece] = BackgroundCall(fetch, is_deferred=not self.window_max)
+        self._requested[piece] = BackgroundCall(fetch, is_deferred=not self.uses_threads)
         _budget.add(piece.bytes)
 
     def _discard(self, pieces: Iterable[_Piece]) -> None:
@@ -301,20 +302,35 @@ class FileQueue:
                 self._remove(oldest).cancel()
                 self._depth //= 2
             self._next = max(self._next, number)
-            while self._next < min(len(self._files), number + 1 + self._depth) and self._opened_bytes < WINDOW_BYTES:
-                self._open_next()
+            answered = self._refill(number)
             if number not in self._opened:
                 return None
             opening = self._remove(number)
+        for call in answered:
+            call.run()
         opened = opening.result()
         opened.window_max = WINDOW_BYTES
         return opened
+
+    def _refill(self, number: int) -> list[BackgroundCall[RemoteFile]]:
+        """Once half of the depth is used up, open further files, and return the small ones that were open before.
+
+        Requesting, receiving and parsing many files in turn keeps the code of each step in the CPU cache.
+        """
+        if self._next - number > self._depth // 2:
+            return []
+        earlier = [call for other, call in self._opened.items() if self._files[other][0].bytes <= SMALL_BYTES]
+        while self._next < min(len(self._files), number + max(1, self._depth)) and self._opened_bytes < WINDOW_BYTES:
+            self._open_next()
+        return earlier
 
     def _open_next(self) -> None:
         file, prepare = self._files[self._next]
         opened = self._open_file(file)
         opened.window_max = PIECE_BYTES
-        self._opened[self._next] = BackgroundCall(partial(_prepared, opened, prepare))
+        self._opened[self._next] = BackgroundCall(
+            partial(_prepared, opened, prepare), is_deferred=not opened.uses_threads
+        )
         self._opened_bytes += min(file.bytes, PIECE_BYTES)
         self._next += 1
 
@@ -344,7 +360,38 @@ def take_opened(file: InputFile) -> RemoteFile | None:
     return None
 
 
+class SmallFileCache:
+    """A context that keeps small files, so that a query that runs where it is planned fetches them only once."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._contents: dict[tuple[str, str], bytes] = {}  # By URL and version.
+        self._room = 0
+
+    def __enter__(self) -> None:
+        self._room = WINDOW_BYTES
+
+    def __exit__(self, *_: object) -> None:
+        self.reset()  # Another thread's query then merely fetches its files again.
+
+    def add(self, file: InputFile, content: bytes) -> None:
+        if file.etag and len(content) <= min(SMALL_BYTES, self._room):
+            self._room -= len(content)
+            self._contents[file.url, file.etag] = content
+
+    def has(self, file: InputFile) -> bool:
+        return (file.url, file.etag) in self._contents
+
+    def open(self, file: InputFile) -> BinaryIO | None:
+        content = self._contents.get((file.url, file.etag))
+        return None if content is None else io.BytesIO(content)
+
+
+small_files = SmallFileCache()
 _budget = _ByteBudget()
 _queues: list[FileQueue] = []
+os.register_at_fork(after_in_child=small_files.reset)
 os.register_at_fork(after_in_child=_budget.reset)
 os.register_at_fork(after_in_child=_queues.clear)

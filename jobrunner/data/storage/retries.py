@@ -53,14 +53,14 @@ class _ServerLoad:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._limit = float(REQUESTS_MAX)
+        self.limit = float(REQUESTS_MAX)
         self._running = 0
         self._next_report = 0.0
         self._changed = threading.Condition()
 
     def call(self, request: Callable[[], T]) -> T:
         with self._changed:
-            self._changed.wait_for(lambda: self._running < int(self._limit))
+            self._changed.wait_for(lambda: self._running < int(self.limit))
             self._running += 1
         is_busy = False
         try:
@@ -75,10 +75,10 @@ class _ServerLoad:
             with self._changed:
                 self._running -= 1
                 if is_busy:
-                    self._limit = max(1, self._limit * _DECREASE)
+                    self.limit = max(1, self.limit * _DECREASE)
                 else:
-                    self._limit = min(REQUESTS_MAX, self._limit + _INCREASE)
-                self._changed.notify(max(0, int(self._limit) - self._running))
+                    self.limit = min(REQUESTS_MAX, self.limit + _INCREASE)
+                self._changed.notify(max(0, int(self.limit) - self._running))
 
     def report(self, failure: TransientError, *, pause_s: float) -> None:
         state = "is throttling requests or restarting" if failure.is_busy else "does not answer"
@@ -126,6 +126,12 @@ def send(url: str, request: Callable[[], T]) -> T:
                     server.report(failure, pause_s=pause_s)
             traffic.add(RETRIES)
             time.sleep(pause_s)
+
+
+def is_throttled(url: str) -> bool:
+    """Return True until the concurrency for a server has recovered from its last refusal."""
+    server = _servers.get(server_of(url))
+    return server is not None and server.limit < REQUESTS_MAX
 
 
 def report_delays_to(listener: Callable[[str, float], None]) -> None:

@@ -25,7 +25,8 @@ from botocore.utils import get_environ_proxies
 
 from jobrunner.data.storage.traffic import REQUESTS_MAX
 
-_TIMEOUTS_S = {"connect_timeout": 5, "read_timeout": 30}
+_TIMEOUTS_S = {"connect_timeout": 10, "read_timeout": 30}
+_SENT_BLOCK_BYTES = 1 << 18
 _SYNONYMS = {
     "username": "key",
     "password": "secret",
@@ -166,7 +167,7 @@ class S3Access:
 
     def _open_pool(self, url: str) -> urllib3.HTTPConnectionPool:
         timeout = urllib3.Timeout(connect=self._config["connect_timeout"], read=self._config["read_timeout"])
-        options: dict[str, Any] = {"maxsize": REQUESTS_MAX, "timeout": timeout}
+        options: dict[str, Any] = {"maxsize": 3 * REQUESTS_MAX, "timeout": timeout, "blocksize": _SENT_BLOCK_BYTES}
         if url.startswith("https://"):
             options |= self._tls_options()
         proxies = ProxyConfiguration(self._config.get("proxies") or get_environ_proxies(url))

@@ -9,26 +9,28 @@ from __future__ import annotations
 import base64
 import errno
 import hashlib
+import http.client
+import io
 import json
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from functools import lru_cache, partial
 from itertools import chain, islice
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, NamedTuple
 from urllib.parse import quote, unquote_plus, urlencode
 from xml.etree import ElementTree
 
 import fsspec.config
 import urllib3
 from botocore.auth import S3SigV4Auth
-from botocore.awsrequest import AWSRequest
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 
 from jobrunner.data.storage.object_store import Info
-from jobrunner.data.storage.retries import BUSY_STATUSES, TRANSIENT_STATUSES, TransientError, send
-from jobrunner.data.storage.s3_access import S3Access
+from jobrunner.data.storage.retries import BUSY_STATUSES, TRANSIENT_STATUSES, TransientError, is_throttled, send
+from jobrunner.data.storage.s3_access import BucketRoute, S3Access
 from jobrunner.data.storage.traffic import READ_BYTES, WRITTEN_BYTES, map_in_background, traffic
 from jobrunner.support.system.portability import REMOTE_IO_ERROR
 
@@ -60,6 +62,22 @@ _ERRNOS = {
 _UNSUPPORTED = frozenset({"InvalidArgument", "InvalidRequest", "NotImplemented"})
 _TRANSIENT = frozenset({"SlowDown", "InternalError", "RequestTimeout", "BadDigest", "IncompleteBody"})
 _EXPIRED = frozenset({"ExpiredToken", "InvalidToken", "TokenRefreshRequired", "InvalidAccessKeyId"})
+# A program that switches to another account or server changes at least one of these.
+_VARIABLES = (
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_PROFILE",
+    "AWS_DEFAULT_PROFILE",
+    "AWS_ROLE_ARN",
+    "AWS_CONFIG_FILE",
+    "AWS_SHARED_CREDENTIALS_FILE",
+    "AWS_ENDPOINT_URL",
+    "AWS_ENDPOINT_URL_S3",
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+    "AWS_CA_BUNDLE",
+)
+_BROKEN = (urllib3.exceptions.HTTPError, http.client.HTTPException, OSError)
 _FEW_ENTRIES = 50
 _DELETED_MAX = 1_000  # Keys in one request.
 
@@ -67,13 +85,53 @@ _DELETED_MAX = 1_000  # Keys in one request.
 def open_s3() -> S3FileSystem:
     """Return the file system for the current environment and options of fsspec. Raises ValueError."""
     options = fsspec.config.conf.get("s3", {}) | fsspec.config.conf.get("s3a", {})
-    variables = [(name, os.environ[name]) for name in os.environ if name.startswith("AWS_")]
-    return _cached_filesystem(json.dumps(options, default=str), tuple(variables))
+    return _cached_filesystem(json.dumps(options, default=str), tuple(map(os.environ.get, _VARIABLES)))
 
 
 @lru_cache(maxsize=4)
 def _cached_filesystem(options: str, variables: object) -> S3FileSystem:
     return S3FileSystem(**json.loads(options))
+
+
+class _SignedRequest(NamedTuple):
+    route: BucketRoute
+    target: str
+    headers: dict[str, str]
+    credentials: object
+
+
+class EarlyRequest:
+    """A GET that was sent on an idle connection. Its answer waits in the kernel, so it needs no thread.
+
+    With thousands of small files, threads would spend more time contending for the GIL than the files take to parse.
+    """
+
+    def __init__(self, request: _SignedRequest) -> None:
+        self.request = request
+        self.is_pending = False
+        self._connection = request.route.pool._get_conn()
+        try:
+            if not self._connection.is_closed:  # Connecting would block.
+                self._connection.request("GET", request.target, headers=request.headers, decode_content=False)
+                self.is_pending = True
+                return
+        except _BROKEN:
+            self._connection.close()
+        request.route.pool._put_conn(self._connection)
+
+    def response(self) -> urllib3.BaseHTTPResponse:
+        self.is_pending = False
+        try:
+            return self._connection.getresponse()
+        except BaseException:
+            self._connection.close()
+            raise
+        finally:
+            self.request.route.pool._put_conn(self._connection)
+
+    def __del__(self) -> None:
+        if self.is_pending:
+            self._connection.close()
 
 
 class S3FileSystem(AbstractFileSystem):  # type: ignore[misc]
@@ -93,17 +151,27 @@ class S3FileSystem(AbstractFileSystem):  # type: ignore[misc]
         query: Mapping[str, str] = {},
         headers: Mapping[str, str] = {},
         body: bytes = b"",
+        early: EarlyRequest | None = None,
     ) -> urllib3.BaseHTTPResponse:
-        """Return the complete, successful response to an operation of the S3 API."""
+        """Return the complete, successful response to an operation of the S3 API. `early` is its first try."""
         headers = {**self.access.headers(operation), **headers}
-        if body:  # Bulk deletes need it, as do buckets with Object Lock.
+        if body:  # Bulk deletes need the digest, as do buckets with Object Lock.
             digest = hashlib.md5(body, usedforsecurity=False).digest()
+            headers["Content-Length"] = str(len(body))
             headers["Content-MD5"] = base64.b64encode(digest).decode()
-        return send(f"s3://{path}", partial(self._try, _METHODS[operation], path, query, headers, body))
+        return send(f"s3://{path}", partial(self._try, _METHODS[operation], path, query, headers, body, early))
 
-    def _try(
+    def request_early(self, path: str, size: int) -> EarlyRequest | None:
+        """Ask for the first `size` bytes of an object, if that is possible without waiting."""
+        if is_throttled(f"s3://{path}"):
+            return None
+        headers = {**self.access.headers("GetObject"), "Range": f"bytes=0-{size - 1}"}
+        early = EarlyRequest(self._sign("GET", path, {}, headers, b""))
+        return early if early.is_pending else None
+
+    def _sign(
         self, method: str, path: str, query: Mapping[str, str], headers: Mapping[str, str], body: bytes
-    ) -> urllib3.BaseHTTPResponse:
+    ) -> _SignedRequest:
         bucket, _, key = path.partition("/")
         route = self.access.route(bucket)
         url = route.url
@@ -111,24 +179,35 @@ class S3FileSystem(AbstractFileSystem):  # type: ignore[misc]
             url += f"/{quote(key)}"
         if query:
             url += f"?{urlencode(query, quote_via=quote)}"
-        request = AWSRequest(method, url, headers, body)
-        request.context["has_streaming_input"] = True  # Over TLS, the MD5 digest then spares a second one.
+        # botocore's own request would double the time to sign. Over TLS, the MD5 digest spares a second one.
+        context = {"has_streaming_input": True}
+        request = SimpleNamespace(method=method, url=url, params={}, headers=dict(headers), body=body, context=context)
         if credentials := self.access.credentials():
             S3SigV4Auth(credentials, "s3", route.region).add_auth(request)
         if route.pool.proxy is None or url.startswith("https://"):
             url = "/" + url.split("/", 3)[3]
+        return _SignedRequest(route, url, request.headers, credentials)
+
+    def _try(
+        self,
+        method: str,
+        path: str,
+        query: Mapping[str, str],
+        headers: Mapping[str, str],
+        body: bytes,
+        early: EarlyRequest | None,
+    ) -> urllib3.BaseHTTPResponse:
+        exchange: Callable[[], urllib3.BaseHTTPResponse]
+        if early and early.is_pending:
+            request = early.request
+            exchange = early.response
+        else:
+            request = self._sign(method, path, query, headers, body)
+            exchange = partial(_exchange, method, request, body)
+        route = request.route
         try:
-            response = route.pool.urlopen(
-                method,
-                url,
-                body=body or None,
-                headers=dict(request.headers.raw_items()),
-                retries=False,
-                redirect=False,
-                assert_same_host=False,
-                decode_content=False,
-            )
-        except urllib3.exceptions.HTTPError as error:
+            response = exchange()
+        except _BROKEN as error:
             raise TransientError(f"the connection to {route.url} failed: {error.__cause__ or error}") from error
         traffic.add(WRITTEN_BYTES, len(body))
         traffic.add(READ_BYTES, len(response.data))
@@ -138,21 +217,23 @@ class S3FileSystem(AbstractFileSystem):  # type: ignore[misc]
         code, text = _explain(response)
         region = response.headers.get("x-amz-bucket-region", route.region)
         if response.status in (301, 307, 400) and region != route.region:
-            self.access.route(bucket, region=region)
+            self.access.route(path.partition("/")[0], region=region)
             raise TransientError(text)
         if code in _EXPIRED or (method == "HEAD" and response.status in (400, 403)):
             self.access.reload()
-            if self.access.credentials() != credentials:
+            if self.access.credentials() != request.credentials:
                 raise TransientError(text)
         raise _error_of(response, path)
 
-    def read_range(self, path: str, start: int = 0, end: int | None = None) -> tuple[bytes, Info]:
+    def read_range(
+        self, path: str, start: int = 0, end: int | None = None, early: EarlyRequest | None = None
+    ) -> tuple[bytes, Info]:
         """Return bytes [start, end) of an object, or fewer at its end, and the version that they are from."""
         headers = {}
         if start or end is not None:
             headers["Range"] = f"bytes={start}-{'' if end is None else end - 1}"
         try:
-            response = self.request("GetObject", path, headers=headers)
+            response = self.request("GetObject", path, headers=headers, early=early)
         except OSError as error:
             if error.errno == errno.ERANGE and start >= (info := self.file_info(path))["size"]:
                 return b"", info
@@ -266,6 +347,19 @@ class S3FileSystem(AbstractFileSystem):  # type: ignore[misc]
         if mode != "rb":
             raise OSError(errno.EOPNOTSUPP, "streams are written through S3Store", path)
         return AbstractBufferedFile(self, path, **options)
+
+
+def _exchange(method: str, request: _SignedRequest, body: bytes) -> urllib3.BaseHTTPResponse:
+    return request.route.pool.urlopen(
+        method,
+        request.target,
+        body=io.BytesIO(body) if body else None,  # The timeout then applies to each block.
+        headers=request.headers,
+        retries=False,
+        redirect=False,
+        assert_same_host=False,
+        decode_content=False,
+    )
 
 
 def parse_xml(response: urllib3.BaseHTTPResponse, *, root: str = "") -> ElementTree.Element:

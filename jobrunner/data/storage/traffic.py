@@ -5,7 +5,7 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import CancelledError
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -94,7 +94,9 @@ class BackgroundCall(Generic[T]):
 
     def __init__(self, call: Callable[[], T], *, is_deferred: bool = False) -> None:
         self._call = call
-        self._future = Future[T]()
+        self._error: BaseException | None = None
+        self._unfinished = threading.Lock()  # Much cheaper than a Future.
+        self._unfinished.acquire()
         self._claim = threading.Lock()  # Acquired by the thread that makes the call, and never released.
         if not is_deferred:
             _threads.submit(self)
@@ -103,22 +105,29 @@ class BackgroundCall(Generic[T]):
         if not self._claim.acquire(blocking=False):
             return
         try:
-            self._future.set_result(self._call())
+            self._value = self._call()
         except BaseException as error:  # `result` raises it.
-            self._future.set_exception(error)
+            self._error = error
+            if not isinstance(error, Exception):  # Ctrl-C must not wait for that.
+                raise
+        finally:
+            self._unfinished.release()
 
     def result(self) -> T:
         """Wait for the result. This thread makes the call if none has begun it, so nested calls cannot deadlock."""
-        if self._future.done():
-            return self._future.result()
-        with traffic.waiting():
-            self.run()
-            return self._future.result()
+        self.run()
+        if self._unfinished.locked():
+            with traffic.waiting(), self._unfinished:
+                pass
+        if self._error is not None:
+            raise self._error
+        return self._value
 
     def cancel(self) -> None:
         """Prevent the call unless it has begun."""
         if self._claim.acquire(blocking=False):
-            self._future.cancel()
+            self._error = CancelledError()
+            self._unfinished.release()
 
 
 def map_in_background(call: Callable[[Item], T], items: Iterable[Item]) -> Iterator[T]:

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 from jobrunner.data.formats.lazy_imports import pa, value_texts
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.filesystem import storage_errors
+from jobrunner.data.storage.listing import Listing
+from jobrunner.data.storage.traffic import BackgroundCall
 from jobrunner.dataset.expressions.tree import Call
 from jobrunner.dataset.plan import (
     HIDDEN,
@@ -18,10 +20,11 @@ from jobrunner.dataset.plan import (
     JoinStrategy,
     Node,
     ReadNode,
+    reads_of,
     topological,
 )
 from jobrunner.dataset.planning.demands import find_demands
-from jobrunner.dataset.scans.factory import open_scan
+from jobrunner.dataset.scans.factory import begin_listing, is_file_scan, open_scan
 from jobrunner.dataset.scans.interface import Demand, EmptySourceError, PrunedSource, Scan, UnreadableSourceError
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
@@ -90,8 +93,10 @@ def resolve(
     """
     plan = ResolvedPlan(root, schemas={}, scans={})
     demands = find_demands(root, needs_result=needs_result)
+    listed = [node for node in reads_of(root) if node.incremental is None and is_file_scan(node.source)]
+    listings = {node: begin_listing(node.source, settings) for node in listed}
     try:
-        _add_schemas(plan, settings, tolerated, demands)
+        _add_schemas(plan, settings, tolerated, listings, demands)
         if not _is_partial(plan) or _has_checked_names(plan, demands):
             return plan
     except SpecError:
@@ -99,7 +104,7 @@ def resolve(
             raise
     # A column may exist only in the partitions that were not opened.
     plan = ResolvedPlan(root, schemas={}, scans={})
-    _add_schemas(plan, settings, tolerated, demands={})
+    _add_schemas(plan, settings, tolerated, listings, demands={})
     return plan
 
 
@@ -120,6 +125,7 @@ def _add_schemas(
     plan: ResolvedPlan,
     settings: Settings | Mapping[str, object] | None,
     tolerated: type[UnreadableSourceError] | tuple[()],
+    listings: Mapping[ReadNode, BackgroundCall[Listing]],
     demands: Mapping[Node, Demand],
 ) -> None:
     for node in topological(plan.root):
@@ -132,6 +138,7 @@ def _add_schemas(
                     incremental=node.incremental,
                     expected=node.expected,
                     demand=demands.get(node),
+                    listed=listings.get(node),
                 )
             except tolerated:
                 continue

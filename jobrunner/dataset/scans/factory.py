@@ -15,12 +15,16 @@ from jobrunner.client.job import Input
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, InputFormat
-from jobrunner.data.formats.registry import input_format, is_table
+from jobrunner.data.formats.registry import input_format, is_table, require_extras
 from jobrunner.data.formats.textual.jsonl import JsonLines
-from jobrunner.data.storage.filesystem import use_config_dir
-from jobrunner.dataset.scans.interface import Demand, Scan, local_context
+from jobrunner.data.storage.filesystem import is_file_server, preload, use_config_dir
+from jobrunner.data.storage.listing import Listing, list_sources
+from jobrunner.data.storage.traffic import BackgroundCall
+from jobrunner.data.storage.urls import is_local
+from jobrunner.dataset.scans.interface import Demand, Scan, UnreadableSourceError, local_context
 from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.protocol.run_options import parse_urls
+from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.loader import resolve_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.gc_pause import gc_paused
@@ -33,11 +37,12 @@ def open_scan(
     incremental: IncrementalOptions | None = None,
     expected: ExpectedColumns | None = None,
     demand: Demand | None = None,
+    listed: BackgroundCall[Listing] | None = None,
 ) -> Scan | None:
     """Return the scan of a source, or None if its format has no known columns. `settings` is the run option.
 
-    With `incremental`, only its files are opened. Raises UnreadableSourceError, and SpecError if the files of the
-    source disagree about the type of a column.
+    With `incremental`, only its files are opened. `listed` is the result of `begin_listing`.
+    Raises UnreadableSourceError, and SpecError if the files of the source disagree about the type of a column.
     """
     format = input_format(source.format)
     if not may_know_columns(format):
@@ -55,7 +60,9 @@ def open_scan(
     if isinstance(format, FileInputFormat) and incremental is not None:
         return files.open_new_files(urls, format, incremental.files, context)
     if isinstance(format, FileInputFormat):
-        return files.open_files(urls, format, resolved, context, demand or Demand())
+        return files.open_files(
+            urls, format, (listed or begin_listing(source, settings)).result(), context, demand or Demand()
+        )
     if is_table(format):
         from jobrunner.dataset.scans.lakehouse import open_tables
 
@@ -65,6 +72,36 @@ def open_scan(
 
         return open_database(urls or format.own_urls, format)
     return splits.open_splits(urls, format, resolved.input)
+
+
+def begin_listing(source: Input, settings: Settings | Mapping[str, object] | None) -> BackgroundCall[Listing]:
+    """Return the listing of a source. That of a remote scan starts now, beside other listings and Arrow's import."""
+    from jobrunner.client.submission.input_check import check_directories
+    from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
+
+    def list_files() -> Listing:
+        resolved = resolve_settings(settings)
+        bytes_max = resolved.limits.job_data_bytes_max
+        pipes = {url: read_pipe_ahead(url, bytes_max=bytes_max) for url in urls if pipe_name(url)}
+        try:
+            require_extras([format])
+            listing = list_sources([urls], stored=pipes)
+            return check_directories(listing, refuses=resolved.input.directory_checks == "fail", warns=False)
+        except SpecError as error:
+            raise UnreadableSourceError(error.message) from error
+
+    format = input_format(source.format)
+    urls = parse_urls("input", source.urls)
+    if any(is_local(url) or is_file_server(url) for url in urls):
+        return BackgroundCall(list_files, is_deferred=True)
+    use_config_dir(resolve_settings(settings).storage.config_dir)
+    preload(urls)
+    return BackgroundCall(list_files)
+
+
+def is_file_scan(source: Input) -> bool:
+    format = input_format(source.format)
+    return isinstance(format, FileInputFormat) and may_know_columns(format)
 
 
 def may_know_columns(format: InputFormat) -> bool:

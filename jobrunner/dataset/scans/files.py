@@ -11,8 +11,6 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
-from jobrunner.client.submission.input_check import check_directories
-from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
 from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.types import contains_type, plain_schema, value_type
 from jobrunner.data.formats.column_options import ColumnOptions
@@ -37,7 +35,7 @@ from jobrunner.data.formats.tabular.widening import united_schema
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import InputChanged
-from jobrunner.data.storage.listing import Listing, list_sources
+from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression
@@ -53,25 +51,16 @@ from jobrunner.dataset.scans.interface import (
 )
 from jobrunner.dataset.scans.pruning import may_match
 from jobrunner.support.errors import BadInput, CorruptData, JobrunnerError, SpecError
-from jobrunner.support.settings.structs import InputSection, Settings
+from jobrunner.support.settings.structs import InputSection
 from jobrunner.support.spec.plan_values import InputFile
 
 _FOOTERS_MAX = 256  # Their row groups are judged together.
 
 
 def open_files(
-    urls: Sequence[str], format: FileInputFormat, settings: Settings, context: ReadContext, demand: Demand
+    urls: Sequence[str], format: FileInputFormat, listing: Listing, context: ReadContext, demand: Demand
 ) -> Scan | None:
     """Raises UnreadableSourceError, and SpecError for conflicting types."""
-    section = settings.input
-    bytes_max = settings.limits.job_data_bytes_max
-    pipes = {url: read_pipe_ahead(url, bytes_max=bytes_max) for url in urls if pipe_name(url)}
-    try:
-        require_extras([format])
-        listing = list_sources([urls], stored=pipes)
-        listing = check_directories(listing, refuses=section.directory_checks == "fail", warns=False)
-    except SpecError as error:
-        raise UnreadableSourceError(error.message) from error
     if not listing.files and (declared := _declared_schema(urls)) is not None:
         return _FileScan(urls, format, listing, context, declared)
     return _open_listed(urls, format, listing, context, demand)

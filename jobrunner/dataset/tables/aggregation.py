@@ -64,6 +64,7 @@ Fold = Literal["count", "sum", "min", "max", "first", "list", "top", "moments", 
 Floats = npt.NDArray[np.float64]
 
 _ROWS_PER_GROUP = 16
+_FOLDED_ROWS_MIN = 1 << 15  # A fold has a fixed cost, which many small files would each pay.
 _GROUP_BYTES = 32  # What folding needs for each row, besides the row itself.
 
 
@@ -252,7 +253,7 @@ class _PartialsBuffer:
         self._waiting = []
         self._waiting_bytes = 0
         self._hold(self._grouping.start(rows))
-        self._missing_rows = _ROWS_PER_GROUP * len(self._held[-1])
+        self._missing_rows = max(_FOLDED_ROWS_MIN, _ROWS_PER_GROUP * len(self._held[-1]))
 
     def drain(self) -> list[pa.RecordBatch]:
         if self._waiting:

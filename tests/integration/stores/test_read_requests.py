@@ -154,6 +154,16 @@ def test_small_file_costs_a_task_one_request(lake: Lake, read: Any, name: str, d
     assert len(lake.reads) <= 100 + planning_max
 
 
+def test_small_query_fetches_each_file_once_although_connections_break(lake: Lake) -> None:
+    lake.put({f"{number}.parquet": parquet({"n": [number]}) for number in range(200)})
+    total = jr.read_parquet(lake.url).aggregate(n=jr.Sum("n"))
+    assert total.collect() == [{"n": 19_900}] and len(lake.reads) == 200
+    lake.put({"0.parquet": parquet({"n": [100]})})
+    faults = {"11": CUT, "150": DROPPED, "90": Fault(deliveries=0, answer=503)}
+    lake.proxy.fault_for = lambda request: faults.pop(Path(request.path).stem, None)
+    assert total.collect() == [{"n": 20_000}] and not faults
+
+
 def test_files_are_requested_ahead_but_only_if_the_function_reads(lake: Lake) -> None:
     lake.put({str(number): b"1" for number in range(100)})
     files = jr.read_files(lake.url)

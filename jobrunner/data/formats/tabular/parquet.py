@@ -42,7 +42,7 @@ from jobrunner.data.formats.tabular.parquet_groups import (
     open_parquet,
     rows_between,
 )
-from jobrunner.data.formats.tabular.parquet_types import ParquetTypes
+from jobrunner.data.formats.tabular.parquet_types import ParquetTypes, types_of
 from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs, read_pairs, read_table_rows
 from jobrunner.data.storage.read_ahead import RemoteFile, borrowed_buffer
 from jobrunner.support.errors import SpecError
@@ -275,8 +275,8 @@ class ParquetReader(ColumnarReader):
         """Read the footer, and announce what will be read after it."""
         source = open_parquet(self._stream)
         metadata = source.metadata
-        types = ParquetTypes(source)
-        columns = self._options.select(self.file, source.schema_arrow.names, types.undecoded, self._wanted)
+        types = types_of(source)
+        columns = self._options.select(self.file, types.schema.names, types.undecoded, self._wanted)
         groups = RowGroupReader(self._stream, source, columns)
         head_bytes = 0
         if not self._range.start:  # For `_check_single`.

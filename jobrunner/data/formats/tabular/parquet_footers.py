@@ -21,7 +21,7 @@ from jobrunner.data.formats.tabular.parquet_groups import (
     memory_bytes,
     tail_bytes,
 )
-from jobrunner.data.formats.tabular.parquet_types import ParquetTypes, pandas_columns
+from jobrunner.data.formats.tabular.parquet_types import pandas_columns, types_of
 from jobrunner.data.formats.tabular.value_ranges import (
     UNKNOWN,
     Bound,
@@ -197,10 +197,10 @@ class Footers:
         kept_bytes = 0
         previous = None
         for file, footer in zip(files, self.of(files), strict=True):
-            if previous is None or not _have_same_columns(footer, previous):
-                types = ParquetTypes(footer.source)
+            types = types_of(footer.source)
+            if types is not previous:
                 schema = self._format.selected_schema(file, types.schema, types.undecoded)
-                previous = footer
+                previous = types
             self._columns[file] = schema
             self.groups[file] = footer.metadata.num_row_groups
             kept_bytes += footer.metadata.serialized_size
@@ -215,9 +215,6 @@ class Footers:
         return bool(self._columns[file].get_field_index(name) >= 0)
 
     def of(self, files: Sequence[InputFile]) -> Iterator[Footer]:
-        return map_files(lambda file: self._kept.get(file) or Footer(file), files)
-
-
-def _have_same_columns(one: Footer, other: Footer) -> bool:
-    """Compare what determines the Arrow schema, which is much faster than deriving it."""
-    return bool(one.metadata.schema.equals(other.metadata.schema) and one.metadata.metadata == other.metadata.metadata)
+        kept = list(map(self._kept.get, files))
+        others = map_files(Footer, [file for file, footer in zip(files, kept, strict=True) if footer is None])
+        return (footer or next(others) for footer in kept)

@@ -61,6 +61,21 @@ class ParquetTypes:
         return pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields))
 
 
+_latest: list[tuple[object, ParquetTypes]] = []
+
+
+def types_of(source: pq.ParquetFile) -> ParquetTypes:
+    """Return the same object for consecutive files with the same columns. Comparing is much faster than deriving."""
+    # The first line of the text is an address. ParquetSchema.equals would ignore the names of structs and lists.
+    columns = (repr(source.schema).partition("\n")[2], source.metadata.metadata)
+    for known, types in _latest:
+        if known == columns:
+            return types
+    types = ParquetTypes(source)
+    _latest[:] = [(columns, types)]
+    return types
+
+
 def pandas_columns(source: pq.ParquetFile, family: str) -> set[str]:
     """Return the columns whose type in pandas starts with `family`."""
     try:

@@ -50,10 +50,10 @@ def test_a_minute_of_throttling_is_survived_and_explained(clock: Clock, caplog: 
 
 def test_concurrency_falls_while_throttled_and_recovers(clock: Clock) -> None:
     send(URL, clock.failing(BUSY, until_s=60))
-    assert retries._servers["s3://lake"]._limit < 2
+    assert retries._servers["s3://lake"].limit < 2
     for _ in range(200):
         send(URL, str)
-    assert retries._servers["s3://lake"]._limit == REQUESTS_MAX
+    assert retries._servers["s3://lake"].limit == REQUESTS_MAX
 
 
 @pytest.mark.parametrize(("header", "seconds"), [("7", 7), (formatdate(30, usegmt=True), 30), ("soon", 0)])
