@@ -17,6 +17,7 @@ MODULES = {
     "json": "benchmarks.tables.json_lines",
     "merge": "benchmarks.tables.merge",
     "postgres": "benchmarks.tables.postgres",
+    "s3": "benchmarks.tables.s3",
     "latency": "benchmarks.cluster.latency",
     "locks": "benchmarks.cluster.locks",
     "many-workers": "benchmarks.cluster.many_workers",

@@ -20,6 +20,9 @@ PANELS = (
     Panel("Sales by day, from CSV", "everyday", "daily-sales"),
     Panel("Python on a column", "tpch", "comments"),
     Panel("TPC-H query 3", "tpch", "q3"),
+    Panel("Small Parquet files on S3", "s3", "small-parquet"),
+    Panel("Small JSON files on S3", "s3", "small-json"),
+    Panel("Writing 365 partitions to S3", "s3", "partitioned-write"),
 )
 
 _COLUMNS = 3

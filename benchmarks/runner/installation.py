@@ -18,7 +18,7 @@ from tests.support.programs.hadoop import class_path
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "jobrunner-benchmarks")
 
 _UV = (sys.executable, "-m", "uv", "--quiet")
-_EXTRAS = ("delta", "iceberg", "mrjob", "postgresql", "test")
+_EXTRAS = ("delta", "iceberg", "mrjob", "postgresql", "s3", "test")
 _DEBIAN_PACKAGES = {
     "java": "default-jdk-headless",
     "javac": "default-jdk-headless",
@@ -111,7 +111,8 @@ def install_peer(peer: Peer) -> Installation:
     versions = dict(package.split("==") for package in peer.packages)
     for program in peer.programs:
         _require(program)
-        versions[program] = re.search(r"\d+\.[\d.]+", output_of(program, "--version"))[0]
+        question = "version" if program == "weed" else "--version"
+        versions[program] = re.search(r"\d+\.[\d.]+", output_of(program, question))[0]
     classes = ""
     if jars := [*peer.jars, *peer.lone_jars]:
         classes = class_path(peer.jars, alone=peer.lone_jars, sources=peer.java_sources)
