@@ -23,7 +23,7 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.data.storage.filesystem import storage_errors
-from jobrunner.data.storage.read_ahead import small_files
+from jobrunner.data.storage.read_ahead import tails
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import (
@@ -99,7 +99,7 @@ def _expecting_query(root: Node, options: CollectOptions) -> AbstractContextMana
     check_names(CollectOptions, options)
     if needs_cluster(root, options) or looks_large(reads_of(root)):
         return _expecting_run(root, options)
-    return small_files
+    return tails
 
 
 class Runs:

@@ -29,7 +29,8 @@ SMALL_BYTES_MAX = 32 << 20  # One CPU processes this much in about the time that
 _LARGE = SMALL_BYTES_MAX + 1
 _FILE_BYTES = 8 << 10  # The work of opening a file.
 _COMPRESSION_RATIO = 4
-_TABLE_SPEEDUP = 4  # A byte of a column takes less time than a byte of text.
+_TABLE_SPEEDUP = 12  # Up to the resulting size, scans, joins and sorts of columns were no faster on a new cluster.
+_ROW_BYTES = 4
 _LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_error_rate", "name"}
 _CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")
 
@@ -81,7 +82,7 @@ def _source_bytes(source: PrunedSource) -> int:
     if opening_bytes > SMALL_BYTES_MAX:
         return _LARGE
     if source.size is not None:
-        return opening_bytes + max(source.size.bytes // _TABLE_SPEEDUP, source.size.rows)  # A count reads no column.
+        return opening_bytes + max(source.size.bytes // _TABLE_SPEEDUP, source.size.rows * _ROW_BYTES)
     if listing := input_format(source.input.format).scan_listing:
         return sum(map(_input_bytes, listing.files))
     return _LARGE

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar, cast
 
 from jobrunner.data.storage.blobs import hash_of_blob, is_blob_name, open_blob
 from jobrunner.data.storage.object_store import Info, os_errors, to_os_error
-from jobrunner.data.storage.read_ahead import SMALL_BYTES, FileQueue, Prepare, RemoteFile, small_files, take_opened
+from jobrunner.data.storage.read_ahead import SMALL_BYTES, FileQueue, Prepare, RemoteFile, tails, take_opened
 from jobrunner.data.storage.retries import send
 from jobrunner.data.storage.traffic import READ_BYTES, map_in_background, traffic
 from jobrunner.data.storage.urls import is_http, is_local, local_path, plain_url, scheme_of, server_of, shown_url
@@ -192,7 +192,7 @@ def open_input(source: str | InputFile) -> BinaryIO:
     mix two versions.
     """
     if isinstance(source, InputFile) and has_checked_reads(source):
-        return cast(BinaryIO, take_opened(source) or small_files.open(source) or _open_remote(source))
+        return cast(BinaryIO, take_opened(source) or _open_remote(source))
     url = source if isinstance(source, str) else source.url
     if is_blob_name(url):
         return open_blob(url)
@@ -223,7 +223,7 @@ def reading_ahead(files: Iterable[tuple[InputFile, Prepare]]) -> FileQueue:
     """Return a context in which `open_input` expects these files in this order, and requests them ahead."""
     remote: dict[InputFile, Prepare] = {}
     for file, prepare in files:
-        if has_checked_reads(file) and not is_file_server(file.url) and not small_files.has(file):
+        if has_checked_reads(file) and not is_file_server(file.url) and len(tails.get(file)) < file.bytes:
             remote.setdefault(file, prepare)
     return FileQueue(remote, partial(_open_remote, is_ahead=True))
 
@@ -234,7 +234,10 @@ def _open_remote(file: InputFile, *, is_ahead: bool = False) -> RemoteFile:
     if is_ahead and file.bytes <= SMALL_BYTES and scheme_of(file.url) == "s3":
         early = filesystem.request_early(path, file.bytes)
     fetch = partial(_read_version, filesystem, path, file, early=early)
-    return RemoteFile(fetch, file.bytes, uses_threads=early is None and not is_file_server(file.url))
+    opened = RemoteFile(fetch, file.bytes, uses_threads=early is None and not is_file_server(file.url))
+    tail = tails.get(file)
+    opened.keep(file.bytes - len(tail), tail)
+    return opened
 
 
 def _read_version(
@@ -255,8 +258,8 @@ def _read_version(
         if not more:
             raise truncated_download(path, received=start + len(data), size=file.bytes)
         data += more
-    if len(data) == file.bytes:
-        small_files.add(file, data)
+    if start + len(data) == file.bytes:
+        tails.add(file, data)
     return data[: end - start]
 
 

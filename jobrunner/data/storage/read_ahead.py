@@ -93,7 +93,7 @@ class RemoteFile(io.RawIOBase):
 
     def expect(self, steps: Iterable[Sequence[Span]]) -> None:
         """Request the spans that will be read. Steps are read in order, and the spans of one step in any order."""
-        if self.size <= SMALL_BYTES:
+        if self.size <= SMALL_BYTES or len(self._kept[1]) == self.size:
             return
         requested = {(piece.start, piece.end): piece for piece in self._requested}
         self._queued.clear()
@@ -118,7 +118,8 @@ class RemoteFile(io.RawIOBase):
         if self._position == 0 and not self.closed:
             self.seek(-len(self.read(1)), io.SEEK_CUR)
         other = RemoteFile(self._fetch, self.size, uses_threads=False)
-        other.keep(*self._current)
+        other.keep(*self._kept)
+        other._current = self._current
         return cast(BinaryIO, other)
 
     def readable(self) -> bool:
@@ -327,7 +328,7 @@ class FileQueue:
     def _open_next(self) -> None:
         file, prepare = self._files[self._next]
         opened = self._open_file(file)
-        opened.window_max = PIECE_BYTES
+        opened.window_max = max(PIECE_BYTES, WINDOW_BYTES // 2 // len(self._files))
         self._opened[self._next] = BackgroundCall(
             partial(_prepared, opened, prepare), is_deferred=not opened.uses_threads
         )
@@ -360,8 +361,8 @@ def take_opened(file: InputFile) -> RemoteFile | None:
     return None
 
 
-class SmallFileCache:
-    """A context that keeps small files, so that a query that runs where it is planned fetches them only once."""
+class TailCache:
+    """A context that keeps footers and small files, so that a query that runs where it is planned fetches them once."""
 
     def __init__(self) -> None:
         self.reset()
@@ -376,22 +377,19 @@ class SmallFileCache:
     def __exit__(self, *_: object) -> None:
         self.reset()  # Another thread's query then merely fetches its files again.
 
-    def add(self, file: InputFile, content: bytes) -> None:
-        if file.etag and len(content) <= min(SMALL_BYTES, self._room):
-            self._room -= len(content)
-            self._contents[file.url, file.etag] = content
+    def add(self, file: InputFile, tail: bytes) -> None:
+        if file.etag and len(tail) <= self._room:
+            self._room -= len(tail)
+            self._contents[file.url, file.etag] = tail
 
-    def has(self, file: InputFile) -> bool:
-        return (file.url, file.etag) in self._contents
-
-    def open(self, file: InputFile) -> BinaryIO | None:
-        content = self._contents.get((file.url, file.etag))
-        return None if content is None else io.BytesIO(content)
+    def get(self, file: InputFile) -> bytes:
+        """Return the last bytes of a file, which may be all or none of them."""
+        return self._contents.get((file.url, file.etag), b"")
 
 
-small_files = SmallFileCache()
+tails = TailCache()
 _budget = _ByteBudget()
 _queues: list[FileQueue] = []
-os.register_at_fork(after_in_child=small_files.reset)
+os.register_at_fork(after_in_child=tails.reset)
 os.register_at_fork(after_in_child=_budget.reset)
 os.register_at_fork(after_in_child=_queues.clear)

@@ -74,7 +74,7 @@ def test_user_code_needs_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_only_needed_partitions_and_columns_count(tmp_path: Path) -> None:
-    table = pa.table({"day": [*range(8)] * 1_500, **dict.fromkeys("abcdefgh", [1] * 12_000)})
+    table = pa.table({"day": [*range(8)] * 1_500, **dict.fromkeys(["a", *map(str, range(100))], [1] * 12_000)})
     pq.write_to_dataset(table, tmp_path, partition_cols=["day"])
     rows = jr.read_parquet(tmp_path)
     day = rows.filter(jr.col("day") == 1)
