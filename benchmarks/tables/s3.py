@@ -175,9 +175,9 @@ def answer(trial: Trial) -> object:
     distant_store()[0].get(target, str(trial.output), recursive=True)
     if trial.workload.startswith("delta"):
         rows = duckdb.read_parquet(deltalake.DeltaTable(trial.output).file_uris())
-        return rows.aggregate("count(*), sum(hash(id, shop, cents))").fetchone()
+        return rows.aggregate("count(*), sum(hash(id, shop, cents))").fetchall()
     rows = duckdb.read_parquet(f"{trial.output}/day=*/*.parquet", hive_partitioning=True)
-    return rows.aggregate("count(*), sum(hash(id, shop, cents, day))").fetchone()
+    return rows.aggregate("count(*), sum(hash(id, shop, cents, day))").fetchall()
 
 
 BENCHMARK = Benchmark(
