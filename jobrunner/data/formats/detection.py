@@ -205,14 +205,12 @@ _SAMPLE_STEP_TEXT_BYTES = 48 << 20  # Bounds the memory for very repetitive text
 
 
 def _estimate_zstd_bytes(file: BinaryIO, size: int) -> int:
-    from jobrunner.data.storage.compression import BadCompression, DecompressedFile
-
-    stream = DecompressedFile(file, "", "zstd")
+    stream = compression.DecompressedFile(file, "", "zstd")
     text = 0
     try:
         while text < _ZSTD_SAMPLE_BYTES and (data := stream.read(1 << 16)):
             text += len(data)
-    except BadCompression:
+    except compression.BadCompression:
         return 0
     return size * text // max(1, file.tell())
 
