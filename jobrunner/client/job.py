@@ -244,7 +244,7 @@ class Job(JobDefinition):
             built = self._chain(self.steps or [self._only_step()], main_format)
         else:
             self._check_graph(built)
-        _check_merge(built, main_format)
+        _check_dataset_options(built, main_format)
         # The options are added here for all front ends, so that `dataclasses.replace` can change them on any job.
         graph = msgspec.structs.replace(
             built,
@@ -443,8 +443,11 @@ class Job(JobDefinition):
             raise SpecError(f"reduce: found {last}, which gives (key, value) pairs, but {reason}; allowed: {fix}")
 
 
-def _check_merge(graph: JobGraph, format: OutputFormat) -> None:
-    if graph.recipe or format.merge_rule() is None:  # Only a dataset has a recipe.
+def _check_dataset_options(graph: JobGraph, format: OutputFormat) -> None:
+    if graph.recipe:  # Only a dataset has one.
+        return
+    refuse_policy(format.row_policy(), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")
+    if format.merge_rule() is None:
         return
     fix = f'write jr.read_json(...).flat_map(function).to_job(jr.{type(format).__name__}(mode="merge", on=...))'
     raise SpecError(f"output_format: found mode merge, which only a dataset can plan; {fix}")

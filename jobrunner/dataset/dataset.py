@@ -565,6 +565,7 @@ class Dataset(Generic[T]):
         sequence_by: str | None = None,
         delete_if: str | None = None,
         schema_mode: SchemaMode | None = None,
+        on_error: BadRecordPolicy = "fail",
         partition_by: Sequence[str] = (),
         schema: SchemaLike = None,
         **options: Unpack[WriteOptions],
@@ -576,6 +577,7 @@ class Dataset(Generic[T]):
             sequence_by=sequence_by,
             delete_if=delete_if,
             schema_mode=schema_mode,
+            on_error=on_error,
             partition_by=partition_by,
             schema=schema,
         )
@@ -592,6 +594,7 @@ class Dataset(Generic[T]):
         sequence_by: str | None = None,
         delete_if: str | None = None,
         schema_mode: SchemaMode | None = None,
+        on_error: BadRecordPolicy = "fail",
         partition_by: Sequence[str] = (),
         schema: SchemaLike = None,
         **options: Unpack[WriteOptions],
@@ -604,6 +607,7 @@ class Dataset(Generic[T]):
             sequence_by=sequence_by,
             delete_if=delete_if,
             schema_mode=schema_mode,
+            on_error=on_error,
             partition_by=partition_by,
             schema=schema,
         )

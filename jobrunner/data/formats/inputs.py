@@ -113,6 +113,7 @@ class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
     is_lenient: bool = False  # The types also take texts such as 007, as declared types do.
     sequences: frozenset[str] = frozenset()  # The columns that are carried to `sequence_by`.
     optional: frozenset[str] = frozenset()  # The columns that are None if no file has them.
+    unparsed: frozenset[str] = frozenset()  # The columns of CSV files that stay text until they reach it.
 
     def choose_type(self, name: str, texts: pa.Array, inferred: pa.DataType, *, is_lenient: bool) -> pa.DataType:
         """Return the destination's type if the texts fit it, and otherwise `inferred`. Raises SpecError."""

@@ -41,6 +41,7 @@ from jobrunner.support.spec.plan_values import InputFile, OutputPlan
 if TYPE_CHECKING:
     from jobrunner.data.formats.merge_rule import MergeRule
     from jobrunner.data.formats.values.known_columns import KnownColumns
+    from jobrunner.support.spec.error_policy import ErrorPolicy
 
 CHUNK_PAIRS = 4_096
 
@@ -235,6 +236,10 @@ class OutputFormat:
     def partitioning(self) -> Sequence[str]:
         """Return the fields whose values name the directories of the parts, outermost first."""
         return ()
+
+    def row_policy(self) -> ErrorPolicy | None:
+        """Return what a dataset does with rows that do not fit, unless it fails. For built-in formats only."""
+        return None
 
     def merge_rule(self) -> MergeRule | None:
         """Return how rows are merged into a table, which needs stages of its own. For built-in formats only."""

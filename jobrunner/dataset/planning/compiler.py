@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
+from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import is_database, output_format
 from jobrunner.data.storage.filesystem import storage_errors
@@ -59,6 +60,8 @@ def compile_plan(
     schema = None
     if sink == "rows":
         schema = plan.schemas.get(plan.root)
+    if schema is not None and plan.unparsed:
+        schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
     format = output_format(format)
     rule = format.merge_rule()
     if rule is not None:
@@ -66,17 +69,30 @@ def compile_plan(
 
         check_new_columns(plan, rule, must_be_known=is_database(format))
     if rule is None or is_database(format):  # A database merges the rows itself.
-        branches = _in_parts(compiler, parts, is_collected=is_collected)
+        branches = _screened(_in_parts(compiler, parts, is_collected=is_collected), plan, format)
     else:
         if schema is not None:
             schema = rule.stored_schema(schema)
-        branches = [merged(stages, compiler.final_branches(needs_order=False), rule, place=plan.root.call.place)]
+        new = _screened(compiler.final_branches(needs_order=False), plan, format)
+        branches = [merged(stages, new, rule, place=plan.root.call.place)]
     for branch in branches:
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
     graph = msgspec.structs.replace(stages.builder.build(), recipe=summary(plan.root))
     check_loop_variables(graph.user_functions())
     return CompiledPlan(graph, stages.notes, compiler.plan)
+
+
+def _screened(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> Branches:
+    """Apply the `on_error` of a table."""
+    policy = format.row_policy()
+    if policy is None:
+        return branches
+    from jobrunner.dataset.tables.screening import BatchScreen, RecordScreen  # Lazy, because it imports pyarrow.
+
+    on_records = RecordScreen(policy, format.merge_rule())
+    on_batches = BatchScreen(policy, format.merge_rule(), tuple(plan.unparsed))
+    return [branch.then(on_batches if branch.gives_batches else on_records) for branch in branches]
 
 
 def _in_parts(compiler: Compiler, parts: int | None, *, is_collected: bool) -> Branches:

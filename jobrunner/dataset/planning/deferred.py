@@ -27,7 +27,7 @@ from jobrunner.dataset.plan import (
     with_reads,
 )
 from jobrunner.dataset.planning.compiler import CompiledPlan, Sink, compile_plan
-from jobrunner.dataset.planning.destination import with_destination_types
+from jobrunner.dataset.planning.destination import resolve_for_destination
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.dataset.scans.interface import UnreadableSourceError, local_context
 from jobrunner.engine.functions.decorators import FunctionTraits
@@ -101,7 +101,7 @@ class DeferredPlan:
         if output is None:
             plan = resolve(root, settings, tolerated=UnreadableSourceError)
         else:
-            plan = resolve(with_destination_types(root, output, format, settings), settings)
+            plan = resolve_for_destination(root, output, format, settings)
         sink: Sink = "rows"
         if type(format) in (Text, Lines):
             sink = "lines"

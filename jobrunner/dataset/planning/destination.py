@@ -10,6 +10,7 @@ import dataclasses
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import chain, islice
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -28,6 +29,7 @@ from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, planned_sn
 from jobrunner.data.formats.lakehouse.table import table_errors
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
 from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.dataset.plan import (
@@ -45,7 +47,7 @@ from jobrunner.dataset.plan import (
     with_reads,
 )
 from jobrunner.dataset.planning.estimates import local_files
-from jobrunner.dataset.planning.schemas import resolve
+from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
 from jobrunner.dataset.scans.interface import warn_of_absent
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError, TaskError
@@ -58,11 +60,11 @@ Targets = dict[str, "pa.DataType | None"]
 _SEARCHED_BLOCKS_MAX = 32  # Of JSON, for a field that may be absent. Each sampled file gives at least one.
 
 
-def with_destination_types(root: Node, url: str, table: OutputFormat, settings: Settings | None) -> Node:
+def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings: Settings | None) -> ResolvedPlan:
     """Return a plan whose sources know the columns of the table that it is written to. Raises SpecError."""
     has_files = any(isinstance(node.source.format, FileInputFormat) for node in reads_of(root))
     if not has_files or not isinstance(table, LakehouseFormat | Database):
-        return root
+        return resolve(root, settings)
     types = _database_types(url, table) if isinstance(table, Database) else _lakehouse_types(url, table)
     if table.delete_if is not None:  # It is empty on a night without deletions.
         types[table.delete_if] = pa.bool_()
@@ -89,7 +91,49 @@ def with_destination_types(root: Node, url: str, table: OutputFormat, settings: 
             format = _informed_json(node, format, expected)
         return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
 
-    return with_reads(root, informed)
+    typed = with_reads(root, informed)
+    if table.row_policy():
+        parsed = {name: kind for name, kind in types.items() if kind != pa.string() and name != table.delete_if}
+        with suppress(SpecError):  # Text may clash with another source's type.
+            plan = _with_unparsed_columns(typed, parsed, settings)
+            if plan and _has_same_new_columns(plan, typed, types, settings):
+                return plan
+    return resolve(typed, settings)
+
+
+def _has_same_new_columns(plan: ResolvedPlan, typed: Node, known: Targets, settings: Settings | None) -> bool:
+    """A copy of an unparsed column must not be added to the table as text."""
+    added = [field for field in plan.schemas.get(plan.root, ()) if field.name not in known]
+    return not added or set(added).issubset(resolve(typed, settings).schemas[typed])
+
+
+def _with_unparsed_columns(root: Node, types: Targets, settings: Settings | None) -> ResolvedPlan | None:
+    """Carry CSV columns to the table as text, so that its `on_error` applies to the values that cannot be parsed."""
+    texts = {node: set[str]() for node in reads_of(root) if type(node.source.format) is Csv}
+    carried = carried_columns(root, types)
+    unparsed = {}
+    for name, kind in types.items():
+        traced = carried_columns(root, {name: kind})
+        names = {}  # Those that the column has at each node.
+        for node, found in traced.items():
+            names[node] = {own for own in found if found[own] is not None and carried[node].get(own) is not None}
+        if any(names[node].intersection(node.reads or names[node]) for node in names if isinstance(node, DistinctNode)):
+            continue  # It compares values, not their spellings.
+        for node, own in texts.items():
+            if undeclared := names[node].difference(cast(Csv, node.source.format).types):
+                own.update(undeclared)
+                unparsed[name] = kind
+
+    def change(node: ReadNode) -> ReadNode:
+        assert node.expected is not None
+        return replace(node, expected=replace(node.expected, unparsed=frozenset(texts.get(node, ()))))
+
+    plan = resolve(with_reads(root, change), settings)
+    schema = plan.schemas.get(plan.root)
+    if schema is None:
+        return None if unparsed else plan
+    are_text = {field.name for field in schema if field.type == pa.string()}
+    return replace(plan, unparsed={name: kind for name, kind in unparsed.items() if name in are_text})
 
 
 def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]:

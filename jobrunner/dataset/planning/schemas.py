@@ -40,6 +40,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     needs_result: bool = True  # False for a count, which uses no column of the root.
     used: Mapping[Node, frozenset[str]] = {}  # The columns that later nodes use, for the nodes that may omit others.
     strategies: Mapping[Node, JoinStrategy] = {}  # Of the joins that have none of their own.
+    unparsed: Mapping[str, pa.DataType] = {}  # The root's columns of text that its table parses, with their types.
     _pruned: dict[Node, PrunedSource] = {}
 
     def pruned_source(self, node: ReadNode) -> PrunedSource:

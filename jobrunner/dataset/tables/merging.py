@@ -48,7 +48,7 @@ from jobrunner.data.formats.lakehouse.table import Footprint, Interval, KeyRange
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.formats.tabular.value_ranges import bounds_of
-from jobrunner.data.formats.values.known_columns import KnownColumns
+from jobrunner.data.formats.values.known_columns import BAD_ROW_FIX, KnownColumns
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator, own_rows
@@ -222,7 +222,7 @@ def _new_rows(rows: pa.StructArray, deletes: pa.Array, rule: MergeRule) -> pa.Re
             allowed = "a column that is not a list, a map or a struct"
             raise Fatal(f"{option}: found {name!r} of type {column.type}, allowed: {allowed}")
         if option == "on" and column.null_count:
-            error = Fatal(f"merge: a new row has None for the key {name!r}, or lacks it; filter() such rows out")
+            error = Fatal(f"merge: a new row has None for the key {name!r}, or lacks it; {BAD_ROW_FIX}")
             raise blame(error, shown_row(batch, int(numbers_of(column.is_null()).argmax())))
     deletes = deletes.cast(pa.bool_())
     return with_columns(batch, {_DELETES: pc.and_kleene(deletes, deletes.is_valid())})

@@ -31,6 +31,8 @@ from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.urls import canonical_url, refuse_password, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import Extra
+from jobrunner.support.spec.error_policy import ErrorPolicy, error_policy
+from jobrunner.support.spec.plan_values import BadRecordPolicy
 
 if TYPE_CHECKING:
     from jobrunner.data.formats.values.known_columns import KnownColumns
@@ -56,6 +58,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     sequence_by: str | None = None
     delete_if: str | None = None
     schema_mode: SchemaMode | None = None
+    on_error: BadRecordPolicy = "fail"
     columns: tuple[str, ...] = ()
     _target: str = ""  # Set by the submitter: the `LakehouseTarget` as JSON.
 
@@ -72,6 +75,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         if self.mode not in get_args(Mode):
             raise SpecError(f"{name}: found mode {self.mode!r}, allowed: {', '.join(get_args(Mode))}")
         self._check_schema_mode()
+        self.row_policy()
         for option in ("partition_by", "columns", "on"):
             value = getattr(self, option)
             names = (value,)
@@ -106,6 +110,10 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
                 f"{name}: found delete_if {self.delete_if!r} in partition_by, but that column is not stored"
             )
 
+    def row_policy(self) -> ErrorPolicy | None:
+        policy = error_policy(self.on_error, retries=0)
+        return policy and msgspec.structs.replace(policy, name=f"write_{self.kind}")
+
     def merge_rule(self) -> MergeRule | None:
         if self.mode != "merge":
             return None
@@ -127,9 +135,15 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
     def input_addresses(self, urls: Sequence[str]) -> list[TableAddress]:
         """Return the tables to read. Like a file, each is read only once. Raises SpecError."""
-        if self.mode != "error" or self.schema_mode or self.partition_by or self.schema is not None:
+        if (
+            self.mode != "error"
+            or self.schema_mode
+            or self.partition_by
+            or self.schema is not None
+            or self.row_policy()
+        ):
             name = type(self).__name__
-            options = "mode, schema_mode, partition_by or schema"
+            options = "mode, on_error, schema_mode, partition_by or schema"
             raise SpecError(f"input_format: found {name} with {options}, which are only for output")
         named = list(map(self.address, urls))
         return [one for at, one in enumerate(named) if one not in named[:at]]
@@ -235,6 +249,7 @@ class Delta(LakehouseFormat, frozen=True, kw_only=True):
 
     Rows must fit the columns of an existing table, unless `schema_mode` is set. "merge" adds their other columns and
     struct fields as nullable, except those that have only None. "overwrite" replaces the schema, and needs that mode.
+    With `on_error` "skip" or "keep", a dataset's row that does not fit their types, or has no key, is a bad record.
     """
 
     version: int | None = None

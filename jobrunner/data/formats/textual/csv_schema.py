@@ -92,7 +92,7 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     if options.columns:
         names = [name for name in options.columns if name in names]
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
-    unknown = [name for name in names if name not in types]
+    unknown = [name for name in names if name not in types and name not in context.expected.unparsed]
     if unknown and options.infer_types is not False:
         sampled = _sampled_files(files, required={first_files[name] for name in unknown if files})
         sample, is_whole = _sample(options, sampled, unknown, context)

@@ -6,8 +6,8 @@ Fields can be added to the row, and to structs in structs and lists. Not to thos
 no longer read the older files.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import chain
 from typing import Any
 
@@ -15,11 +15,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.columns import rows as row_values
-from jobrunner.data.columns.arrow import python_values, struct_of
-from jobrunner.data.columns.conversion import UnknownField, conform
+from jobrunner.data.columns.arrow import NoPythonValue, python_values, struct_of
+from jobrunner.data.columns.conversion import UnknownField, conform, first_failure
 from jobrunner.data.columns.types import ColumnTypeError, Family, family, is_list, path_below
 
 NEW_COLUMN_FIX = 'schema_mode="merge" adds it to the table'
+BAD_ROW_FIX = 'on_error="skip" or "keep" makes write_delta and write_iceberg leave such rows out'
 _MAP_FIX = "schema_mode cannot add fields to the values of a map"
 
 
@@ -30,8 +31,9 @@ class KnownColumns:
     Methods raise ColumnTypeError.
     """
 
-    def __init__(self, schema: pa.Schema, is_open: bool, *, fix: str = NEW_COLUMN_FIX) -> None:
-        """`fix` ends the message about an unknown field."""
+    def __init__(self, schema: pa.Schema, is_open: bool, *, fix: str = NEW_COLUMN_FIX, shows_rows: bool = True) -> None:
+        """`fix` ends the message about an unknown field. With `shows_rows`, any other has the first bad row."""
+        self._shows_rows = shows_rows
         self._fix = fix
         if is_open:
             self._fix = _MAP_FIX
@@ -42,21 +44,20 @@ class KnownColumns:
     def all_optional(self) -> "KnownColumns":
         """Return the same columns, of which a row may lack any."""
         schema = pa.schema([field.with_nullable(True) for field in self.type])
-        return KnownColumns(schema, self._is_open, fix=self._fix)
+        return KnownColumns(schema, self._is_open, fix=self._fix, shows_rows=self._shows_rows)
 
     def convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
         """Convert at least one row from `capture_rows`."""
         try:
             return self._convert_rows(rows)
         except ColumnTypeError:
-            return self._convert_rows(list(map(self._without_blanks, rows)))
+            return self._explained(self._convert_rows, list(map(self._without_blanks, rows)))
 
     def _convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
         target = self.type
         if self._is_open:
             target = extended(target, _new_fields(rows, target, ""))
-        with self._naming_fix():
-            return row_values.column_of(rows, target)
+        return row_values.column_of(rows, target)
 
     def _without_blanks(self, row: dict[str, Any]) -> dict[str, Any]:
         blank = [name for name, value in row.items() if name in self._not_text and _is_blank(value)]
@@ -71,15 +72,33 @@ class KnownColumns:
         target = self.type
         if self._is_open:
             target = extended(target, rows.type)
-        with self._naming_fix():
-            return conform(rows, target)
+        return self._explained(lambda some: conform(some, target), rows)
 
-    @contextmanager
-    def _naming_fix(self) -> Iterator[None]:
+    def _explained(self, convert: Callable[[Any], pa.StructArray], rows: Any) -> pa.StructArray:
+        """Convert a list or an array of rows, and add the fix to an error."""
         try:
-            yield
+            return convert(rows)
         except UnknownField as error:
             raise ColumnTypeError(f"{error}; {self._fix}") from None
+        except ColumnTypeError as error:
+            if self._shows_rows and len(rows):
+                _blame_row(convert, rows)
+            elif self._shows_rows and all(field.type == pa.string() for field in rows.type):
+                raise ColumnTypeError(f"{error}; if only some values of a CSV file are wrong, {BAD_ROW_FIX}") from None
+            raise
+
+
+def _blame_row(convert: Callable[[Any], pa.StructArray], rows: Any) -> None:
+    """Raise ColumnTypeError for the first row that fails by itself, if there is one."""
+    first = first_failure(len(rows), lambda start, end: convert(rows[start:end]))
+    alone = rows[first : first + 1]
+    try:
+        convert(alone)
+    except ColumnTypeError as error:
+        with suppress(NoPythonValue):
+            (row,) = alone if isinstance(alone, list) else python_values(alone)
+            if not isinstance(error, UnknownField):
+                raise ColumnTypeError(f"{error}, in the row {row!r:.300}; {BAD_ROW_FIX}") from None
 
 
 def extended(known: pa.DataType, found: pa.DataType) -> pa.DataType:

@@ -1,0 +1,149 @@
+"""The `on_error` of a Delta or Iceberg table: operators that reject the rows which would fail its writer or a merge.
+
+Rows are converted many at a time, and a range that fails is halved until the bad rows are alone. A column that the
+table lacks is not the fault of one row, so it passes.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TypeVar
+
+import msgspec
+import pyarrow as pa
+
+from jobrunner.data.columns import rows as row_values
+from jobrunner.data.columns.arrow import batch_of
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.types import ColumnTypeError, misfit
+from jobrunner.data.formats.merge_rule import MergeRule
+from jobrunner.data.formats.registry import load_format
+from jobrunner.data.formats.values.known_columns import KnownColumns
+from jobrunner.data.formats.values.text_types import TextParseError, infer_type, parse_texts
+from jobrunner.dataset.expressions.arrays import is_true
+from jobrunner.dataset.operators import Operator, own_rows
+from jobrunner.dataset.origins import task_cursor
+from jobrunner.dataset.tables.batches import columns_of
+from jobrunner.dataset.tables.columns import shown_row
+from jobrunner.engine.functions.context import task
+from jobrunner.engine.runtime.user_code import CursorMark
+from jobrunner.support.spec.error_policy import ErrorPolicy
+
+T = TypeVar("T")
+
+
+class RecordScreen(Operator, frozen=True):
+    """The records that fit the table."""
+
+    policy: ErrorPolicy
+    rule: MergeRule | None
+
+    @property
+    def policies(self) -> tuple[ErrorPolicy, ...]:
+        return (self.policy,)
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        check = _RowCheck(self.rule)
+        cursor = task_cursor()
+        marks: list[CursorMark] = []
+
+        def marked() -> Iterator[object]:
+            for record in items:
+                marks.append(cursor.mark())
+                yield record
+
+        for records in own_rows(marked()):
+            for part in self._parts(partial(check.records, records), len(records), partial(_place, marks, records)):
+                yield from part
+            marks.clear()
+
+    def _parts(self, checked: Callable[[slice], T], count: int, place: Callable[[int], CursorMark]) -> Iterator[T]:
+        """Yield the results of `checked` for ranges that cover all good rows, in order, and report the others."""
+        bad_records = task().bad_records
+        bad_records.calls_of(self.policy).records += count
+        waiting = [slice(0, count)]
+        while waiting:
+            rows = waiting.pop()
+            task().progress()
+            try:
+                part = checked(rows)
+            except ColumnTypeError as error:
+                middle = (rows.start + rows.stop) // 2
+                if middle > rows.start:
+                    waiting += [slice(middle, rows.stop), slice(rows.start, middle)]
+                else:
+                    mark = place(rows.start)
+                    bad_records.failed(self.policy, mark.position(), mark.record, str(error))
+            else:
+                yield part
+
+
+class BatchScreen(RecordScreen, frozen=True):
+    """The rows that fit the table. The columns `unparsed` come as the text of a CSV file, and get the table's types."""
+
+    unparsed: tuple[str, ...]
+
+    takes = "batches"
+    gives = "batches"
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        check = _RowCheck(self.rule)
+        for batch in filter(len, items):
+            yield from self._parts(partial(check.batch, batch, self.unparsed), len(batch), partial(_place_in, batch))
+
+
+def _place(marks: list[CursorMark], records: list[object], row: int) -> CursorMark:
+    mark = marks[row]
+    if mark.record is msgspec.UNSET:  # The cursor was at a whole batch.
+        return CursorMark(record=records[row])
+    return CursorMark(mark.source, mark.index, records[row])
+
+
+def _place_in(batch: pa.RecordBatch, row: int) -> CursorMark:
+    return CursorMark(task_cursor().origins.get(id(batch)), row, shown_row(batch, row))
+
+
+class _RowCheck:
+    """The demands of the job's table on each row. Methods return some rows, or raise ColumnTypeError."""
+
+    def __init__(self, rule: MergeRule | None) -> None:
+        self._rule = rule or MergeRule(on=())
+        known = load_format(task().plan.output.format).known_columns()
+        fields = {field.name: field for field in (known.type if known else ())}
+        fields |= {name: pa.field(name, pa.bool_()) for name in [self._rule.delete_if] if name}
+        self._required = [name for name, field in fields.items() if not field.nullable]
+        self._columns = KnownColumns(pa.schema(fields.values()), is_open=True, shows_rows=False).all_optional()
+
+    def records(self, records: list[object], rows: slice) -> list[object]:
+        if all(isinstance(record, dict) for record in records[rows]):  # The writer refuses anything else.
+            self._check(self._columns.convert_rows(row_values.capture_rows(records[rows])))
+        return records[rows]
+
+    def batch(self, batch: pa.RecordBatch, unparsed: tuple[str, ...], rows: slice) -> pa.RecordBatch:
+        columns = columns_of(batch[rows])
+        for name in unparsed:
+            columns[name] = _parsed(columns[name], self._columns.type.field(name))
+        part = batch_of(columns, rows.stop - rows.start)
+        (captured,) = row_values.capture_table(part)
+        self._check(self._columns.convert(captured))
+        return part
+
+    def _check(self, converted: pa.StructArray) -> None:
+        row_values.check_text(converted)
+        columns = columns_of(pa.RecordBatch.from_struct_array(converted))
+        for name in self._rule.on:
+            if name not in columns or columns[name].null_count:
+                raise misfit(name, "the key is missing or None")
+        for name in self._required:
+            is_missing = is_true(columns[name].is_null())
+            if self._rule.delete_if is not None:
+                is_missing = is_missing & ~is_true(columns[self._rule.delete_if])
+            if is_missing.any():
+                raise misfit(name, "it is missing or None, but the table does not allow nulls")
+
+
+def _parsed(texts: pa.Array, field: pa.Field) -> pa.Array:
+    """Accept the texts that a CSV source would, such as 3.0 for an integer."""
+    try:
+        return parse_texts(texts, field.type, is_inferred=True)
+    except TextParseError:
+        return conform(parse_texts(texts, infer_type(texts)), field.type, field.name)
