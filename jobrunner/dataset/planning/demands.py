@@ -33,6 +33,8 @@ def find_demands(root: Node, *, needs_result: bool) -> dict[Node, Demand]:
 
 
 def _named_columns(node: Node, later: frozenset[str] | None) -> frozenset[str] | None:
+    if isinstance(node, JoinNode) and node.spec.suffix:  # What a name refers to depends on all columns.
+        return None
     reads = node.reads
     if isinstance(node, ProjectNode):
         reads = node.projection.reads

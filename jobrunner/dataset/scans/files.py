@@ -280,7 +280,8 @@ class _ParquetScan(_FileScan):
         if demand.columns is None or not demand.conditions or not files:
             return False
         names = set(file_columns(files[0])).intersection(*map(file_columns, files))
-        conditions = [one for one in demand.conditions if one.columns and names.issuperset(one.columns)]
+        selected = names.intersection(format.columns or names)  # Any other name belongs to the other side of a join.
+        conditions = [one for one in demand.conditions if one.columns and selected.issuperset(one.columns)]
         if not conditions:
             return False
         declared = {name: kind for name, kind in format.types.items() if name in names}

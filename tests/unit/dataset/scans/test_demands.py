@@ -61,3 +61,13 @@ def test_lists_that_differ_only_in_name_are_two_columns(tmp_path: Path) -> None:
     write(tmp_path / "a.parquet", a=[1])
     write(tmp_path / "b.parquet", b=[2])
     assert jr.read_parquet(tmp_path).collect() == [{"a": [1], "b": None}, {"a": None, "b": [2]}]
+
+
+def test_names_after_a_join_refer_to_the_same_side(tmp_path: Path) -> None:
+    write(tmp_path / "day=1/a.parquet", n=1)
+    write(tmp_path / "day=2/a.parquet", n=2, shop="own")
+    sales = jr.read_parquet(tmp_path)
+    openings = SHOPS.select("n", day=jr.lit(1))
+    for without_day in (jr.read_parquet(tmp_path, columns=["n"]), sales.drop("day"), sales.rename({"day": "sold"})):
+        assert without_day.join(openings, on="n").filter(DAY == 1).count() == 2
+    assert sales.filter(DAY == 1).join(SHOPS, on="n", suffix="_right").select("shop").collect() == [{"shop": None}]
