@@ -6,8 +6,10 @@ does: from the environment, profiles, SSO, a credential process, or the role of 
 
 import errno
 import os
+import re
 import ssl
 import threading
+import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -119,7 +121,14 @@ class S3Access:
 
     def delta_options(self, bucket: str) -> dict[str, str]:
         """Return the same configuration in deltalake's terms. Its credentials are not renewed. Raises OSError."""
-        options = {"aws_region": self.route(bucket).region, "aws_endpoint_url": self.endpoint}
+        route = self.route(bucket)
+        options = {"aws_region": route.region, "aws_endpoint_url": self.endpoint}
+        options["proxy_url"] = ProxyConfiguration(self._config.get("proxies")).proxy_url_for(route.url)
+        verify = self._verification()
+        if not verify:
+            options["allow_invalid_certificates"] = "true"
+        elif isinstance(verify, str) and route.url.startswith("https://"):
+            options["certificate_path"] = verify
         if credentials := self.credentials():
             options["aws_access_key_id"] = credentials.access_key
             options["aws_secret_access_key"] = credentials.secret_key
@@ -155,6 +164,8 @@ class S3Access:
         if bucket.startswith("arn:") or bucket.endswith("--x-s3"):
             allowed = "a general purpose bucket, or the alias of an access point"
             raise OSError(errno.EINVAL, f"found an ARN or a directory bucket, allowed: {allowed}", bucket)
+        if not re.fullmatch(r"[\w.:-]+", bucket):
+            raise OSError(errno.EINVAL, "the URL must begin with the name of one bucket, without wildcards")
         if self.endpoint and not self._config.get("s3") and not self._session.get_config_variable("s3"):
             return f"{self.endpoint}/{bucket}"  # As botocore would, after 0.1 s of loading its rules.
         try:
@@ -176,11 +187,17 @@ class S3Access:
             return urllib3.ProxyManager(proxy, proxy_headers=headers, **options).connection_from_url(url)
         return urllib3.PoolManager(**options).connection_from_url(url)
 
+    def _verification(self) -> str | bool:
+        """Return the file of trusted authorities, or else whether to verify the server's certificate."""
+        bundle = self._session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
+        verify: str | bool = self._options.get("verify", bundle or True)
+        return verify
+
     def _tls_options(self) -> dict[str, object]:
         """Share one context, because loading the authorities for each connection would take longer than its request."""
-        bundle = self._session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
-        verify = self._options.get("verify", bundle or True)
-        if not verify:
+        verify = self._verification()
+        if not verify:  # urllib3 would warn about every request.
+            warnings.filterwarnings("once", category=urllib3.exceptions.InsecureRequestWarning)
             return {"cert_reqs": "CERT_NONE"}
         context = ssl.create_default_context(cafile=get_cert_path(verify))
         if certificate := self._config.get("client_cert"):

@@ -18,6 +18,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from botocore.httpsession import get_cert_path
 
 import jobrunner as jr
 from jobrunner.cli.output.formatting import status_text
@@ -282,6 +283,30 @@ def test_replaced_keys_are_read_again(lake: Lake, tmp_path: Path, monkeypatch: p
         open_input(f"{lake.url}/a")
     (tmp_path / "config").write_text((tmp_path / "config").read_text().replace("expired", KEY))
     assert open_input(f"{lake.url}/a").read() == b"tea"
+
+
+def test_tables_get_the_authorities_and_proxy_of_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    def options_for(**given: object) -> dict[str, str]:
+        return S3FileSystem(anon=True, endpoint_url="https://store", **given).access.delta_options("lake")
+
+    monkeypatch.setenv("AWS_CA_BUNDLE", get_cert_path(True))
+    assert options_for()["certificate_path"] == get_cert_path(True)
+    assert "allow_invalid_certificates" not in options_for()
+    assert options_for(client_kwargs={"verify": False})["allow_invalid_certificates"] == "true"
+    assert options_for(config_kwargs={"proxies": {"https": "proxy:3128"}})["proxy_url"] == "http://proxy:3128"
+
+
+@pytest.mark.parametrize("status", [301, pytest.param(500, marks=pytest.mark.extended)])
+def test_table_is_loaded_again_after_deltalake_gives_up(lake: Lake, status: int) -> None:
+    jr.from_items([{"n": 1}]).write_delta(lake.url, **INLINE)
+    faults = iter([Fault(deliveries=0, answer=status)] * (1 if status == 301 else 11))
+    lake.proxy.fault_for = lambda request: next(faults, None) if request.path.endswith("_last_checkpoint") else None
+    assert jr.read_delta(lake.url).count() == 1
+
+
+def test_wildcard_in_a_bucket_is_refused(lake: Lake) -> None:
+    with pytest.raises(jr.SpecError, match="the name of one bucket"):
+        jr.read_text("s3://te*/a").count()
 
 
 def test_options_of_fsspec_become_headers(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -58,7 +58,7 @@ from jobrunner.data.formats.lakehouse.table import (
     describe_error,
 )
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
-from jobrunner.data.storage.filesystem import open_filesystem
+from jobrunner.data.storage.filesystem import exists, open_filesystem
 from jobrunner.data.storage.listing import list_names
 from jobrunner.data.storage.retries import TransientError, send
 from jobrunner.data.storage.urls import is_local, scheme_of
@@ -529,6 +529,12 @@ def _send(url: str, call: Callable[[dict[str, str]], T]) -> T:
                 raise TransientError(text) from error
             raise
 
+    try:
+        return send(url, request)
+    except Exception as error:
+        if "redirect without LOCATION" not in str(error):
+            raise
+    exists(f"{url}/{LOG}")  # Unlike deltalake, the file system learns the bucket's region from a redirect.
     return send(url, request)
 
 

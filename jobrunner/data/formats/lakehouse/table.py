@@ -257,4 +257,5 @@ def table_errors(action: str, address: TableAddress) -> Iterator[None]:
 
 def describe_error(error: BaseException) -> str:
     """Return a library's error on one line, without secrets."""
-    return shown_url(f"{type(error).__name__}: {' '.join(str(error).split())}")[:1_000]
+    text = " ".join(str(error).split()).replace(" \x1b[31m↳\x1b[0m", ":")  # deltalake puts red arrows for colons.
+    return shown_url(f"{type(error).__name__}: {text}")[:1_000]
