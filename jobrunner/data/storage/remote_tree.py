@@ -207,16 +207,14 @@ class RemoteTree:
 
     def _list_keys(self, directory: str, prefix: str, *, is_flat: bool) -> Iterable[Info]:
         filesystem = self.filesystem
-        keys: Iterable[Info]
         if scheme_of(self._url) == "s3":
-            keys = filesystem.list_prefix(f"{directory}/{prefix}", is_flat=is_flat)
-        elif is_flat or prefix:
-            keys = send_for(
-                filesystem, directory, lambda: filesystem.find(directory, prefix=prefix, detail=True)
-            ).values()
-        else:
-            keys = self._ls(directory)
-        return keys
+            keys: Iterable[Info] = filesystem.list_prefix(f"{directory}/{prefix}", is_flat=is_flat)
+            return keys
+        if is_flat or prefix:
+            found = send_for(filesystem, directory, lambda: filesystem.find(directory, prefix=prefix, detail=True))
+            if isinstance(found, dict):  # If a blob has this very name, adlfs returns a list with only that.
+                return found.values()
+        return self._ls(directory)
 
 
 def _add_entry(listed: dict[str, list[Info]], info: Info) -> None:

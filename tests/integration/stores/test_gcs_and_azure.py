@@ -11,7 +11,9 @@ from collections.abc import Iterator
 
 import pytest
 
+import jobrunner as jr
 from jobrunner.commit.reader import open_output
+from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.protocol.client import JobState
 from jobrunner.support.errors import SpecError
 from jobrunner.testing.local import wait_until
@@ -102,3 +104,10 @@ def test_failed_job_preserves_existing_files(torn: StoreTestbed) -> None:
     status = handle.ended(240, cleanup=True)
     assert status.state == JobState.FAILED and status.error is not None and "_SUCCESS" in status.error.message
     assert torn.store.list_files(path) == [f"{path}/_SUCCESS"] and torn.store.read(f"{path}/_SUCCESS")[0] == b"foreign"
+
+
+def test_input_may_name_one_file(shared: StoreTestbed) -> None:
+    url = f"{shared.scheme}://{shared.new_output()}/a.txt"
+    filesystem, path = open_filesystem(url)
+    filesystem.pipe_file(path, b"tea")
+    assert jr.read_text(url).collect() == ["tea"]
