@@ -99,6 +99,7 @@ class LocalJob:
         with held_directory() as home:
             attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), home, storage=storage)
             if plan.is_small_query:  # Isolation would also undo what the user's other threads do meanwhile.
+                register_classes(())  # Those of an earlier job would change how rows are pickled.
                 with new_slot():
                     self._run_stages(attempts.run, attempts.tasks_of, plan)
                 return

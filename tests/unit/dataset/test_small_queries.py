@@ -20,6 +20,7 @@ import jobrunner as jr
 from jobrunner.client.launch import run
 from jobrunner.dataset import results
 from jobrunner.engine.functions.context import IN_TASK
+from jobrunner.engine.functions.pickling import register_classes
 from jobrunner.engine.runtime import job_code
 from jobrunner.engine.runtime.map_task import run_map
 
@@ -52,6 +53,7 @@ def test_each_result_needs_no_cluster(capsys: pytest.CaptureFixture[str]) -> Non
     assert rows.collect() == rows.to_arrow().to_pylist() == [{"x": 0}, {"x": 1}, {"x": 2}]
     rows.show()
     assert "int64" in capsys.readouterr().out
+    register_classes([ClusterStarted])  # As an earlier job with classes does.
     assert jr.from_items([1, 1]).distinct().collect() == [1]
 
 
