@@ -269,6 +269,9 @@ class ExcludedWorker(Value, frozen=True):
         return f"worker {self.worker} on {self.host} ({self.address}) {problem}"
 
 
+STORE_DELAY = "its store: "  # The start of `waiting_for` while requests to a store are being repeated.
+
+
 class JobStatus(Message, frozen=True):
     """A job. `version` increases with every change. In lists, `skew` is null; `excluded` and `advice` are empty.
 

@@ -27,7 +27,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.run_report import RunReport, describe_idle_run
 from jobrunner.protocol.secret_masking import HIDDEN
-from jobrunner.protocol.status import JobHistory, JobStatus, limit_note_of
+from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, limit_note_of
 from jobrunner.protocol.values import TaskKind, parse_priority
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
@@ -152,6 +152,8 @@ class JobHandle:
             if status.state in ENDED and (status.cleaned_up or not cleanup):
                 _delete_unseen_sentinel(status)
                 return status
+            if (status.waiting_for or "").startswith(STORE_DELAY):
+                logger.warning("job %s is waiting for %s", self.id, status.waiting_for)
             if time.monotonic() >= deadline:
                 raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
 

@@ -11,12 +11,16 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import takewhile
+from typing import TYPE_CHECKING
 
 from jobrunner.data.storage.filesystem import ABSENT, file_info, is_file_server, open_filesystem, send_for
 from jobrunner.data.storage.globs import PathFilter, is_hidden
 from jobrunner.data.storage.object_store import Info
 from jobrunner.data.storage.traffic import BackgroundCall, map_in_background
 from jobrunner.data.storage.urls import is_http, scheme_of
+
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
 
 _LITERAL = re.compile(r"[^*?\[]*")
 _EVERY_DIRECTORY = re.compile(r"([^*?\[]+=)?\*+")  # Such as *, ** and day=*.
@@ -214,7 +218,20 @@ class RemoteTree:
             found = send_for(filesystem, directory, lambda: filesystem.find(directory, prefix=prefix, detail=True))
             if isinstance(found, dict):  # If a blob has this very name, adlfs returns a list with only that.
                 return found.values()
+            if send_for(filesystem, directory, lambda: _has_blobs_below(filesystem, directory)):
+                raise OSError(f"{directory} is both a blob and a directory, which adlfs cannot list: rename the blob")
         return self._ls(directory)
+
+
+def _has_blobs_below(filesystem: "AbstractFileSystem", path: str) -> bool:
+    from fsspec.asyn import sync
+
+    async def ask() -> bool:
+        container, _, name = path.partition("/")
+        async with filesystem.service_client.get_container_client(container) as client:
+            return await anext(client.list_blobs(name_starts_with=f"{name}/", results_per_page=1), None) is not None
+
+    return bool(sync(filesystem.loop, ask))
 
 
 def _add_entry(listed: dict[str, list[Info]], info: Info) -> None:

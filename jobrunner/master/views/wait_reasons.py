@@ -20,7 +20,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any, needs_extra_resources
 from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.protocol.secret_masking import sanitize
-from jobrunner.protocol.status import ExternalLockStatus, JobAhead, JobStatus
+from jobrunner.protocol.status import STORE_DELAY, ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 from jobrunner.support.ids import SessionId, StageName
 from jobrunner.support.system.clock import rfc3339
@@ -62,7 +62,7 @@ def wait_reason(
     if (needed := access.unmet_requirement(state, job)) is not None:
         return _access_reason(state, job, needed, since_ms)
     if workers and (delay := _store_delay(job, workers)):
-        return WaitReason(f"its store: {delay}")
+        return WaitReason(STORE_DELAY + delay)
     due = commit_task_due(job.phase)
     if job.lacks_lock and (due in NEEDS_LOCK or (due is None and job.all_sealed())):
         return _lock_reason(state, job)

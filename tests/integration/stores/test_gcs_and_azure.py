@@ -111,3 +111,7 @@ def test_input_may_name_one_file(shared: StoreTestbed) -> None:
     filesystem, path = open_filesystem(url)
     filesystem.pipe_file(path, b"tea")
     assert jr.read_text(url).collect() == ["tea"]
+    if shared.scheme == "abfs":
+        filesystem.pipe_file(f"{path}/b.txt", b"milk")
+        with pytest.raises(SpecError, match="both a blob and a directory"):
+            jr.read_text(url).collect()

@@ -16,6 +16,7 @@ from urllib.parse import parse_qsl, urlsplit
 import fsspec.config
 import numpy as np
 import pyarrow as pa
+import pyarrow.orc
 import pyarrow.parquet as pq
 import pytest
 from botocore.httpsession import get_cert_path
@@ -189,6 +190,16 @@ def test_only_the_needed_column_chunks_are_fetched(lake: Lake, kind: str) -> Non
     assert (traffic.counts() - before)[READ_BYTES] < 2 * 8 * 40_000 + 200_000
 
 
+def test_only_the_needed_streams_of_orc_are_fetched(lake: Lake) -> None:
+    columns = {f"c{number}": np.random.default_rng(number).integers(1 << 60, size=300_000) for number in range(8)}
+    pyarrow.orc.write_table(pa.table(columns), file := io.BytesIO())
+    lake.put({"a.orc": file.getvalue()})
+    before = traffic.counts()
+    (largest,) = jr.read(lake.url, format="orc").aggregate(a=jr.Max("c5"), b=jr.Max("c3")).collect(**INLINE)
+    assert largest == {"a": columns["c5"].max(), "b": columns["c3"].max()}
+    assert (traffic.counts() - before)[READ_BYTES] < 2 * 8 * 300_000 + (1 << 20)
+
+
 def test_large_file_is_read_over_several_connections_and_never_mixed(lake: Lake) -> None:
     data = os.urandom(9 << 20)
     lake.put({"a": data})
@@ -225,7 +236,9 @@ def test_object_of_any_size_is_written_whole(lake: Lake, chunks: int) -> None:
     assert b"".join(RemoteStore(lake.url).chunks("a")) == open_input(f"{lake.url}/a").read() == b"".join(data)
 
 
-def test_status_explains_throttling_and_counts_every_request(lake: Lake, tmp_path: Path) -> None:
+def test_status_explains_throttling_and_counts_every_request(
+    lake: Lake, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     lake.put({"a.txt": b"tea " * 1_000})
     answers: list[Fault | None] = []
     is_over = threading.Event()
@@ -239,6 +252,9 @@ def test_status_explains_throttling_and_counts_every_request(lake: Lake, tmp_pat
     with LocalCluster(masters=1, workers=1, slots=1) as cluster:
         job = cluster.client.submit(jr.Job(map=str.split, reduce=jr.Count()), input=lake.url, output=tmp_path / "out")
         wait_until(lambda: "s3://test is throttling" in status_text(job.status()), what="the reason")
+        while "is waiting for its store" not in caplog.text:
+            with pytest.raises(TimeoutError):
+                job.wait(0.1)
         is_over.set()
         status = job.wait(120).status
     retries = len(answers) - answers.count(None)

@@ -24,6 +24,7 @@ from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, stored_numbers, with_numbers
 from jobrunner.data.formats.tabular.orc_footer import OrcFooter, OrcType, OrcTypeKind
+from jobrunner.data.storage.read_ahead import PIECE_BYTES, SMALL_BYTES, RemoteFile, remote_file_of
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import Extra, install_command
 from jobrunner.support.spec.plan_values import InputFile
@@ -61,6 +62,9 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, b"ORC", what="an ORC file")
 
+    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
+        stream.keep_tail(stream.size if stream.size <= PIECE_BYTES else SMALL_BYTES)
+
     def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return OrcReader(stream, byte_range, self, wanted)
 
@@ -80,6 +84,8 @@ class OrcReader(ColumnarReader):
 
         if not hasattr(ORCFile, "iter_batches"):
             raise SpecError(f"the format Orc needs a newer pyarrow than {pa.__version__}: {install_command('orc')}")
+        if remote := remote_file_of(self._stream):
+            remote.keep_tail(SMALL_BYTES)
         try:
             footer = OrcFooter(self._stream, self.file.bytes)
         except NotImplementedError as error:
@@ -111,6 +117,8 @@ class OrcReader(ColumnarReader):
             if self._range.start <= stripe.offset < self._range.end:
                 self._offset = stripe.offset
                 values = _StripeDecoder(footer, footer.time_zone(stripe), self._options)
+                if remote := remote_file_of(self._stream):
+                    remote.expect([footer.spans(stripe, columns.values())])
                 yield from self._read_stripe(source, number, columns, values, rows)
 
     def _read_stripe(

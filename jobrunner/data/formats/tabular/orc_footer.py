@@ -9,13 +9,14 @@ specification, version 1.
 import io
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
 from typing import Any, BinaryIO
 
 import msgspec
 
 from jobrunner.data.formats.lazy_imports import compression
+from jobrunner.data.storage.read_ahead import Span
 
 _CODECS: dict[int, Callable[[bytes, int], bytes]] = {
     1: lambda data, _: zlib.decompress(data, -zlib.MAX_WBITS),
@@ -51,6 +52,7 @@ class OrcType(msgspec.Struct, frozen=True):
     spark_type: str  # The type in Spark, if it wrote the file and recorded one.
     bounds: tuple[int, int] | None  # The smallest and largest integer or timestamp (in milliseconds), if recorded.
     is_variant: bool
+    number: int
 
     def walk(self) -> "Iterator[OrcType]":
         yield self
@@ -105,6 +107,18 @@ class OrcFooter:
         """Return the time zone of a stripe's writer, or "" if it is not recorded."""
         return str(self._message(stripe.footer_offset, stripe.footer_bytes).get(3, b""), "utf-8")
 
+    def spans(self, stripe: Stripe, columns: Iterable[OrcType]) -> list[Span]:
+        """Return where a stripe has its footer and the streams of some columns."""
+        wanted = {0, *(kind.number for column in columns for kind in column.walk())}
+        spans = [(stripe.footer_offset, stripe.footer_offset + stripe.footer_bytes)]
+        start = stripe.offset
+        for stream in self._message(stripe.footer_offset, stripe.footer_bytes).each(1):
+            end = min(start + stream.get(3), stripe.footer_offset)
+            if stream.get(2) in wanted:
+                spans.append((start, end))
+            start = end
+        return spans
+
     def _message(self, offset: int, size: int) -> "_ProtobufMessage":
         self._file.seek(offset)
         data = self._file.read(size)
@@ -142,7 +156,7 @@ def _type(number: int, types: "list[_ProtobufMessage]", statistics: "list[_Proto
     spark_type = attributes.get(b"spark.sql.catalyst.type", b"").decode()
     is_variant = spark_type == "variant" or attributes.get(b"iceberg.struct-type") == b"VARIANT"
     inner = tuple(_type(child, types, statistics) for child in children)
-    return OrcType(message.get(1), inner, spark_type, bounds, is_variant=is_variant)
+    return OrcType(message.get(1), inner, spark_type, bounds, is_variant=is_variant, number=number)
 
 
 def _bounds(statistics: "_ProtobufMessage") -> tuple[int, int] | None:
