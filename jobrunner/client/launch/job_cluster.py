@@ -4,10 +4,8 @@ Ctrl-C kills the job before the cluster stops, so that the job's files are clean
 """
 
 import contextlib
-import gc
 import logging
 import shlex
-import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import CancelledError
@@ -29,6 +27,7 @@ from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.support.settings.structs import ClusterSection, Settings
+from jobrunner.support.system.gc_pause import imports_frozen
 
 if TYPE_CHECKING:
     from jobrunner.cluster.job_cluster import JobCluster
@@ -46,11 +45,8 @@ _TOO_LATE = "too late"
 def prepare_embedded(request: JobRequest, settings: Settings, *, workers: int, slots: int) -> "BuiltJob":
     """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or IdleRun."""
     kept = partial(_cached_work, settings)
-    modules = len(sys.modules)
-    with unless_repeated(request, settings):
+    with imports_frozen(), unless_repeated(request, settings):
         built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, kept=kept)
-    if len(sys.modules) > modules:
-        gc.freeze()  # Planning can import large libraries, such as PyIceberg, whose collection would delay the exit.
     _check_fits(built, settings, workers=workers, slots=slots)
     return built
 

@@ -36,6 +36,7 @@ from jobrunner.protocol.run_options import (
 )
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.gc_pause import imports_frozen
 from jobrunner.support.system.hash_seed import has_hash_seed
 from jobrunner.support.system.signals import signal_handler
 
@@ -101,6 +102,7 @@ def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
         return _result(run_job(_python_launch(job, given), _notebook_progress))
 
 
+@imports_frozen()
 def run_query(
     job: "JobDefinition", given: RunOptions, is_small: "Callable[[Sequence[PlannedInput]], bool]"
 ) -> "JobResult":

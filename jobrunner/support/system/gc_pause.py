@@ -1,6 +1,7 @@
 """Suspension of garbage collection. This module is imported first at startup, so keep it small."""
 
 import gc
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -17,6 +18,23 @@ def gc_paused(*, freezes: bool = True) -> Iterator[None]:
         yield
     finally:
         if freezes:
-            gc.freeze()
+            _freeze()
         if was_enabled:
             gc.enable()
+
+
+@contextmanager
+def imports_frozen() -> Iterator[None]:
+    """Freeze all objects if the block imports anything, because collecting large libraries delays the exit."""
+    modules = len(sys.modules)
+    yield
+    if len(sys.modules) > modules:
+        _freeze()
+
+
+def _freeze() -> None:
+    # At exit, Python clears the modules that are still alive, which flushes the files that a script has left open.
+    # Otherwise that is left to a collection, which skips frozen objects. So a frozen cycle keeps the script alive.
+    cycle: list[object] = [sys.modules.get("__main__")]
+    cycle.append(cycle)
+    gc.freeze()

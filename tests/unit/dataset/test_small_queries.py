@@ -159,7 +159,7 @@ import numpy.random, pyarrow as pa, pyarrow.compute, jobrunner as jr
 def state():
     return (
         random.getstate(), repr(numpy.random.get_state()), os.getcwd(), dict(os.environ), gc.isenabled(),
-        gc.get_threshold(), gc.get_freeze_count(), pa.cpu_count(), pa.io_thread_count(), logging.root.handlers[:],
+        gc.get_threshold(), pa.cpu_count(), pa.io_thread_count(), logging.root.handlers[:],
         list(map(signal.getsignal, signal.valid_signals())), warnings.filters[:], threading.active_count(),
     )
 
@@ -179,3 +179,9 @@ def test_process_is_untouched_and_killed_queries_are_deleted(tmp_path: Path) -> 
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     subprocess.run([sys.executable, "-c", _PROGRAM], cwd=tmp_path, env=environment, check=True)
     assert os.listdir(tmp_path) == ["a.csv"]
+
+
+def test_file_that_a_script_leaves_open_is_flushed(tmp_path: Path) -> None:
+    code = "import jobrunner as jr; out = open('out', 'w'); f = lambda: 0; print(jr.from_items([1]).count(), file=out)"
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
+    assert (tmp_path / "out").read_text() == "1\n"
