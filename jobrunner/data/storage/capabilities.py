@@ -65,20 +65,29 @@ def open_store(url: str) -> tuple[ObjectStore, str]:
 
 def capabilities_of(store: ObjectStore, path: str) -> StoreCapabilities:
     """Like `probe`, but reuse a recent result for the same bucket if a short test agrees with it."""
+    return _remembered(probe, store, path, reserve=_test_reservation)
+
+
+def _remembered(
+    full_probe: Callable[[ObjectStore, str], StoreCapabilities],
+    store: ObjectStore,
+    path: str,
+    **short_tests: Callable[[ObjectStore, str], bool],
+) -> StoreCapabilities:
     if not store.endpoint:
-        return probe(store, path)
+        return full_probe(store, path)
     bucket, _, _ = path.partition("/")
-    name = hashlib.sha256(f"{store.endpoint}/{bucket}".encode()).hexdigest()
+    name = hashlib.sha256(f"{store.endpoint}/{bucket}/{full_probe.__name__}".encode()).hexdigest()
     file = Path(user_cache(), "jobrunner", "stores", name)
     remembered = None
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         if 0 <= time.time() - file.stat().st_mtime < _REMEMBERED_S:
             remembered = msgspec.json.decode(file.read_bytes(), type=StoreCapabilities)
     if remembered is not None:  # Permissions depend on the user and the path, so they are never remembered.
-        create, _ = _run_tests(store, path, create=_test_create, reserve=_test_reservation)
+        create, *_ = _run_tests(store, path, create=_test_create, **short_tests)
         if create == remembered.create:
             return remembered
-    found = probe(store, path)
+    found = full_probe(store, path)
     with contextlib.suppress(OSError):
         file.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         file.parent.mkdir(mode=0o700, exist_ok=True)
@@ -98,8 +107,13 @@ def probe(store: ObjectStore, path: str) -> StoreCapabilities:
 
 
 def probe_create(store: ObjectStore, path: str) -> bool:
-    """Like `probe`, for the capability `create` alone."""
-    return all(_run_tests(store, path, create=_test_create, lock=_test_race))
+    """Like `capabilities_of`, for the capability `create` alone."""
+    return _remembered(_probe_only_create, store, path).create
+
+
+def _probe_only_create(store: ObjectStore, path: str) -> StoreCapabilities:
+    create = all(_run_tests(store, path, create=_test_create, lock=_test_race))
+    return StoreCapabilities("manifest", create=create, swap=False, withdraw=False)
 
 
 def _run_tests(store: ObjectStore, path: str, **tests: Callable[[ObjectStore, str], bool]) -> list[bool]:

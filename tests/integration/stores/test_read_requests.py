@@ -24,6 +24,7 @@ from botocore.httpsession import get_cert_path
 import jobrunner as jr
 from jobrunner.cli.output.formatting import status_text
 from jobrunner.client.submission.input_check import check_directories
+from jobrunner.data.storage.capabilities import open_store, probe_create
 from jobrunner.data.storage.filesystem import InputChanged, open_filesystem, open_input, read_exactly, stat_input
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.s3_filesystem import S3FileSystem
@@ -135,6 +136,13 @@ def test_footers_of_other_partitions_are_read_only_if_needed(lake: Lake) -> None
     assert len(set(lake.reads)) == 1
     assert sales.select("tax").collect(**INLINE) == [{"tax": None}]
     assert sales.collect(**INLINE) == [{"cents": 1, "tax": None, "day": "1"}]
+
+
+def test_store_of_a_table_is_probed_at_length_only_once(lake: Lake) -> None:
+    assert probe_create(*open_store(f"{lake.url}/first"))
+    lake.reads.clear()
+    assert probe_create(*open_store(f"{lake.url}/second"))
+    assert len(lake.reads) <= 4
 
 
 # --- reading ---------------------------------------------------------------------------------------------------------
