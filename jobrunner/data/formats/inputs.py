@@ -480,19 +480,19 @@ def _read_heads(
 ) -> Iterable[tuple[int, bytes | None]]:
     """Return the index and first bytes of each file to validate, or None for an unreadable file."""
     stored = [number for number, file in enumerate(files) if file.bytes and not _decompresses(format, file)]
-    sample = {
-        file.url for file in sample_of([files[number] for number in stored if files[number].bytes <= split_bytes])
-    }
+    small = [files[number] for number in stored if files[number].bytes <= split_bytes]
+    sample = {file.url for file in sample_of(small)}
     wanted = [number for number in stored if files[number].bytes > split_bytes or files[number].url in sample]
 
     if not format.head_bytes:
         return [(number, b"") for number in wanted]
 
     def head(file: InputFile) -> bytes | None:
+        size = format.head_bytes
+        if file.bytes != UNSIZED:
+            size = min(size, file.bytes)
         try:
-            return read_head(
-                file.url, format.head_bytes if file.bytes == UNSIZED else min(file.bytes, format.head_bytes)
-            )
+            return read_head(file.url, size)
         except PermissionError:  # Workers may have permissions that this client lacks.
             return None
 

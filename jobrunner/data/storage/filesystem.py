@@ -20,7 +20,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar, cast
 
 from jobrunner.data.storage.blobs import hash_of_blob, is_blob_name, open_blob
-from jobrunner.data.storage.object_store import Info, os_errors, to_os_error
+from jobrunner.data.storage.object_store import Info, os_errors, send_for, to_os_error
 from jobrunner.data.storage.read_ahead import SMALL_BYTES, FileQueue, Prepare, RemoteFile, tails, take_opened
 from jobrunner.data.storage.retries import send
 from jobrunner.data.storage.traffic import READ_BYTES, map_in_background, traffic
@@ -72,13 +72,6 @@ def map_urls(call: Callable[[Item], T], items: Sequence[Item], *, urls: Sequence
     if len(items) < 2 or all(map(is_local, urls)) or any(map(is_file_server, urls)):
         return map(call, items)
     return map_in_background(call, items)
-
-
-def send_for(filesystem: AbstractFileSystem, path: str, call: Callable[[], T]) -> T:
-    """Make a call to a filesystem under the retry policy, unless the filesystem applies that to its own requests."""
-    if getattr(filesystem, "has_retry_policy", False):
-        return call()
-    return send(filesystem.unstrip_protocol(path), call)
 
 
 def use_config_dir(directory: str) -> None:

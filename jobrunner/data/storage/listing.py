@@ -33,12 +33,11 @@ from jobrunner.data.storage.filesystem import (
     map_urls,
     open_filesystem,
     raise_unless_absent,
-    send_for,
     stat_info,
     stat_input,
 )
 from jobrunner.data.storage.globs import expand_local, is_hidden
-from jobrunner.data.storage.object_store import Info, find_files, is_denial, to_os_error
+from jobrunner.data.storage.object_store import Info, find_files, is_denial, send_for, to_os_error
 from jobrunner.data.storage.partition_columns import file_columns, path_columns
 from jobrunner.data.storage.remote_tree import RemoteTree
 from jobrunner.data.storage.urls import (

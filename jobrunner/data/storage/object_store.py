@@ -193,6 +193,13 @@ def os_errors(path: str) -> Iterator[None]:
         raise to_os_error(error, path) from error
 
 
+def send_for(filesystem: AbstractFileSystem, path: str, call: Callable[[], T]) -> T:
+    """Make a call to a filesystem under the retry policy, unless the filesystem applies that to its own requests."""
+    if getattr(filesystem, "has_retry_policy", False):
+        return call()
+    return send(filesystem.unstrip_protocol(path), call)
+
+
 def find_files(filesystem: AbstractFileSystem, path: str) -> dict[str, int]:
     """Return the sizes of all files below a directory, by path. Propagates the client library's errors."""
     if filesystem.async_impl or "s3" in filesystem.protocol:  # An object store lists all keys with a prefix at once.
@@ -263,15 +270,12 @@ class GenericStore:
     def __init__(self, filesystem: AbstractFileSystem, scheme: str) -> None:
         self.filesystem = filesystem
         self.honours_create = scheme in _ATOMIC_CREATE
-        self._scheme = scheme
 
     def _send(self, path: str, request: Callable[[], T]) -> T:
         """Call the library under the retry policy. Raises OSError."""
         self.filesystem.invalidate_cache()
         with os_errors(path):
-            if getattr(self.filesystem, "has_retry_policy", False):
-                return request()
-            return send(f"{self._scheme}://{path}", request)
+            return send_for(self.filesystem, path, request)
 
     def read(self, path: str) -> tuple[bytes, str]:
         head = self.head(path)

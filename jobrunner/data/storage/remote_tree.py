@@ -13,9 +13,9 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from jobrunner.data.storage.filesystem import ABSENT, file_info, is_file_server, open_filesystem, send_for
+from jobrunner.data.storage.filesystem import ABSENT, file_info, is_file_server, open_filesystem
 from jobrunner.data.storage.globs import PathFilter, is_hidden
-from jobrunner.data.storage.object_store import Info
+from jobrunner.data.storage.object_store import Info, send_for
 from jobrunner.data.storage.traffic import BackgroundCall, map_in_background
 from jobrunner.data.storage.urls import is_http, scheme_of
 

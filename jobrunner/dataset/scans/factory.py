@@ -60,9 +60,8 @@ def open_scan(
     if isinstance(format, FileInputFormat) and incremental is not None:
         return files.open_new_files(urls, format, incremental.files, context)
     if isinstance(format, FileInputFormat):
-        return files.open_files(
-            urls, format, (listed or begin_listing(source, settings)).result(), context, demand or Demand()
-        )
+        listed = listed or begin_listing(source, resolved)
+        return files.open_files(urls, format, listed.result(), context, demand or Demand())
     if is_table(format):
         from jobrunner.dataset.scans.lakehouse import open_tables
 
@@ -80,7 +79,6 @@ def begin_listing(source: Input, settings: Settings | Mapping[str, object] | Non
     from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
 
     def list_files() -> Listing:
-        resolved = resolve_settings(settings)
         bytes_max = resolved.limits.job_data_bytes_max
         pipes = {url: read_pipe_ahead(url, bytes_max=bytes_max) for url in urls if pipe_name(url)}
         try:
@@ -92,9 +90,10 @@ def begin_listing(source: Input, settings: Settings | Mapping[str, object] | Non
 
     format = input_format(source.format)
     urls = parse_urls("input", source.urls)
+    resolved = resolve_settings(settings)
     if any(is_local(url) or is_file_server(url) for url in urls):
         return BackgroundCall(list_files, is_deferred=True)
-    use_config_dir(resolve_settings(settings).storage.config_dir)
+    use_config_dir(resolved.storage.config_dir)
     preload(urls)
     return BackgroundCall(list_files)
 
