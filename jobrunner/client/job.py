@@ -113,7 +113,7 @@ class Input:
     urls:        Files, globs, directories or URLs, as for the `input` of `Job.run`.
     format:      Input format, as for the `input_format` of Job.
     map:         Map function for these files. Defaults to the job's.
-    incremental: Read only the files that no earlier job has loaded into the output, a Delta or Iceberg table.
+    incremental: Read only the files, or a table's rows, that no earlier job has loaded into the output table.
     on_changed:  With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
 
     Raises SpecError if `incremental` or `on_changed` is invalid.

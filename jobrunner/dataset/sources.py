@@ -150,14 +150,25 @@ def read_parquet(
     return _read("read_parquet", urls, format, incremental=incremental, on_changed=on_changed)
 
 
-def read_delta(url: Urls, *, version: int | None = None, columns: Sequence[str] = ()) -> Dataset[Row]:
+def read_delta(
+    url: Urls,
+    *,
+    version: int | None = None,
+    columns: Sequence[str] = (),
+    incremental: bool = False,
+    on_changed: OnChanged = "fail",
+) -> Dataset[Row]:
     """Return the rows of a Delta Lake table. It needs the extra `delta`.
 
     `version` defaults to the one that is current when the job is submitted. Only `columns` are read, if given.
+
+    With `incremental`, a job that writes another table reads only the rows that were appended since its last commit.
+    Deleted or changed rows then fail the job. `on_changed="skip"` ignores deletions that have added no data file.
     """
     from jobrunner.data.formats.lakehouse.formats import Delta
 
-    return _read("read_delta", url, Delta(version=version, columns=cast(tuple[str, ...], columns)))
+    format = Delta(version=version, columns=cast(tuple[str, ...], columns))
+    return _read("read_delta", url, format, incremental=incremental, on_changed=on_changed)
 
 
 def read_iceberg(
@@ -166,16 +177,18 @@ def read_iceberg(
     catalog: str | PathLike[str] | Mapping[str, str] | None = None,
     snapshot: int | None = None,
     columns: Sequence[str] = (),
+    incremental: bool = False,
+    on_changed: OnChanged = "fail",
 ) -> Dataset[Row]:
     """Return the rows of an Iceberg table such as "shop.sales". It needs the extra `iceberg`.
 
-    For `catalog`, see `Iceberg`. `snapshot` defaults to the one that is current when the job is submitted. Only
-    `columns` are read, if given.
+    For `catalog`, see `Iceberg`. `snapshot` defaults to the one that is current when the job is submitted. The
+    other options are those of `read_delta`.
     """
     from jobrunner.data.formats.lakehouse.formats import Iceberg
 
     format = Iceberg(catalog=catalog, snapshot=snapshot, columns=cast(tuple[str, ...], columns))
-    return _read("read_iceberg", name, format)
+    return _read("read_iceberg", name, format, incremental=incremental, on_changed=on_changed)
 
 
 def read_database(

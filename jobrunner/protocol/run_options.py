@@ -193,7 +193,7 @@ class DataOptions(TypedDict, total=False):
         bool,
         Option(
             typed(bool, "True or False"),
-            "Read only the input files that no earlier job has loaded into the output, a Delta or Iceberg table.",
+            "Read only the files or table rows that no earlier job has loaded into the output table.",
             False,
         ),
     ]
@@ -201,7 +201,7 @@ class DataOptions(TypedDict, total=False):
         Literal["fail", "skip"] | None,
         Option(
             choice("fail", "skip"),
-            "Whether a file that has changed since an incremental job loaded it fails the job, or is skipped.",
+            "Whether a change to a loaded file, or a deletion from a source table, fails the job or is skipped.",
             shown_default="fail",
         ),
     ]

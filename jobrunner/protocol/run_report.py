@@ -16,7 +16,7 @@ class RunOutcome(StrEnum):
 
     COMMITTED = "committed"
     ALREADY_COMMITTED = "already committed"  # Another run with its `job_id` has committed.
-    NOTHING_NEW = "nothing new"  # Its incremental input has no new files, or no rows to create the table from.
+    NOTHING_NEW = "nothing new"  # Its incremental input has nothing new, or no rows to create the table from.
 
 
 class RunReport(Value, frozen=True, kw_only=True):
@@ -88,7 +88,7 @@ def describe_idle_run(report: RunReport | None) -> str:
     if report.outcome is RunOutcome.NOTHING_NEW and report.rows_read:
         return f"nothing new: the new files gave no rows to create {report.output} from, so nothing was committed"
     if report.outcome is RunOutcome.NOTHING_NEW:
-        return f"nothing new: there are no new files to load into {report.output}, so nothing was committed"
+        return f"nothing new: there are no new files or rows to load into {report.output}, so nothing was committed"
     by = ""
     if report.committed_by:
         by = f" by job {report.committed_by}"

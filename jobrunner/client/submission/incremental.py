@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from jobrunner.client.submission.idle_runs import IdleRun, nothing_new
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.client.submission.pipes import pipe_name
+from jobrunner.client.submission.source_tables import find_increments, positions_to_record
 from jobrunner.commit.lakehouse.loaded_files import LoadedFiles, encode_files, file_key, read_loaded_files, shared_paths
 from jobrunner.commit.lakehouse.maintenance import location_of
 from jobrunner.data.formats.inputs import FileInputFormat
@@ -87,8 +88,11 @@ def _check_request(request: JobRequest) -> None:
     for source, urls in zip(request.graph.sources, request.input, strict=True):
         if source.incremental is None:
             continue
-        if not isinstance(source.format, FileInputFormat):
-            raise SpecError(f"incremental: found {type(source.format.underlying).__name__}, allowed: a format of files")
+        if not isinstance(source.format, FileInputFormat | LakehouseFormat):
+            found = type(source.format.underlying).__name__
+            raise SpecError(f"incremental: found {found}, allowed: a format of files, Delta or Iceberg")
+        if isinstance(source.format, LakehouseFormat) and source.format.pinned is not None:
+            raise SpecError("incremental: given together with a version or snapshot, allowed: one of them")
         for name in filter(None, map(pipe_name, urls)):
             raise SpecError(f"incremental: found the pipe {name}, allowed: files, directories, globs or URLs")
 
@@ -103,9 +107,8 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     format = graph.output_format
     assert isinstance(format, LakehouseFormat)
     address = format.address(request.output)
-    listings = _list_together(
-        [_ListingArguments.of(source) for source in graph.sources if source.incremental], settings
-    )
+    of_files = [source for source in graph.sources if source.incremental and isinstance(source.format, FileInputFormat)]
+    listings = _list_together(map(_ListingArguments.of, of_files), settings)
     with table_errors("write to", address):
         snapshot = planned_snapshot(address)
     loaded = LoadedFiles()
@@ -116,11 +119,14 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         for url, paths in listing.links.items():
             links.setdefault(url, set()).update(paths)
     differences = {selection: _compare(listing, loaded, links) for selection, listing in listings.items()}
-    _check_changes(graph.sources, differences, address)
+    _check_changes(of_files, differences, address)
 
     def with_files(source: Source) -> Source:
         if source.incremental is None:
             return source
+        if isinstance(source.format, LakehouseFormat):
+            tables = find_increments(source, loaded.tables, snapshot)
+            return replace(source, incremental=replace(source.incremental, tables=tables))
         return replace(
             source, incremental=replace(source.incremental, files=differences[_ListingArguments.of(source)].new)
         )
@@ -129,13 +135,16 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     if graph.logical_plan is not None:
         graph = graph.logical_plan.with_wanted_files(graph, settings)
     new = [file for source in graph.sources if source.incremental for file in source.incremental.files]
-    if not new:
+    increments = [table for source in graph.sources if source.incremental for table in source.incremental.tables]
+    # An overwrite must reset the record even if the source was replaced by an empty table.
+    if not new and not any(table.scan.files or format.mode == "overwrite" for table in increments):
         if snapshot is not None and loaded.segment is not None:
             _warn_if_empty(address, snapshot)
         raise _nothing_new(request, snapshot)
     if snapshot is None and format.row_schema() is None and not any(map(_has_data, graph.sources)):
         raise _nothing_new(request, snapshot)  # A new table needs columns, so these files wait for the first rows.
-    return replace(request, graph=graph, new_files=encode_files(new, base=loaded.segment, links=links))
+    new_files = encode_files(new, base=loaded.segment, links=links)
+    return replace(request, graph=graph, new_files=replace(new_files, tables=positions_to_record(increments)))
 
 
 def _warn_if_empty(address: TableAddress, snapshot: TableSnapshot) -> None:
@@ -157,6 +166,8 @@ def _nothing_new(request: JobRequest, snapshot: TableSnapshot | None) -> IdleRun
 def _has_data(source: Source) -> bool:
     if source.incremental is None:
         return False
+    if any(table.scan.files for table in source.incremental.tables):
+        return True
     return source.format.one_record_per_file or any(file.bytes for file in source.incremental.files)
 
 

@@ -1,4 +1,4 @@
-"""A table's record of the files that incremental sources have loaded into it.
+"""A table's record of the files that incremental sources have loaded into it, and of the versions of source tables.
 
     the table's versions ──► loaded/RECORD/SEGMENT ──► older segments, each more than twice as large as the next
 
@@ -30,7 +30,7 @@ from jobrunner.data.formats.lakehouse.table import LakehouseTarget, TableAddress
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
-from jobrunner.support.spec.plan_values import UNSIZED, InputFile, NewFiles
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile, NewFiles, TablePosition
 
 logger = logging.getLogger(__name__)
 
@@ -75,6 +75,11 @@ class _Segment(msgspec.Struct, frozen=True):
     files: int
     blocks: list[bytes]  # Each is a compressed dict of versions by `file_key`.
     older: list[_SegmentLink]  # All other segments of the record, from the oldest.
+    tables: dict[str, TablePosition]  # All source tables, by id. Only the newest segment counts.
+
+    def links(self) -> list[_SegmentLink]:
+        """Return the older segments and this one."""
+        return [*self.older, _SegmentLink(number=self.number, files=self.files)]
 
 
 class _DamagedRecordError(Exception):
@@ -125,6 +130,7 @@ class LoadedFiles(msgspec.Struct, frozen=True):
 
     segment: int | None = None  # The newest, or None if nothing has been loaded.
     blocks: Sequence[bytes] = ()
+    tables: Mapping[str, TablePosition] = {}  # By id.
 
     def __iter__(self) -> Iterator[Mapping[str, FileVersion]]:
         """Yield the versions of the loaded files by `file_key`, a limited number at a time."""
@@ -168,11 +174,19 @@ def check_not_loaded(target: LakehouseTarget, new_files: NewFiles | None, snapsh
         raise SpecError(f"{address} has lost its record of loaded files while the job ran")
     own = {key: version for block in _decode_blocks(new_files.blocks) for key, version in block.items()}
     by_path = {path: version for key, version in own.items() for path in (key, *version.links)}
-    for block in read_loaded_files(address, snapshot):
+    loaded = read_loaded_files(address, snapshot)
+    for table_id, (start, end) in new_files.tables.items():
+        if loaded.tables.get(table_id) != start:
+            raise _loaded_meanwhile(f"rows of {shown_url(end.names[0])}", address)
+    for block in loaded:
         both = own.keys() & block.keys()
         both.update(path for path, key in shared_paths(block, by_path) if not block[key].change_in(by_path[path]))
         if both:
-            raise SpecError(f"another job has loaded {min(both)} into {address} while this one ran: run the job again")
+            raise _loaded_meanwhile(min(both), address)
+
+
+def _loaded_meanwhile(what: str, address: TableAddress) -> SpecError:
+    return SpecError(f"another job has loaded {what} into {address} while this one ran: run the job again")
 
 
 def write_segment(
@@ -188,18 +202,21 @@ def write_segment(
     older = list[_SegmentLink]()
     blocks = list(new_files.blocks)
     files = new_files.count
+    tables = {table_id: end for table_id, (_, end) in new_files.tables.items()}
     record = snapshot and _RecordFiles(snapshot)
     if record and record.id is not None and record.segment is not None:
         record_id = record.id
         generation += _generation_of(record.segment)
         if not replaces:
-            older = record.links()
+            newest = record.read_segment(record.segment)
+            older = newest.links()
+            tables = newest.tables | tables
         while older and older[-1].files <= _GROWTH * files:
             absorbed = record.read_segment(older.pop().number)
             blocks = absorbed.blocks + blocks
             files += absorbed.files
     number = generation << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS)
-    data = msgspec.msgpack.encode(_Segment(number=number, files=files, blocks=blocks, older=older))
+    data = msgspec.msgpack.encode(_Segment(number=number, files=files, blocks=blocks, older=older, tables=tables))
     open_directory(location).put(f"{LOADED}/{record_id}/{number}", hashlib.sha256(data).digest() + data)
     return {_RECORD: record_id, _SEGMENT: number}
 
@@ -241,14 +258,7 @@ class _RecordFiles:
             return LoadedFiles()
         newest = self.read_segment(self.segment)
         segments = [*(self.read_segment(link.number) for link in newest.older), newest]
-        return LoadedFiles(self.segment, [block for segment in segments for block in segment.blocks])
-
-    def links(self) -> list[_SegmentLink]:
-        """Return all segments, from the oldest."""
-        if self.segment is None:
-            return []
-        newest = self.read_segment(self.segment)
-        return [*newest.older, _SegmentLink(number=newest.number, files=newest.files)]
+        return LoadedFiles(self.segment, [block for segment in segments for block in segment.blocks], newest.tables)
 
     def read_segment(self, number: int) -> _Segment:
         if self.id is None:
@@ -279,7 +289,7 @@ class _RecordFiles:
         if not self._directory.exists(self._witness):
             self._directory.put(self._witness, b"This table has a record of loaded files.\n")
         try:
-            used = {link.number for link in self.links()}
+            used = {link.number for link in self.read_segment(self.segment).links()}
         except _DamagedRecordError:  # A later job has tidied it, or the next one refuses it.
             return
         for name in self._directory.names(f"{LOADED}/{self.id}"):

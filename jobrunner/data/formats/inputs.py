@@ -51,6 +51,7 @@ from jobrunner.support.spec.plan_values import (
 )
 
 if TYPE_CHECKING:
+    from jobrunner.data.formats.lakehouse.increments import TableIncrement
     from jobrunner.data.storage.listing import Listing
 
 logger = logging.getLogger(__name__)
@@ -148,6 +149,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     grown:       In the submitter, returns the split size for so many bytes. Internal. See `split_bytes_for`.
     expected:    In the submitter, what a dataset knows about the columns. Internal.
     has_read_footers: In the submitter, true if a dataset has found all files to be valid Parquet. Internal.
+    increments:  In the submitter, the new rows of each table of an incremental source. Internal.
     """
 
     split_bytes: int = ENDLESS
@@ -164,6 +166,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     grown: Callable[[int], int] | None = None
     expected: ExpectedColumns = ExpectedColumns()
     has_read_footers: bool = False
+    increments: Sequence[TableIncrement] = ()
 
     def split_bytes_for(self, input_bytes: int) -> int:
         """Return the split size for an input of this size. It exceeds `split_bytes` for a very large one."""

@@ -5,6 +5,7 @@ columns, the joins and all stages.
 """
 
 import dataclasses
+import logging
 from typing import Any
 
 import msgspec
@@ -34,6 +35,8 @@ from jobrunner.engine.functions.decorators import FunctionTraits
 from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.settings.structs import Settings
+
+logger = logging.getLogger(__name__)
 
 
 class _UncompiledFunction(msgspec.Struct, frozen=True):
@@ -112,7 +115,17 @@ class DeferredPlan:
 def _narrowed(source: Source, condition: Expression, settings: Settings) -> Source:
     incremental = source.incremental
     names = set(condition.columns)
-    if incremental is None or all(names.isdisjoint(file_columns(file)) for file in incremental.files):
+    if incremental is None:
+        return source
+    for table in incremental.tables:
+        if table.scan.files and (filtered := names.intersection(table.partition_columns)):
+            logger.warning(
+                "incremental: %s is filtered by its partition column %s; the rejected rows count as loaded too, so no "
+                "later run into this output will read them",
+                table.address,
+                min(filtered),
+            )
+    if all(names.isdisjoint(file_columns(file)) for file in incremental.files):
         return source
     from jobrunner.dataset.scans.directories import wanted_files  # Lazy, because it imports pyarrow.
 

@@ -60,7 +60,8 @@ def refuse_joins(root: Node) -> None:
         sides = [urls[source] for source in node.inputs]
         urls[node] = set().union(*sides)
         if isinstance(node, ReadNode) and node.incremental:
-            urls[node].update(map(canonical_url, parse_urls("input", node.source.urls)))
+            table_ids = [table.table_id for table in node.incremental.tables]
+            urls[node].update(table_ids or map(canonical_url, parse_urls("input", node.source.urls)))
         if isinstance(node, JoinNode) and all(sides) and sides[0] != sides[1]:
             raise SpecError(
                 f"join at {node.call.place}: found different incremental sources on its two sides, so rows that arrive "

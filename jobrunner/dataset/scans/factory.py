@@ -65,7 +65,8 @@ def open_scan(
     if is_table(format):
         from jobrunner.dataset.scans.lakehouse import open_tables
 
-        return open_tables(urls, format, resolved.input)
+        increments = incremental.tables if incremental else ()
+        return open_tables(urls, format, replace(context, increments=increments))
     if type(format) is Database:
         from jobrunner.dataset.scans.database import open_database
 

@@ -18,7 +18,7 @@ from jobrunner.data.formats.inputs import (
     opening_bytes,
 )
 from jobrunner.data.formats.lakehouse import scan as snapshots
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.lakehouse.scan import ScanFile
 from jobrunner.data.formats.lakehouse.table import TableAddress, table_errors
 from jobrunner.data.formats.projection import NarrowedSplits
@@ -32,34 +32,30 @@ from jobrunner.dataset.scans.interface import (
     PrunedSource,
     Scan,
     UnreadableSourceError,
-    local_context,
 )
 from jobrunner.dataset.scans.pruning import may_match
 from jobrunner.support.errors import BadInput, SpecError
-from jobrunner.support.settings.structs import InputSection
 from jobrunner.support.spec.plan_values import InputFile
 
 _FOOTERS_MAX = 256  # The footers of the largest files are read to skip row groups, or of all to measure a small table.
 
 
-def open_tables(urls: Sequence[str], format: InputFormat, section: InputSection) -> Scan:
+def open_tables(urls: Sequence[str], format: InputFormat, context: ReadContext) -> Scan:
     """Raises UnreadableSourceError, and SpecError for conflicting types."""
     assert isinstance(format, LakehouseFormat)
     try:
-        tables = [_TableVersion(address, format) for address in format.input_addresses(urls)]
+        tables = [_TableVersion(address, format, context) for address in format.input_addresses(urls)]
     except SpecError as error:
         raise UnreadableSourceError(error.message) from error
-    return _LakehouseScan(urls, format, local_context(section), tables)
+    return _LakehouseScan(urls, format, context, tables)
 
 
 class _TableVersion:
     """One version of a table. Raises SpecError."""
 
-    def __init__(self, address: TableAddress, format: LakehouseFormat) -> None:
+    def __init__(self, address: TableAddress, format: LakehouseFormat, context: ReadContext) -> None:
         self.address = address
-        with table_errors("read", address):
-            self.snapshot = load_snapshot(address, format.pinned)
-            self.scan = self.snapshot.scan().select(format.columns)
+        self.snapshot, self.scan = format.open_scan(address, context)
         self.scan.check_decodable()
         self.schema = self.scan.schema
         self._footers: dict[str, Footer | None] = {}

@@ -24,6 +24,7 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import BadRecordPolicy, InputFile, OnChanged
 
 if TYPE_CHECKING:
+    from jobrunner.data.formats.lakehouse.increments import TableIncrement
     from jobrunner.protocol.run_options import Urls
 
 ROLES = ("map", "reduce", "combine", "partition")
@@ -34,6 +35,7 @@ class IncrementalOptions(msgspec.Struct, frozen=True):
 
     on_changed: OnChanged = "fail"
     files: Sequence[InputFile] = ()  # Those files, once the submission has found them.
+    tables: "Sequence[TableIncrement]" = ()  # Instead of `files`, for Delta and Iceberg.
 
 
 class Source(msgspec.Struct, frozen=True):

@@ -14,7 +14,7 @@ from jobrunner.support.spec.job_key import JobKey
 
 IfExists = Literal["error", "replace", "replace-all"]  # Only "replace-all" may drop partitions.
 BadRecordPolicy = Literal["fail", "skip", "keep"]
-OnChanged = Literal["fail", "skip"]  # For a file that has changed since an incremental source loaded it.
+OnChanged = Literal["fail", "skip"]  # For a file or table that has changed since an incremental source loaded it.
 # An input or output format (see `jobrunner.data.formats.registry`). A plan is encoded with each format's description,
 # {"type": name, **options}. A decoded plan holds that dict until the job's code is loaded.
 PlannedFormat = Any
@@ -177,12 +177,21 @@ class OutputTarget(PlanValue, frozen=True):
     merge_files: bytes = b""  # For a merge, the encoded `TableFiles` of the table, even if that does not exist.
 
 
+class TablePosition(PlanValue, frozen=True):
+    """The version up to which an incremental source has read a table."""
+
+    version: int
+    digest: str  # See `TableSnapshot.digest`.
+    names: tuple[str, ...]  # Another table with one of these names has replaced it.
+
+
 class NewFiles(PlanValue, frozen=True):
     """The files of a job's incremental sources, including those that no task reads. See `LoadedFiles`."""
 
     blocks: tuple[bytes, ...]  # Compressed.
     count: int
     base: int | None  # The state of the table's record in which they were new.
+    tables: dict[str, tuple[TablePosition | None, TablePosition]] = {}  # By id, before and after the job.
 
 
 class OutputPlan(PlanValue, frozen=True):

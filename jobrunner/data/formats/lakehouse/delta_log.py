@@ -29,6 +29,7 @@ from deltalake.transaction import (
 )
 
 from jobrunner.data.columns.arrow import numbers_of
+from jobrunner.data.formats.lakehouse.delta_history import entry_digest, read_history
 from jobrunner.data.formats.lakehouse.delta_statistics import encode_statistics
 from jobrunner.data.formats.lakehouse.file_ranges import delta_ranges
 from jobrunner.data.formats.lakehouse.scan import (
@@ -45,6 +46,7 @@ from jobrunner.data.formats.lakehouse.table import (
     REMOVING,
     VERSION_PREFIX,
     DataFile,
+    HistoryEntry,
     JobMark,
     JobOutcome,
     LakehouseTable,
@@ -65,6 +67,7 @@ from jobrunner.data.storage.urls import is_local, scheme_of
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
+from jobrunner.support.spec.plan_values import TablePosition
 from jobrunner.support.system.files import RealFileSystem
 
 T = TypeVar("T")
@@ -277,6 +280,15 @@ class _DeltaSnapshot(TableSnapshot):
             for path, is_kept in zip(batch["filepath"].to_pylist(), batch["selection_vector"], strict=True):
                 vectors[unquote(path)] = pack_deletions(numbers_of(is_kept.values).astype(bool))
         return vectors
+
+    def partition_columns(self) -> Sequence[str]:
+        return self._partition
+
+    def digest(self) -> str:
+        return entry_digest(f"{self.location}/{LOG}", self.version)
+
+    def history_since(self, start: TablePosition) -> list[HistoryEntry]:
+        return read_history(f"{self.location}/{LOG}", start, self.version, self._url_of)
 
     def layout(self, mode: Mode) -> TableLayout:
         protocol = self._table.protocol()

@@ -35,6 +35,7 @@ from jobrunner.support.spec.error_policy import ErrorPolicy, error_policy
 from jobrunner.support.spec.plan_values import BadRecordPolicy
 
 if TYPE_CHECKING:
+    from jobrunner.data.formats.lakehouse.scan import SnapshotScan
     from jobrunner.data.formats.values.known_columns import KnownColumns
 
 ADDRESS_FILE = "_jobrunner/table/address.json"  # In the directory of a table that a job has committed to.
@@ -148,14 +149,22 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         named = list(map(self.address, urls))
         return [one for at, one in enumerate(named) if one not in named[:at]]
 
+    def open_scan(self, address: TableAddress, context: ReadContext) -> tuple[TableSnapshot, SnapshotScan]:
+        """Return the version of a table that the job reads, and its files or only the new ones. Raises SpecError."""
+        with table_errors("read", address):
+            snapshot = load_snapshot(address, self.pinned)
+            if context.increments:
+                scan = next(increment.scan for increment in context.increments if increment.address == address)
+            else:
+                scan = snapshot.scan()
+        return snapshot, scan.select(self.columns)
+
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
         from jobrunner.data.formats.lakehouse.scan import plan_splits
 
         addresses = self.input_addresses(urls)
         for address in addresses:
-            with table_errors("read", address):
-                snapshot = load_snapshot(address, self.pinned)
-                scan = snapshot.scan().select(self.columns)
+            snapshot, scan = self.open_scan(address, context)
             tasks = -(-context.tasks // len(addresses))
             yield from plan_splits(scan, f"version {snapshot.version}", context, tasks)
 

@@ -51,6 +51,7 @@ from pyiceberg.utils.datetime import date_to_days
 from jobrunner.data.columns.types import children
 from jobrunner.data.formats.lakehouse.catalog_requests import REJECTIONS, send_once, send_with_retries
 from jobrunner.data.formats.lakehouse.file_ranges import iceberg_range, within_partition
+from jobrunner.data.formats.lakehouse.iceberg_history import read_history
 from jobrunner.data.formats.lakehouse.iceberg_io import StorageFileIO, delete_file, url_of
 from jobrunner.data.formats.lakehouse.iceberg_trust import check_no_plugin, trusted_config, with_own_io
 from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, make_scan, stored_as
@@ -60,6 +61,7 @@ from jobrunner.data.formats.lakehouse.table import (
     REMOVING,
     VERSION_PREFIX,
     DataFile,
+    HistoryEntry,
     JobMark,
     JobOutcome,
     LakehouseTable,
@@ -78,6 +80,7 @@ from jobrunner.data.storage.listing import list_names
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
+from jobrunner.support.spec.plan_values import TablePosition
 
 T = TypeVar("T")
 
@@ -426,6 +429,13 @@ class _IcebergSnapshot(TableSnapshot):
             position_deletes=tuple(sorted(url_of(one.file_path) for one in deletes)),
             listed_as=file.file_path if deletes else "",
         )
+
+    def partition_columns(self) -> Sequence[str]:
+        sources = {field.source_id for field in self._table.spec().fields}
+        return [field.name for field in self._table.schema().fields if field.field_id in sources]
+
+    def history_since(self, start: TablePosition) -> list[HistoryEntry]:
+        return read_history(self._table, start.version)
 
     def layout(self, mode: Mode) -> TableLayout:
         table = self._table

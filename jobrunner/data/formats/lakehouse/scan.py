@@ -88,6 +88,21 @@ class SnapshotScan(msgspec.Struct, frozen=True):
         variants = tuple(name for name in self.variants if name in columns)
         return SnapshotScan(encode_schema(pa.schema(map(schema.field, columns))), self.files, variants)
 
+    def files_named_as(self, later: SnapshotScan) -> list[ScanFile]:
+        """Return the files for use with the schema of a later version, which may have renamed partition columns."""
+
+        def identity(field: pa.Field) -> object:
+            return field_id(field) or field.metadata[_NAMES]
+
+        later_names = {identity(field): field.name for field in later.stored_schema}
+        names = {field.name: later_names.get(identity(field), "") for field in self.stored_schema}
+        files = []
+        for file in self.files:
+            constants = {names[name]: value for name, value in file.constants.items()}
+            defaults = {names[name]: value for name, value in file.defaults.items()}
+            files.append(msgspec.structs.replace(file, constants=constants, defaults=defaults))
+        return files
+
     def check_decodable(self) -> None:
         """Raise SpecError if the rows would contain the encoding of a value instead of the value."""
         if self.variants:

@@ -15,6 +15,7 @@ from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.ids import JobId
+from jobrunner.support.spec.plan_values import TablePosition
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -159,6 +160,19 @@ class JobMark(msgspec.Struct, frozen=True):
     transaction: UUID  # Drawn anew for each try.
 
 
+class HistoryEntry(msgspec.Struct, frozen=True):
+    """What one commit, by any engine, did to a table's rows. A compaction neither adds nor removes any."""
+
+    version: int
+    name: str  # Such as "version 7 (DELETE)".
+    added: Sequence[str]  # The `ScanFile.url` of its new data files.
+    removes_rows: bool
+
+
+class BrokenHistoryError(Exception):
+    """A table cannot be traced back to an earlier version. The message completes a sentence about the table."""
+
+
 class TableSnapshot(ABC):
     """One version of a table. Its methods raise SpecError for what they cannot do correctly."""
 
@@ -176,6 +190,18 @@ class TableSnapshot(ABC):
 
         `field` is in the scan's `stored_schema`.
         """
+
+    @abstractmethod
+    def partition_columns(self) -> Sequence[str]:
+        """Return the columns from which the table derives its partitions."""
+
+    def digest(self) -> str:
+        """Return a hash that tells this version from one with the same number in a diverged copy, or ""."""
+        return ""
+
+    @abstractmethod
+    def history_since(self, start: TablePosition) -> list[HistoryEntry]:
+        """Return the commits after `start` up to this version, the latest, in order. Raises BrokenHistoryError."""
 
     @abstractmethod
     def layout(self, mode: Mode) -> TableLayout:

@@ -26,7 +26,7 @@ TWO_INPUTS = [jr.Input("a"), jr.Input("b", "csv")]
         ({}, {"input": "a", "limit": 5}, "together with limit"),
         ({}, {"input": "-"}, "found the pipe"),
         ({}, {"items": [1]}, "found Items, allowed: a format of files"),
-        ({"input_format": "delta"}, {"input": "a"}, "found Delta, allowed: a format of files"),
+        ({"input_format": "delta:version=1"}, {"input": "a"}, "together with a version"),
         ({"inputs": TWO_INPUTS}, {}, "several inputs of its own"),
         ({}, {"input": "a", "incremental": False, "on_changed": "skip"}, "on_changed: given without incremental"),
     ],

@@ -1,0 +1,81 @@
+"""The choice of the rows that incremental sources read from Delta and Iceberg tables."""
+
+import os
+from collections.abc import Iterable, Mapping
+
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
+from jobrunner.data.formats.lakehouse.increments import TableIncrement, scan_appended
+from jobrunner.data.formats.lakehouse.table import BrokenHistoryError, TableAddress, TableSnapshot, table_errors
+from jobrunner.data.storage.urls import is_local
+from jobrunner.engine.graph.stages import Source
+from jobrunner.protocol.run_options import parse_urls
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import TablePosition
+
+
+def find_increments(
+    source: Source, loaded: Mapping[str, TablePosition], output: TableSnapshot | None
+) -> list[TableIncrement]:
+    """Return what is new in each table of a source. `loaded` is the output's record. Raises SpecError."""
+    format = source.format
+    assert isinstance(format, LakehouseFormat) and source.incremental is not None
+    increments = []
+    for url in parse_urls("input", source.urls):
+        address = format.address(url)
+        with table_errors("read", address):
+            snapshot = load_snapshot(address)
+            if output is not None and snapshot.location == output.location:
+                raise SpecError(
+                    f"incremental: {address} is also the output, so each run would read the last one's rows"
+                )
+            end = TablePosition(snapshot.version, snapshot.digest(), _names(url, address, snapshot))
+            start = loaded.get(snapshot.table_id)
+            try:
+                if start is None:
+                    _check_not_replaced(end, loaded.values())
+                    scan = snapshot.scan()
+                else:
+                    scan = scan_appended(address, snapshot, start, source.incremental.on_changed)
+            except BrokenHistoryError as error:
+                raise SpecError(
+                    f"incremental: since it was last read, {address} {error}, so its new rows cannot be found; run "
+                    'this job once with mode="overwrite", which also replaces the rows from other sources'
+                ) from None
+        increment = TableIncrement(
+            address=address,
+            table_id=snapshot.table_id,
+            start=start,
+            end=end,
+            scan=scan,
+            partition_columns=snapshot.partition_columns(),
+        )
+        increments.append(increment)
+    return increments
+
+
+def positions_to_record(increments: Iterable[TableIncrement]) -> dict[str, tuple[TablePosition | None, TablePosition]]:
+    """Return `NewFiles.tables`. Raises SpecError if two sources would share an entry of the record."""
+    by_id = dict[str, TableIncrement]()
+    for increment in increments:
+        first = by_id.setdefault(increment.table_id, increment)
+        if (first.end.version, first.end.digest) != (increment.end.version, increment.end.digest):
+            raise SpecError(
+                f"incremental: {increment.address} has the id of {first.address}, as a copied directory does, but "
+                "another version; write one of them to a new table"
+            )
+    advanced = [increment for increment in by_id.values() if increment.end != increment.start]
+    return {one.table_id: (one.start, one.end) for one in advanced if one.end.version >= 0}
+
+
+def _names(url: str, address: TableAddress, snapshot: TableSnapshot) -> tuple[str, ...]:
+    if address.kind == "iceberg":  # Some catalogs give each table a new location.
+        catalog = [address.catalog.get(key, "") for key in ("name", "uri", "warehouse")]
+        return snapshot.location, " ".join([*catalog, address.name])
+    if is_local(url):  # A symbolic link may come to lead to another table.
+        return snapshot.location, os.path.abspath(url)
+    return (snapshot.location,)
+
+
+def _check_not_replaced(position: TablePosition, loaded: Iterable[TablePosition]) -> None:
+    if any(set(position.names).intersection(earlier.names) for earlier in loaded):
+        raise BrokenHistoryError("was replaced by another table")

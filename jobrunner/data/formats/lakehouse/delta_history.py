@@ -1,0 +1,74 @@
+"""What the commits of a Delta table did to its rows. deltalake does not expose their actions, so this reads the log.
+
+Source: Delta Transaction Log Protocol, "Add File and Remove File".
+"""
+
+import hashlib
+from collections.abc import Callable
+
+import msgspec
+
+from jobrunner.data.formats.lakehouse.table import BrokenHistoryError, HistoryEntry
+from jobrunner.data.storage.concurrency import map_requests
+from jobrunner.data.storage.filesystem import open_input
+from jobrunner.support.spec.plan_values import TablePosition
+
+
+class _FileAction(msgspec.Struct, rename="camel"):
+    path: str
+    data_change: bool = True  # False for a compaction.
+    deletion_vector: object = None
+
+
+class _CommitInfo(msgspec.Struct):
+    operation: str | None = None
+
+
+class _LogAction(msgspec.Struct, rename="camel"):
+    add: _FileAction | None = None
+    remove: _FileAction | None = None
+    commit_info: _CommitInfo | None = None
+
+
+_action_decoder = msgspec.json.Decoder(_LogAction)
+
+
+def entry_digest(log: str, version: int) -> str:
+    """Return a hash of an entry in the directory `log`, or "" if it has expired."""
+    try:
+        return hashlib.sha256(_read_entry(log, version)).hexdigest()[:32]
+    except FileNotFoundError:
+        return ""
+
+
+def read_history(log: str, start: TablePosition, end: int, url_of: Callable[[str], str]) -> list[HistoryEntry]:
+    """See `TableSnapshot.history_since`. `url_of` converts a path in the log."""
+    digests = {start.digest, entry_digest(log, start.version)} - {""}
+    if end < start.version or len(digests) > 1:
+        raise BrokenHistoryError("was rolled back, or replaced by a copy with another history")
+    versions = range(start.version + 1, end + 1)
+    return map_requests(log, lambda version: _summarize(log, version, url_of), versions)
+
+
+def _read_entry(log: str, version: int) -> bytes:
+    with open_input(f"{log}/{version:020d}.json") as file:
+        return file.read()
+
+
+def _summarize(log: str, version: int, url_of: Callable[[str], str]) -> HistoryEntry:
+    try:
+        actions = _action_decoder.decode_lines(_read_entry(log, version))
+    except FileNotFoundError:
+        raise BrokenHistoryError(f"has lost the history of version {version}, as after a cleanup of its log") from None
+    operations = (action.commit_info.operation for action in actions if action.commit_info)
+    operation = next(operations, None) or "unknown operation"
+    name = f"version {version} ({operation})"
+    added = {url_of(action.add.path): action.add for action in actions if action.add and action.add.data_change}
+    removed = {url_of(action.remove.path) for action in actions if action.remove and action.remove.data_change}
+    if operation == "RESTORE" and (added or removed):
+        raise BrokenHistoryError(f"was rolled back by {name}")
+    if "REPLACE TABLE" in operation or operation == "CLONE":
+        raise BrokenHistoryError(f"was replaced by {name}")
+    has_vectors = any(action.deletion_vector for action in added.values())
+    new_files = sorted(added.keys() - removed)  # A file that gets a deletion vector is removed and added again.
+    return HistoryEntry(version=version, name=name, added=new_files, removes_rows=bool(removed) or has_vectors)

@@ -1,0 +1,75 @@
+"""Incremental reads of tables that real Spark appends to, compacts, changes and rolls back."""
+
+from pathlib import Path
+
+import pytest
+
+import jobrunner as jr
+from tests.support.formats.tables import KINDS
+from tests.support.programs.spark import TABLES_PYTHON, needs_spark, run_spark, table_settings
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(1800), needs_spark(TABLES_PYTHON)]
+
+PROPERTIES = {
+    "delta": "'delta.enableDeletionVectors'='true', 'delta.columnMapping.mode'='name'",
+    "iceberg": "'write.delete.mode'='merge-on-read', 'commit.manifest.min-count-to-merge'='2'",
+}
+SPELLINGS = {
+    "delta": {"compact": "optimize {table}", "roll back": "restore table {table} to version as of 1"},
+    "iceberg": {
+        "compact": "call lake.system.rewrite_data_files(table => '{table}', options => map('rewrite-all', 'true'))",
+        "roll back": "call lake.system.rollback_to_snapshot('{table}', {first})",
+    },
+}
+CREATE = [
+    "create table {table} (n long, day string) using {kind} partitioned by (day) tblproperties ({properties})",
+    "insert into {table} values (1, 'mon'), (2, 'mon')",
+    "insert into {table} values (3, 'tue')",
+]
+APPEND = "insert into {table} values (4, 'tue'), (5, 'tue')"
+INSERT = "merge into {table} t using (select 6L n, 'tue' day) s on t.n = s.n when not matched then insert *"
+# What happens to each table after its first load.
+CHANGES = {
+    "compacted": [APPEND, "compact", INSERT, "alter table {table} rename column day to weekday"],
+    "deleted": ["delete from {table} where day = 'mon'", APPEND, "delete from {table} where n = 4"],
+    "updated": ["update {table} set n = 9 where n = 1"],
+    "restored": ["roll back", APPEND],
+    "replaced": ["create or replace table {table} (n long, day string) using {kind}", APPEND],
+}
+PROGRAM = """
+for name, statements in STATEMENTS.items():
+    table = f"delta.`{HOME}/{name}`" if KIND == "delta" else f"lake.shop.{name}"
+    for statement in statements:
+        first = "{first}" in statement and spark.table(f"{table}.history").sort("made_current_at").first().snapshot_id
+        spark.sql(statement.format(table=table, kind=KIND, properties=PROPERTIES, first=first))
+"""
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_tables_that_spark_maintains(kind: str, tmp_path: Path) -> None:
+    def run(changes: dict[str, list[str]]) -> None:
+        statements = {name: [SPELLINGS[kind].get(one, one) for one in own] for name, own in changes.items()}
+        constants = f"STATEMENTS, KIND, PROPERTIES, HOME = {(statements, kind, PROPERTIES[kind], str(tmp_path))!r}"
+        catalog = {"type": "jdbc", "uri": f"jdbc:sqlite:{tmp_path}/catalog.db", "warehouse": str(tmp_path)}
+        run_spark(TABLES_PYTHON, constants + PROGRAM, tmp_path, table_settings(catalog))
+
+    def load(name: str, on_changed: str = "fail") -> list[dict[str, object]]:
+        if kind == "delta":
+            new = jr.read_delta(tmp_path / name, incremental=True, on_changed=on_changed)
+        else:
+            catalog = {"name": "lake", "uri": f"sqlite:///{tmp_path}/catalog.db"}
+            new = jr.read_iceberg(f"shop.{name}", catalog=catalog, incremental=True, on_changed=on_changed)
+        new.write_delta(tmp_path / f"{name}-copy", mode="append", schema_mode="merge", inline=True)
+        return sorted(jr.open_output(tmp_path / f"{name}-copy"), key=lambda row: row["n"])
+
+    run(dict.fromkeys(CHANGES, CREATE))
+    for name in CHANGES:
+        assert [row["n"] for row in load(name)] == [1, 2, 3]
+    run(CHANGES)
+    assert load("compacted")[3:] == [{"n": number, "day": None, "weekday": "tue"} for number in (4, 5, 6)]
+    with pytest.raises(jr.SpecError, match=r"(?i)deleted by .*\(delete\).*\(delete\)"):
+        load("deleted")
+    assert [row["n"] for row in load("deleted", "skip")] == [1, 2, 3, 4, 5]
+    for name, problem in {"updated": "has changed", "restored": "was rolled back", "replaced": "replaced"}.items():
+        with pytest.raises(jr.SpecError, match=f" {problem}"):
+            load(name, "skip")
