@@ -481,7 +481,7 @@ def _list_input(
             scan_tasks = partial(splitting.scan_tasks, calls_python=splitting.workloads[index].calls_python)
             context = msgspec.structs.replace(context, scan_tasks=scan_tasks, grown=splitting.split_bytes)
             if incremental := sources[index].incremental:
-                context = msgspec.structs.replace(context, increments=incremental.tables)
+                context = msgspec.structs.replace(context, table_scans=incremental.table_scans())
             files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)
     check_utf8("input", [file.url for file in files])
     return files

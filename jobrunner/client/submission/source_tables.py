@@ -43,6 +43,7 @@ def find_increments(
                 ) from None
         increment = TableIncrement(
             address=address,
+            location=snapshot.location,
             table_id=snapshot.table_id,
             start=start,
             end=end,

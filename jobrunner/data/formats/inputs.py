@@ -51,7 +51,6 @@ from jobrunner.support.spec.plan_values import (
 )
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.increments import TableIncrement
     from jobrunner.data.storage.listing import Listing
 
 logger = logging.getLogger(__name__)
@@ -149,7 +148,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     grown:       In the submitter, returns the split size for so many bytes. Internal. See `split_bytes_for`.
     expected:    In the submitter, what a dataset knows about the columns. Internal.
     has_read_footers: In the submitter, true if a dataset has found all files to be valid Parquet. Internal.
-    increments:  In the submitter, the new rows of each table of an incremental source. Internal.
+    table_scans: In the submitter, a `SnapshotScan` of the new rows of each incremental table, by location. Internal.
     """
 
     split_bytes: int = ENDLESS
@@ -166,7 +165,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     grown: Callable[[int], int] | None = None
     expected: ExpectedColumns = ExpectedColumns()
     has_read_footers: bool = False
-    increments: Sequence[TableIncrement] = ()
+    table_scans: Mapping[str, object] = {}
 
     def split_bytes_for(self, input_bytes: int) -> int:
         """Return the split size for an input of this size. It exceeds `split_bytes` for a very large one."""

@@ -65,8 +65,8 @@ def open_scan(
     if is_table(format):
         from jobrunner.dataset.scans.lakehouse import open_tables
 
-        increments = incremental.tables if incremental else ()
-        return open_tables(urls, format, replace(context, increments=increments))
+        scans = incremental.table_scans() if incremental else {}
+        return open_tables(urls, format, replace(context, table_scans=scans))
     if type(format) is Database:
         from jobrunner.dataset.scans.database import open_database
 

@@ -37,6 +37,9 @@ class IncrementalOptions(msgspec.Struct, frozen=True):
     files: Sequence[InputFile] = ()  # Those files, once the submission has found them.
     tables: "Sequence[TableIncrement]" = ()  # Instead of `files`, for Delta and Iceberg.
 
+    def table_scans(self) -> dict[str, object]:
+        return {table.location: table.scan for table in self.tables}
+
 
 class Source(msgspec.Struct, frozen=True):
     """One input of a job. Raises SpecError if the map function cannot take the records of the format."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, get_args
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, cast, get_args
 
 import msgspec
 from msgspec.structs import force_setattr
@@ -153,8 +153,8 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         """Return the version of a table that the job reads, and its files or only the new ones. Raises SpecError."""
         with table_errors("read", address):
             snapshot = load_snapshot(address, self.pinned)
-            if context.increments:
-                scan = next(increment.scan for increment in context.increments if increment.address == address)
+            if context.table_scans:
+                scan = cast("SnapshotScan", context.table_scans[snapshot.location])
             else:
                 scan = snapshot.scan()
         return snapshot, scan.select(self.columns)

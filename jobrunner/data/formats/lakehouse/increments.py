@@ -34,6 +34,7 @@ class TableIncrement(msgspec.Struct, frozen=True):
     """The part of a table that one run of an incremental source reads."""
 
     address: TableAddress
+    location: str
     table_id: str
     start: TablePosition | None  # None for the whole table.
     end: TablePosition
