@@ -55,6 +55,7 @@ nav:
       - recipes/daily-partitions.md
       - recipes/incremental-load.md
       - recipes/upserts.md
+      - recipes/quality-checks.md
       - recipes/backfill.md
       - recipes/postgresql.md
       - recipes/top-n.md

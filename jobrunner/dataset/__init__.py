@@ -8,7 +8,7 @@
     plan       the nodes                         tables/       operators on Arrow batches, for rows with a schema
     scans/     a source's schema, and pruning    records/      operators on Python values, for all other records
     planning/  nodes to stages                   keys, fields  comparing Python values; reading their fields
-    results    running, explain(), previews
+    results    running, explain(), previews      checks        what must hold for the job to commit
     small_queries  which run in this process
 
 Scheduling, the shuffle, recovery and the commit are those of any job. Operators ship with the job. They hold only the

@@ -24,6 +24,7 @@ from jobrunner.dataset.plan import (
     AggregateNode,
     BatchFormat,
     CallSite,
+    CheckedNode,
     Directions,
     DistinctNode,
     ExplodeNode,
@@ -57,7 +58,7 @@ from jobrunner.engine.functions.reducers import (
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.graph.limits import check_call_limits, read_retry_delay
 from jobrunner.engine.shipping.loop_variables import note_variables
-from jobrunner.protocol.run_options import CollectOptions, TaskOptions, WriteOptions, takes_options
+from jobrunner.protocol.run_options import CheckOptions, CollectOptions, TaskOptions, WriteOptions, takes_options
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.error_policy import error_policy, refuse_policy
 from jobrunner.support.spec.plan_values import BadRecordPolicy
@@ -75,8 +76,8 @@ KeyOf = str | Expression | Sequence[str | Expression] | Callable[[U], Any]
 Url = str | PathLike[str]
 
 
-class JobKeywords(TaskOptions, total=False):
-    """The arguments of `Job` that `Dataset.to_job` takes."""
+class JobKeywords(CheckOptions, TaskOptions, total=False):
+    """The keyword arguments of `Dataset.to_job`."""
 
     name: str
     outputs: Mapping[str, OutputFormat | str]
@@ -484,10 +485,26 @@ class Dataset(Generic[T]):
     def to_job(self, output_format: OutputFormat | str = "text", **options: Unpack[JobKeywords]) -> Job:
         """Return the job that writes this dataset, for `jobrunner run`, `jobrunner submit` and `Client.submit`.
 
-        `options` are arguments of `Job`, such as `name`, `files`, `requirements`, `memory` and `gpus`. No source is
-        opened until the job is submitted.
+        `options` are `checks` and `min_rows`, as for `write`, and arguments of `Job`, such as `name`, `files`,
+        `requirements`, `memory` and `gpus`. No source is opened until the job is submitted.
         """
-        return DeferredPlan(self._node).to_job(output_format, **options)
+        plan = self._deferred(options.pop("checks", None), options.pop("min_rows", None))
+        return plan.to_job(output_format, **options)
+
+    def _deferred(self, checks: Mapping[str, "Dataset[Any]"] | None, min_rows: int | None) -> DeferredPlan:
+        if min_rows is not None:
+            _check_count("min_rows", min_rows, least=0)
+        if not isinstance(checks, Mapping | None):
+            raise SpecError(f"checks: found a {type(checks).__name__}, allowed: a dict such as {{'name': dataset}}")
+        root = self._node
+        if checks:
+            for name, check in checks.items():
+                if not (isinstance(name, str) and name and isinstance(check, Dataset)):
+                    allowed = "a name and the Dataset of the rows that must not exist, as from filter()"
+                    raise SpecError(f"checks: found {name!r:.200}: {check!r:.200}, allowed: {allowed}")
+            inputs = (root, *(check._node for check in checks.values()))
+            root = CheckedNode(called("checks", ", ".join(map(repr, checks))), inputs, tuple(checks))
+        return DeferredPlan(root, min_rows=min_rows or 0)
 
     # --- running the job ---------------------------------------------------------------------------------------------
 
@@ -536,7 +553,8 @@ class Dataset(Generic[T]):
         Rows become columns, and tuples of two are written as (key, value) pairs. The parts of a sorted dataset are in
         order.
         """
-        return self._runs.write(url, format, options)
+        plan = self._deferred(options.pop("checks", None), options.pop("min_rows", None))
+        return self._runs.write(plan, url, format, options)
 
     @takes_options(WriteOptions)
     def write_parquet(

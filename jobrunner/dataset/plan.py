@@ -319,6 +319,7 @@ class ReadNode(Node, frozen=True, eq=False):
     source: Input
     # Set if the job writes a table, and reads only these new files. Other jobs read all files of an incremental source.
     incremental: IncrementalOptions | None = None
+    is_for_checks: bool = False  # As in Source.
     expected: ExpectedColumns | None = None
     hints: tuple[Expression, ...] = ()  # Conditions that later filters check, so rows that fail one need not be read.
 
@@ -434,7 +435,18 @@ class SampleNode(Node, frozen=True, eq=False):
     seed: int
 
 
+class CheckedNode(Node, frozen=True, eq=False):
+    """The root of a plan with checks. It has the records of its first input. The others have `names`."""
+
+    names: tuple[str, ...]
+
+
 # --- whole plans -----------------------------------------------------------------------------------------------------
+
+
+def output_of(root: Node) -> Node:
+    """Return a plan without its checks."""
+    return root.inputs[0] if isinstance(root, CheckedNode) else root
 
 
 def is_plain(node: Node) -> bool:

@@ -75,7 +75,7 @@ class Explanation(str):
         return str(self)
 
 
-def _resolved(node: Node, options: WriteOptions, group: type, *, needs_result: bool = True) -> ResolvedPlan:
+def _resolved(node: Node, options: CollectOptions, group: type, *, needs_result: bool = True) -> ResolvedPlan:
     check_names(group, options)
     return resolve(node, options.get("settings"), needs_result=needs_result)
 
@@ -109,10 +109,11 @@ class Runs:
         self._node = node
         self._last: tuple[CompiledPlan, JobResult] | None = None
 
-    def write(self, url: str | os.PathLike[str], format: OutputFormat | str, options: WriteOptions) -> JobResult:
+    def write(
+        self, deferred: DeferredPlan, url: str | os.PathLike[str], format: OutputFormat | str, options: WriteOptions
+    ) -> JobResult:
         with _expecting_run(self._node, {**options, "output": url}):
             check_names(WriteOptions, options)
-            deferred = DeferredPlan(self._node)
             job = deferred.to_job(format, **select_options(TaskOptions, options))
             result = _run(job, {**options, "output": url})
             if deferred.compiled is not None:

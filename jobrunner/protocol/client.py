@@ -256,6 +256,7 @@ class SubmitJob(Message, frozen=True):
     max_error_rate: float | None = None  # The job fails if a larger share of a function's records have failed.
     is_split_by_size: bool = False  # The size of an input has decided its number of tasks. For advice only.
     traffic: StoreTraffic | None = None  # That of planning. For display only.
+    min_rows: Natural = 0  # The job fails if it has fewer rows to write.
 
     @property
     def blobs(self) -> tuple[Hash, ...]:

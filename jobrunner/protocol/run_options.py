@@ -362,11 +362,18 @@ class TaskOptions(TypedDict, total=False):
     reuse_processes: Annotated[bool, Option(_OF_JOB, "Let tasks see the state that earlier ones have left.", False)]
 
 
-class WriteOptions(JobOptions, LaunchOptions, TaskOptions):
+class CheckOptions(TypedDict, total=False):
+    """The conditions for committing a dataset, which validates them."""
+
+    checks: Annotated[Mapping[str, Any] | None, Option(_OF_JOB, "Datasets by name. Commit only if all are empty.")]
+    min_rows: Annotated[int | None, Option(_OF_JOB, "Commit only if there are at least so many rows to write.")]
+
+
+class WriteOptions(CheckOptions, JobOptions, LaunchOptions, TaskOptions):
     """The options for writing a dataset, which has its own input."""
 
 
-class CollectOptions(WriteOptions, total=False):
+class CollectOptions(JobOptions, LaunchOptions, TaskOptions, total=False):
     """The options for bringing a dataset's records into this process."""
 
     output: Annotated[

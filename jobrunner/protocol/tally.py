@@ -21,9 +21,11 @@ from msgspec.structs import replace
 from jobrunner.protocol.values import TaskKind, Value
 from jobrunner.protocol.worker import BlockOffer, MapResult, OutputResult
 from jobrunner.support.encoding import big_integers
+from jobrunner.support.error_text import counted
 from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec.file_counts import (
     JOB_FILES_MAX,
+    TO_WRITE,
     UNREADABLE,
     count_file,
     too_many_bad_records,
@@ -276,6 +278,13 @@ class JobTally(msgspec.Struct, array_like=True):
     def bad_records_error(self, allowed: int) -> str:
         """Return an error message if the job has skipped more than `allowed` records, otherwise ""."""
         return too_many_bad_records(self.counters, self.notes.bad_records, allowed)
+
+    def min_rows_error(self, min_rows: int) -> str:
+        """Return an error message if a complete job has too few rows to write, otherwise ""."""
+        rows = self.counters.get(TO_WRITE, 0)
+        if not min_rows or rows >= min_rows:
+            return ""
+        return f"found {counted(rows, 'row')} to write, fewer than min_rows = {min_rows}, so nothing was committed"
 
     def confirmed_suspicion(
         self, parents: Mapping[str, Iterable[str]], complete: Container[str]

@@ -3,6 +3,7 @@
 import json
 import sqlite3
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pyarrow.parquet as pq
@@ -59,6 +60,20 @@ def test_repeated_job_appends_to_a_database_once(cluster: LocalCluster, sales: P
         rows.write_database(f"sqlite:///{path}", "sales", mode="append", job_id="monday", cluster=cluster.directory)
     with closing(sqlite3.connect(path)) as database:
         assert database.execute("SELECT count(*), sum(cents) FROM sales").fetchall() == [(5, 3450)]
+
+
+def test_checks_stop_the_commit_of_resumed_jobs_too(cluster: LocalCluster, sales: Path, tmp_path: Path) -> None:
+    banned = tmp_path / "banned.csv"
+    rows = jr.read_csv(sales)
+    checks = {"allowed": rows.join(jr.read_csv(banned), on="product", how="semi")}
+    write = partial(rows.write_json, tmp_path / "out", checks=checks, cluster=cluster.directory, resume=True)
+    for product, min_rows, message in [("knife", 6, "min_rows"), ("tea", 5, "'allowed' found 2"), ("ax", 6, "5 rows")]:
+        banned.write_text(f"product\n{product}\n")
+        with pytest.raises(jr.TaskError, match=message):
+            write(min_rows=min_rows)
+        assert not (tmp_path / "out").exists()
+    result = write(min_rows=5)
+    assert result.report.rows_inserted == 5 and result.status.stages[0].reused
 
 
 def test_resumed_job_reuses_the_work_before_its_bug(cluster: LocalCluster, sales: Path, tmp_path: Path) -> None:

@@ -147,6 +147,9 @@ class LocalJob:
             if any(schema != schemas.get(output, "") for output, schema in own.items()):
                 self.tally.add(run_and_seal(msgspec.structs.replace(attempt, attempt=1)), is_rerun=True)
                 self._check_bad_records(plan)
+        if message := self.tally.min_rows_error(self._job.min_rows):
+            self.attempt = None
+            raise Fatal(message)
 
     def _check_bad_records(self, plan: JobPlan) -> None:
         if message := self.tally.bad_records_error(plan.input.count_max):

@@ -134,14 +134,17 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     graph = graph.with_sources(with_files)
     if graph.logical_plan is not None:
         graph = graph.logical_plan.with_wanted_files(graph, settings)
-    new = [file for source in graph.sources if source.incremental for file in source.incremental.files]
-    increments = [table for source in graph.sources if source.incremental for table in source.incremental.tables]
+    recorded = [source for source in graph.sources if source.incremental and not source.is_for_checks]
+    if not recorded:  # Checks never affect the record.
+        return replace(request, graph=graph)
+    new = [file for source in recorded if source.incremental for file in source.incremental.files]
+    increments = [table for source in recorded if source.incremental for table in source.incremental.tables]
     # An overwrite must reset the record even if the source was replaced by an empty table.
     if not new and not any(table.scan.files or format.mode == "overwrite" for table in increments):
         if snapshot is not None and loaded.segment is not None:
             _warn_if_empty(address, snapshot)
         raise _nothing_new(request, snapshot)
-    if snapshot is None and format.row_schema() is None and not any(map(_has_data, graph.sources)):
+    if snapshot is None and format.row_schema() is None and not any(map(_has_data, recorded)):
         raise _nothing_new(request, snapshot)  # A new table needs columns, so these files wait for the first rows.
     new_files = encode_files(new, base=loaded.segment, links=links)
     return replace(request, graph=graph, new_files=replace(new_files, tables=positions_to_record(increments)))

@@ -295,7 +295,8 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
         raise SpecError("output: found the URL of a database, allowed only with write_database or the format Database")
     else:
         committer = choose_committer(request.output, settings.output.commit)
-    files = tuple(chain.from_iterable(_file_urls(request)))
+    by_source = zip(graph.sources, _file_urls(request), strict=True)
+    files = tuple(url for source, urls in by_source if not source.is_for_checks for url in urls)
     others = list[tuple[str, InputFormat]]()
     for urls, format in request.sources():
         if not isinstance(format, FileInputFormat):

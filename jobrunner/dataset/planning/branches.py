@@ -171,6 +171,7 @@ class Stages:
                 function,
                 format=format,
                 incremental=branch.read.incremental,
+                is_for_checks=branch.read.is_for_checks,
                 broadcasts=broadcasts,
                 label=label,
             )
@@ -236,11 +237,11 @@ class Stages:
         broadcasts = tuple(dict.fromkeys((*branch.broadcasts, *stages)))
         return replace(branch, broadcasts=broadcasts), tuple(map(broadcasts.index, stages))
 
-    def few(self, branches: Sequence[Branch]) -> Sequence[Branch]:
-        """Return the same records in so few branches that one stage can read them."""
+    def few(self, branches: Sequence[Branch], *, tasks: int = 0) -> Sequence[Branch]:
+        """Return the same records in so few branches that one stage can read them. See `gather` for `tasks`."""
         step = EDGES_MAX - 1
         while len(branches) > _BRANCHES_MAX:
-            branches = [self.gather(branches[at : at + step]) for at in range(0, len(branches), step)]
+            branches = [self.gather(branches[at : at + step], tasks=tasks) for at in range(0, len(branches), step)]
         return branches
 
     def gather(self, branches: Sequence[Branch], *, tasks: int = 0, call: CallSite | None = None) -> Branch:

@@ -13,11 +13,14 @@ from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import is_database, output_format
 from jobrunner.data.storage.filesystem import storage_errors
+from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter, RecordFindings, RowCounter
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.plan import (
+    CheckedNode,
     Node,
     ReadNode,
     ordered_nodes,
+    output_of,
     sees_order,
     summary,
     topological,
@@ -48,12 +51,18 @@ class CompiledPlan(msgspec.Struct, frozen=True):
 
 @storage_errors("input")
 def compile_plan(
-    plan: ResolvedPlan, sink: Sink, format: OutputFormat | str, *, is_collected: bool = False, parts: int | None = None
+    plan: ResolvedPlan,
+    sink: Sink,
+    format: OutputFormat | str,
+    *,
+    is_collected: bool = False,
+    parts: int | None = None,
+    counts_rows: bool = False,
 ) -> CompiledPlan:
     """Optimize a plan, and return the stages that write its records. Raises SpecError.
 
     With `is_collected`, they fit in the submitter's memory, and their order must not depend on the number of reducers.
-    `parts` is that number, if the user has asked for so many output files.
+    `parts` is that number, if the user has asked for so many output files. `counts_rows` is for `min_rows`.
     """
     compiler = Compiler(msgspec.structs.replace(plan, needs_result=sink != "count"), is_ordered=is_collected)
     stages = compiler.stages
@@ -68,13 +77,19 @@ def compile_plan(
         from jobrunner.dataset.planning.merging import check_new_columns, merged  # Lazy: it imports pyarrow.
 
         check_new_columns(plan, rule, must_be_known=is_database(format))
-    if rule is None or is_database(format):  # A database merges the rows itself.
-        branches = _screened(_in_parts(compiler, parts, is_collected=is_collected), plan, format)
+    if is_database(format):  # It merges the rows itself.
+        rule = None
+    if rule is None:
+        branches = _in_parts(compiler, parts, is_collected=is_collected)
     else:
+        branches = compiler.final_branches(needs_order=False)
+    branches = _screened(compiler.after_checks(branches), plan, format)
+    if counts_rows:
+        branches = [branch.then(RowCounter() if branch.gives_batches else RecordCounter()) for branch in branches]
+    if rule is not None:
         if schema is not None:
             schema = rule.stored_schema(schema)
-        new = _screened(compiler.final_branches(needs_order=False), plan, format)
-        branches = [merged(stages, new, rule, place=plan.root.call.place)]
+        branches = [merged(stages, branches, rule, place=plan.root.call.place)]
     for branch in branches:
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
@@ -97,7 +112,7 @@ def _screened(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> B
 
 def _in_parts(compiler: Compiler, parts: int | None, *, is_collected: bool) -> Branches:
     """Return the final branches, whose tasks each write one part of the output."""
-    is_small = parts is None and compiler.estimates.is_small(compiler.plan.root)
+    is_small = parts is None and compiler.estimates.is_small(output_of(compiler.plan.root))
     branches = compiler.final_branches(in_one_task=is_collected or is_small or parts == 1)
     if not parts:
         return branches
@@ -145,16 +160,36 @@ class Compiler:
         uses = Counter(source for node in nodes for source in node.inputs)
         before_functions = {source for node in nodes if node.functions for source in node.inputs}
         for node in nodes:
+            if isinstance(node, CheckedNode):
+                continue
             self._compile(node)
             branches = self._tables[node].branches if node in self._tables else self._branches[node]
             if uses[node] > 1 or any(len(branch.operators) > FUSED_OPERATORS_MAX for branch in branches):
                 self._store(node, with_splits=isinstance(node, ReadNode) and node in before_functions)
-        if self.plan.root not in self._tables:
-            return self._branches[self.plan.root]
-        table = self._tables[self.plan.root]
-        if not (self.plan.needs_result and needs_order):
-            return self._on_tables.unordered(table).branches
-        return self._on_tables.in_order(table, in_one_task=in_one_task).branches
+        output = output_of(self.plan.root)
+        if output in self._tables and self.plan.needs_result and needs_order:
+            return self._on_tables.in_order(self._tables[output], in_one_task=in_one_task).branches
+        return self._unordered(output)
+
+    def after_checks(self, branches: Branches) -> Branches:
+        """Add the stages of the plan's checks, and make the final branches wait for them."""
+        root = self.plan.root
+        if not isinstance(root, CheckedNode):
+            return branches
+        findings = []
+        for name, node in zip(root.names, root.inputs[1:], strict=True):
+            call = msgspec.structs.replace(root.call, method="check", arguments=repr(name))
+            for branch in self._unordered(node):
+                operator = BatchFindings(name) if branch.gives_batches else RecordFindings(name)
+                findings.append(branch.then(operator, call))
+        gathered = self.stages.gather(self.stages.few(findings, tasks=1), tasks=1)
+        verdict = self.stages.stored(gathered.then(CheckVerdict(), root.call))
+        return [self.stages.with_broadcasts(branch, verdict.parents)[0] for branch in branches]
+
+    def _unordered(self, node: Node) -> Branches:
+        if node in self._tables:
+            return self._on_tables.unordered(self._tables[node]).branches
+        return self._branches[node]
 
     def _store(self, node: Node, *, with_splits: bool) -> None:
         if node in self._tables:

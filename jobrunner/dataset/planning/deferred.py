@@ -20,8 +20,10 @@ from jobrunner.data.formats.textual.text import Lines, Text
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.plan import (
+    CheckedNode,
     Node,
     ReadNode,
+    output_of,
     reads_of,
     summary,
     topological,
@@ -59,22 +61,26 @@ class _UncompiledFunction(msgspec.Struct, frozen=True):
 class DeferredPlan:
     """The `LogicalPlan` of a dataset. `compiled` is the result for the latest submission."""
 
-    def __init__(self, root: Node) -> None:
+    def __init__(self, root: Node, *, min_rows: int = 0) -> None:
         self._root = root
+        self._min_rows = min_rows
         self.compiled: CompiledPlan | None = None
 
     def to_job(self, format: OutputFormat | str, **options: Any) -> Job:
         """Return the job, without opening a source. `options` are arguments of Job. Raises SpecError."""
         function = _UncompiledFunction(tuple(one for node in topological(self._root) for one in node.functions))
         stages = list[Stage]()
+        written = reads_of(output_of(self._root))
         for node in reads_of(self._root):
-            source = Source(node.source.urls, input_format(node.source.format), function)
+            source = Source(
+                node.source.urls, input_format(node.source.format), function, is_for_checks=node not in written
+            )
             if node.source.incremental:
                 source = replace(source, incremental=IncrementalOptions(node.source.on_changed))
             stages.append(Stage(f"source-{len(stages) + 1}", StageFunctions(function), sources=(source,)))
         outputs = {MAIN_OUTPUT: output_format(format)}
         graph = JobGraph(stages=tuple(stages), outputs=outputs, recipe=summary(self._root), logical_plan=self)
-        return Job.from_graph(graph, **options)
+        return Job.from_graph(replace(graph, min_rows=self._min_rows), **options)
 
     def _as_submitted(self, graph: JobGraph) -> Node:
         sources = dict(zip(reads_of(self._root), graph.sources, strict=True))
@@ -82,7 +88,7 @@ class DeferredPlan:
         def change(node: ReadNode) -> ReadNode:
             source = sources[node]
             given = dataclasses.replace(node.source, urls=source.urls, format=source.format)
-            return replace(node, source=given, incremental=source.incremental)
+            return replace(node, source=given, incremental=source.incremental, is_for_checks=source.is_for_checks)
 
         return with_reads(self._root, change)
 
@@ -90,16 +96,26 @@ class DeferredPlan:
         from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
 
         root = self._as_submitted(graph)
-        refuse_limits(root)
+        refuse_limits(output_of(root))
         refuse_joins(root)
-        conditions = row_conditions(root, settings)
+        conditions = row_conditions(output_of(root), settings)
+        with_checks = row_conditions(root, settings) if isinstance(root, CheckedNode) else {}
         reads = iter(reads_of(root))
-        return graph.with_sources(lambda source: _narrowed(source, conditions[next(reads)], settings))
+
+        def change(source: Source) -> Source:
+            node = next(reads)
+            if with_checks and source.incremental and source.incremental.files:
+                read = _narrowed(source, with_checks[node], settings).incremental
+                assert read is not None
+                source = replace(source, incremental=replace(read, read_files=read.files))
+            return source if source.is_for_checks else _narrowed(source, conditions[node], settings)
+
+        return graph.with_sources(change)
 
     def compile(self, graph: JobGraph, *, output: str | None, settings: Settings | None, parts: int | None) -> JobGraph:
         root = self._as_submitted(graph)
         if settings and graph.is_incremental:
-            root = with_reads(root, lambda node: _without_bare_headers(node, settings))
+            root = with_reads(root, lambda node: _without_bare_headers(_with_read_files(node), settings))
         format = graph.output_format
         if output is None:
             plan = resolve(root, settings, tolerated=UnreadableSourceError)
@@ -108,7 +124,7 @@ class DeferredPlan:
         sink: Sink = "rows"
         if type(format) in (Text, Lines):
             sink = "lines"
-        self.compiled = compile_plan(plan, sink, format, parts=parts)
+        self.compiled = compile_plan(plan, sink, format, parts=parts, counts_rows=bool(self._min_rows))
         return self.compiled.graph
 
 
@@ -132,6 +148,12 @@ def _narrowed(source: Source, condition: Expression, settings: Settings) -> Sour
     assert isinstance(source.format, FileInputFormat)
     files = wanted_files(source.format, incremental.files, condition, local_context(settings.input))
     return replace(source, incremental=replace(incremental, files=files))
+
+
+def _with_read_files(node: ReadNode) -> ReadNode:
+    if node.incremental is None or not node.incremental.read_files:
+        return node
+    return replace(node, incremental=replace(node.incremental, files=node.incremental.read_files))
 
 
 def _without_bare_headers(node: ReadNode, settings: Settings) -> ReadNode:

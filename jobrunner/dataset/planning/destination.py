@@ -34,6 +34,7 @@ from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.dataset.plan import (
     AggregateNode,
+    CheckedNode,
     DistinctNode,
     ExplodeNode,
     JoinNode,
@@ -42,6 +43,7 @@ from jobrunner.dataset.plan import (
     ReadNode,
     UnionNode,
     is_selection,
+    output_of,
     reads_of,
     topological,
     with_reads,
@@ -69,8 +71,11 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     if table.delete_if is not None:  # It is empty on a night without deletions.
         types[table.delete_if] = pa.bool_()
     sequence_by = table.sequence_by or ""
-    sequences = _sequence_columns(root, sequence_by, is_text=sequence_by in types and types[sequence_by] == pa.string())
-    targets = carried_columns(root, types)
+    output = output_of(root)  # A check must not change the types that are written.
+    sequences = _sequence_columns(
+        output, sequence_by, is_text=sequence_by in types and types[sequence_by] == pa.string()
+    )
+    targets = carried_columns(output, types)
     named = _named_columns(root, settings)
     known = set(types)  # With the names that those columns have before they are renamed.
     for node in reversed(topological(root)):
@@ -82,9 +87,9 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
         if node.incremental and isinstance(format, ColumnOptions):
             named[node].update(format.columns)
         expected = ExpectedColumns(
-            types={name: kind for name, kind in targets[node].items() if kind is not None},
+            types={name: kind for name, kind in targets.get(node, {}).items() if kind is not None},
             is_lenient=isinstance(table, Database),
-            sequences=frozenset(sequences[node]),
+            sequences=frozenset(sequences.get(node, ())),
             optional=frozenset(known & named[node]),
         )
         if type(format) is JsonLines:
@@ -238,26 +243,32 @@ def carried_columns(root: Node, types: Targets) -> dict[Node, Targets]:
     """Trace the columns of the output back to each node. It needs no schema, so some may not exist."""
     targets: dict[Node, Targets] = {root: dict(types)}
     read_whole = set[Node]()  # The nodes whose records reach a function.
+    written = set(topological(output_of(root)))
     for node in reversed(topological(root)):
         if node in read_whole:
             targets[node] = {}
-        if node in read_whole or (node.reads is None and (node.functions or not isinstance(node, DistinctNode))):
+        only_compares = isinstance(node, DistinctNode) and node in written
+        if node in read_whole or (node.reads is None and (node.functions or not only_compares)):
             read_whole.update(node.inputs)
         for position, source in enumerate(node.inputs):
             known = targets.setdefault(source, {})
-            for name, target in _input_targets(node, position, targets[node]):
+            for name, target in _input_targets(node, position, targets[node], only_compares=only_compares):
                 if known.setdefault(name, target) != target:
                     known[name] = None
     return targets
 
 
-def _input_targets(node: Node, position: int, targets: Targets) -> list[tuple[str, pa.DataType | None]]:
+def _input_targets(
+    node: Node, position: int, targets: Targets, *, only_compares: bool
+) -> list[tuple[str, pa.DataType | None]]:
     carried = list(targets.items())
     reads = node.reads
     match node:
         case AggregateNode():
             carried = []
-        case DistinctNode():  # The destination decides which of its values are equal.
+        case CheckedNode() if position:
+            carried = []
+        case DistinctNode() if only_compares:  # The destination decides which of its values are equal.
             reads = tuple(name for expression in node.expressions for name in expression.columns)
         case ProjectNode(projection=projection):
             sources = [(projection.copied_column(name), target) for name, target in carried]

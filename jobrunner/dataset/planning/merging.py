@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from jobrunner.data.columns.types import NO_CATEGORY_ORDER, is_ordered_categorical
 from jobrunner.data.formats.merge_rule import MergeRule
-from jobrunner.dataset.plan import CallSite, ProjectNode, is_selection
+from jobrunner.dataset.plan import CallSite, ProjectNode, is_selection, output_of
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.tables.columns import is_condition
@@ -65,7 +65,7 @@ def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, must_be_known: boo
 
 def _column_names(plan: ResolvedPlan) -> list[str] | None:
     """Return the columns of the result, if it has a schema or a final `select`."""
-    node = plan.root
+    node = output_of(plan.root)
     if node in plan.schemas:
         return list(plan.schemas[node].names)
     while is_selection(node):

@@ -12,6 +12,7 @@ from jobrunner.dataset.expressions.tree import Column
 from jobrunner.dataset.plan import (
     TOP_RECORDS_MAX,
     AggregateNode,
+    CheckedNode,
     DistinctNode,
     JoinNode,
     JoinStrategy,
@@ -108,6 +109,8 @@ def _used_inputs(plan: ResolvedPlan, node: Node, used: _Columns) -> list[_Column
     """Return the columns that a node needs of each input, to give those that are `used`."""
     reads = node.reads
     schemas = plan.input_schemas(node)
+    if isinstance(node, CheckedNode):
+        return [None] * len(node.inputs)
     if isinstance(node, AggregateNode):
         return [reads]
     if isinstance(node, ProjectNode) and not schemas:

@@ -22,6 +22,7 @@ from jobrunner.dataset.expressions.evaluation import result_type
 from jobrunner.dataset.expressions.tree import Call, Column, Expression
 from jobrunner.dataset.plan import (
     AggregateNode,
+    CheckedNode,
     DistinctNode,
     ExplodeNode,
     FilterNode,
@@ -65,6 +66,8 @@ def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | Non
     if isinstance(node, JoinNode):
         return _joined(node.spec, *inputs)
     schema = inputs[0]
+    if isinstance(node, CheckedNode):
+        return schema
     if isinstance(node, UnionNode):
         if any(one is None for one in inputs):
             return None

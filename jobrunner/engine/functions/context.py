@@ -39,7 +39,7 @@ NAME_CHARS_MAX = 200
 _DETAILED_TASKS = 4  # Only the first tasks of a stage report the detail of a suspicion, to keep the log small.
 _BUILT_IN = re.compile(  # Names of the built-in counters.
     r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|undecodable_lines|bad_records|bad_records_kept)"
-    r"|input\.unreadable_records|output\.(inserted|updated|deleted|merged)",
+    r"|input\.unreadable_records|output\.(inserted|updated|deleted|merged|rows_to_write)",
     re.DOTALL,
 )
 

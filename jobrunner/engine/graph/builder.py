@@ -75,11 +75,12 @@ class GraphBuilder:
         *,
         format: InputFormat | str = "text",
         incremental: IncrementalOptions | None = None,
+        is_for_checks: bool = False,
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:
         """Add a stage that applies `map` to the records of files, with one task for each split."""
-        source = Source(urls, input_format(format), map, incremental=incremental)
+        source = Source(urls, input_format(format), map, incremental=incremental, is_for_checks=is_for_checks)
         label = label or label_of(map)
         return self.add(Stage(name, StageFunctions(map), sources=(source,), broadcasts=tuple(broadcasts), label=label))
 

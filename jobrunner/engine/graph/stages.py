@@ -39,6 +39,7 @@ class IncrementalOptions(msgspec.Struct, frozen=True):
 
     def table_scans(self) -> dict[str, object]:
         return {table.location: table.scan for table in self.tables}
+    read_files: Sequence[InputFile] = ()  # With checks: `files`, and those that only the checks need.
 
 
 class Source(msgspec.Struct, frozen=True):
@@ -49,6 +50,7 @@ class Source(msgspec.Struct, frozen=True):
     map: Callable[..., Any]
     format_name: str = ""  # Set if the format was given by name. Each such source has its own format object.
     incremental: IncrementalOptions | None = None
+    is_for_checks: bool = False  # None of its rows reach the output, so it is never recorded and may be the output.
 
     def __post_init__(self) -> None:
         if is_batch(self.map) and self.format.one_record_per_file:
@@ -171,6 +173,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     on_error: BadRecordPolicy = "fail"
     retries: int = 0
     max_error_rate: float | None = None  # The option of a run.
+    min_rows: int = 0  # The option of a dataset.
     resources: ResourceRequest = ResourceRequest()
     reuse_processes: bool = False
     files: Sequence[str | PathLike[str]] = ()

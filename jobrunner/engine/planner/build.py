@@ -520,6 +520,7 @@ def build_job(
         not_promised=not_promised,
         bad_records_max=plan.input.count_max,
         max_error_rate=plan.input.max_error_rate,
+        min_rows=request.graph.min_rows,
         params=mask_params({name: str(value) for name, value in request.params.items()}),
         command=request.command,
         speculative_max=_speculative_max(settings, sum(stage.tasks for stage in plan.stages)),

@@ -315,6 +315,8 @@ def _check_tally(
         name, message = found
         task = TaskId(job.submit.job, StageName(name), 0)
         state.fail_job(job, JobError(EndCause.FATAL, message, str(task)))
+    elif job.all_sealed() and (text := job.tally.min_rows_error(job.submit.min_rows)):
+        state.fail_job(job, JobError(EndCause.FATAL, text))
 
 
 def _input_is_current(job: JobRecord, stage: StageRecord, item: OutputResult | MapResult | BlockOffer) -> bool:

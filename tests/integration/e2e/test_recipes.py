@@ -89,6 +89,12 @@ def test_latest_change_wins(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("either_way")
+def test_failed_checks_stop_tuesday(tmp_path: Path) -> None:
+    read(RECIPES / "quality-checks.md", tmp_path)
+    assert delta_rows(tmp_path / "lake/checked", "id", "city") == [(1, "London"), (2, "New York")]
+
+
+@pytest.mark.usefixtures("either_way")
 def test_backfill_replaces_its_days_in_one_commit(tmp_path: Path) -> None:
     read(RECIPES / "backfill.md", tmp_path)
     table = tmp_path / "lake/revenue"

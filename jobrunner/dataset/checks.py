@@ -1,0 +1,88 @@
+"""The operators of `checks=` and `min_rows=`.
+
+    each check ─► RecordFindings ─► CheckVerdict, in one task ─(broadcast)─► the stages that write
+
+The verdict has no records. Its edge keeps the output from being written before all checks have passed, and makes the
+masters repeat the checks if lost rows are computed differently. `min_rows` needs no stage: the job's tally has the sum.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from itertools import islice
+
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.dataset.operators import OnBatches, Operator
+from jobrunner.engine.functions.context import task
+from jobrunner.engine.runtime.user_code import ProgressMeter
+from jobrunner.support.error_text import counted
+from jobrunner.support.errors import Fatal
+from jobrunner.support.spec.file_counts import TO_WRITE
+
+Finding = tuple[str, int, list[str]]  # The name of a check, its number of rows in one task, and the first of them.
+
+_SHOWN_ROWS = 3
+
+
+class RecordFindings(Operator, frozen=True):
+    name: str
+
+    def run(self, items: Iterator[object]) -> Iterator[Finding]:
+        shown = [f"{record!r:.300}" for record in islice(items, _SHOWN_ROWS)]
+        others = sum(1 for _ in ProgressMeter(task().progress).watch(items))
+        if shown:
+            yield self.name, len(shown) + others, shown
+
+
+class BatchFindings(RecordFindings, frozen=True):
+    takes = "batches"
+
+    def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator[Finding]:
+        from jobrunner.dataset.tables.columns import shown_row  # Lazy, because it imports pyarrow.
+
+        rows = 0
+        shown = list[str]()
+        for batch in items:
+            wanted = min(len(batch), _SHOWN_ROWS - len(shown))
+            shown += [f"{shown_row(batch, row)!r:.300}" for row in range(wanted)]
+            rows += len(batch)
+            task().progress()
+        if shown:
+            yield self.name, rows, shown
+
+
+class CheckVerdict(Operator, frozen=True):
+    """Fail the job if there is any finding. The counts come first, because a long message is cut."""
+
+    def run(self, items: Iterator[Finding]) -> Iterator[object]:
+        counts = Counter[str]()
+        shown = defaultdict[str, list[str]](list)
+        for name, rows, first_rows in items:
+            counts[name] += rows
+            shown[name] = (shown[name] + first_rows)[:_SHOWN_ROWS]
+        if not counts:
+            return iter(())
+        found = ", ".join(f"check {name!r} found {counted(rows, 'row')}" for name, rows in counts.items())
+        lines = [f"{found}, so nothing was committed"]
+        if task().plan.attempt.show_record:
+            lines += [f"  {name}: {row}" for name in shown for row in shown[name]]
+        raise Fatal("\n".join(lines))
+
+
+class RecordCounter(Operator, frozen=True):
+    """The records, unchanged. They count towards `min_rows`."""
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        rows = 0
+        for record in items:
+            rows += 1
+            yield record
+        task().count(TO_WRITE, rows)
+
+
+class RowCounter(OnBatches, frozen=True):
+    """Like `RecordCounter`, for batches."""
+
+    def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
+        for batch in items:
+            task().count(TO_WRITE, len(batch))
+            yield batch
