@@ -56,6 +56,7 @@ nav:
       - recipes/incremental-load.md
       - recipes/upserts.md
       - recipes/quality-checks.md
+      - recipes/table-maintenance.md
       - recipes/backfill.md
       - recipes/postgresql.md
       - recipes/top-n.md

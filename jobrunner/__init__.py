@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
     from jobrunner.client.remote.handle import JobHandle, JobResult
     from jobrunner.client.remote.locks import AsyncLock, Lock
+    from jobrunner.commit.lakehouse.compaction import CompactionReport, compact
     from jobrunner.commit.open_output import open_output
     from jobrunner.commit.reader import Output
     from jobrunner.data.formats.binary.fixed_length import Records
@@ -107,14 +108,14 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"  # pyproject.toml reads the version from here.
 
 __all__ = [
-    "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "Collect", "Compacted", "CorruptData", "Count",
-    "Csv", "Database", "Dataset", "Delta", "Distinct", "Each", "Expression", "Fatal", "File", "FileInputFormat",
-    "Files", "First", "GroupedDataset", "Iceberg", "Input", "InputFormat", "InputSplit", "Job", "JobHandle",
-    "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost", "Max",
-    "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext", "RecordReader",
-    "RecordWriter", "Records", "Refused", "RowWriter", "RunReport", "SequenceFile", "SpecError", "Std", "Step", "Sum",
-    "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "Warc", "apply", "batch",
-    "coalesce", "col", "counter", "from_arrow", "from_items", "lit", "named_output", "open_output",
+    "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "Collect", "Compacted", "CompactionReport",
+    "CorruptData", "Count", "Csv", "Database", "Dataset", "Delta", "Distinct", "Each", "Expression", "Fatal", "File",
+    "FileInputFormat", "Files", "First", "GroupedDataset", "Iceberg", "Input", "InputFormat", "InputSplit", "Job",
+    "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost",
+    "Max", "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext",
+    "RecordReader", "RecordWriter", "Records", "Refused", "RowWriter", "RunReport", "SequenceFile", "SpecError", "Std",
+    "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "Warc", "apply",
+    "batch", "coalesce", "col", "compact", "counter", "from_arrow", "from_items", "lit", "named_output", "open_output",
     "param", "read", "read_csv", "read_database", "read_delta", "read_files", "read_iceberg", "read_json",
     "read_parquet", "read_text", "struct", "task", "when", "whole_split",
 ]  # fmt: skip
@@ -126,6 +127,7 @@ _HOMES = {
     "jobrunner.protocol.run_report": ("RunReport",),
     "jobrunner.client.job": ("Input", "Job", "Step"),
     "jobrunner.client.remote.locks": ("AsyncLock", "Lock"),
+    "jobrunner.commit.lakehouse.compaction": ("CompactionReport", "compact"),
     "jobrunner.commit.open_output": ("open_output",),
     "jobrunner.commit.reader": ("Output",),
     "jobrunner.dataset.dataset": ("Dataset", "GroupedDataset"),

@@ -155,6 +155,7 @@ _SECTIONS = {
         "verify": "outputs.verify",
         "recover": "outputs.recover",
         "gc": "outputs.gc",
+        "compact": "outputs.compact",
     },
     "Operate a cluster": {
         "cluster": "clusters.cluster",

@@ -23,12 +23,12 @@ from pyiceberg.table.update.snapshot import _FastAppendFiles
 from pyiceberg.typedef import Record
 from pyiceberg.types import LongType, StringType
 
-from jobrunner import Delta, ReadContext, SpecError, open_output
+from jobrunner import Delta, ReadContext, SpecError, compact, open_output
 from jobrunner.commit.registry import committer_at
 from jobrunner.data.formats.inputs import open_split
 from jobrunner.data.formats.lakehouse.scan import ScanFile, make_scan, pack_deletions, read_scan, stored_as
 from jobrunner.support.errors import BadInput
-from tests.support.formats.tables import KINDS, Lake, in_order
+from tests.support.formats.tables import KINDS, Lake, before_next_commit, in_order
 
 NOON = datetime(2026, 1, 2, 12, 0, 0, 5, UTC)
 TYPED = pa.table({
@@ -131,7 +131,9 @@ def test_empty_and_missing_tables(lake: Lake, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("split_bytes", [700, 3_000, 1 << 20])
-def test_delta_deletion_vector_applies_across_splits(delta: Lake, split_bytes: int) -> None:
+def test_delta_deletion_vector_applies_across_splits(
+    delta: Lake, split_bytes: int, caplog: pytest.LogCaptureFixture
+) -> None:
     deleted = [0, 99, 100, 555, 800]
     pq.write_table(NUMBERS, f"{delta.name}/a b.parquet", row_group_size=100)
     pq.write_table(pa.table({"n": [-1]}), f"{delta.name}/c.parquet")
@@ -147,6 +149,7 @@ def test_delta_deletion_vector_applies_across_splits(delta: Lake, split_bytes: i
         == in_order({"n": n} for n in range(-1, 1_000) if n not in deleted)
     )
     assert (len(list(Delta().splits([delta.name], ReadContext(split_bytes=split_bytes)))) > 2) == (split_bytes < 9_000)
+    assert compact(delta.name).files_kept == 2 and "1 files with deletion vectors" in caplog.text
 
 
 @pytest.mark.parametrize("mode", ["name", "id"])
@@ -244,6 +247,22 @@ def test_iceberg_position_deletes_apply_across_splits(iceberg: Lake) -> None:
     add_deletes(iceberg, pa.table({"file_path": [path] * 5, "pos": deleted}), manifest.DataFileContent.POSITION_DELETES)
     expected = in_order({"n": n} for n in range(-1, 1_000) if n not in deleted)
     assert iceberg.read(1_000) == iceberg.read() == iceberg.rows() == expected
+    assert compact(iceberg.name, iceberg.format()).files_removed == 2
+    assert iceberg.read() == iceberg.rows() == expected
+
+
+def test_iceberg_row_that_is_deleted_during_a_compaction_stays_deleted(
+    iceberg: Lake, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    append(iceberg, pa.table({"n": [1, 2]}))
+    (task,) = iceberg.table().scan().plan_files()
+    append(iceberg, pa.table({"n": [3]}))
+    deletes = pa.table({"file_path": [task.file.file_path], "pos": [0]})
+    before_next_commit(
+        iceberg, monkeypatch, lambda: add_deletes(iceberg, deletes, manifest.DataFileContent.POSITION_DELETES)
+    )
+    assert compact(iceberg.name, iceberg.format()).files_removed == 0
+    assert iceberg.rows() == [{"n": 2}, {"n": 3}]
 
 
 @pytest.mark.parametrize("kind", [pa.float32(), pa.float64()])

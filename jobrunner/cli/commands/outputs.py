@@ -1,4 +1,4 @@
-"""The `verify`, `recover` and `gc` commands, which check and repair outputs without a cluster."""
+"""The `verify`, `recover`, `gc` and `compact` commands, which check and repair outputs without a cluster."""
 
 import os
 import shlex
@@ -185,6 +185,33 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
             if store is shared:
                 raise SpecError(f"checkpoint: {store}: {error.strerror or error}") from error
             print(f"{store}: {error.strerror or error}", file=sys.stderr)
+
+
+def compact(
+    table: Annotated[str, typer.Argument(metavar="TABLE", help="Directory, URL or identifier.", show_default=False)],
+    format: Annotated[str | None, typer.Option("--format", metavar="NAME[:OPTIONS]", help="The table's kind.")] = None,
+    config: ConfigOpt = None,
+    sets: SetOpt = None,
+    as_json: JsonOpt = False,
+) -> None:
+    """Combine the small files of a Delta or Iceberg table.
+
+    Changes no row and deletes no history. Other writers may commit meanwhile. No cluster is required.
+
+    \b
+    Examples:
+      jobrunner compact s3://lake/orders
+      jobrunner compact shop.sales --format iceberg:catalog=./lake
+    """
+    from jobrunner.cli.output.formatting import to_json
+    from jobrunner.commit.lakehouse import compaction
+
+    use_stores(table, config, sets)
+    report = compaction.compact(table, format)
+    if as_json:
+        print(to_json(report))
+    else:
+        print(f"data files: {report.files_removed} removed, {report.files_added} added, {report.files_kept} kept")
 
 
 def use_stores(url: str, config: Path | None, sets: list[str] | None) -> None:

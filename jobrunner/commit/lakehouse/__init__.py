@@ -15,5 +15,6 @@ keys.py         how a table remembers the `job_id` of each job
 loaded_files.py the record of loaded files
 directory.py    the file operations, on a local disk or an object store
 merges.py       the files that a merge searches, and its conflicts with other writers
+compaction.py   `compact`
 maintenance.py  `recover`, `gc`, `verify` and `open_output`
 """

@@ -251,7 +251,7 @@ class TableJob:
                     new_version = snapshot.commit(mark, change)
             failpoint("table.publish.after")
 
-        if self._transact(commit, JobOutcome.COMMITTED) == JobOutcome.ABORTED:
+        if self.transact(commit, JobOutcome.COMMITTED) == JobOutcome.ABORTED:
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
         if record.new_files is not None:
             tidy_record(self.address, self.job)
@@ -360,7 +360,7 @@ class TableJob:
 
         return united_footprint(map_requests(self.directory.url, read, list(sizes)))
 
-    def _transact(self, commit: Callable[[TableSnapshot | None, JobMark], None], outcome: JobOutcome) -> JobOutcome:
+    def transact(self, commit: Callable[[TableSnapshot | None, JobMark], None], outcome: JobOutcome) -> JobOutcome:
         """Call `commit` on the latest version until the table has a mark of the job, and return that mark."""
         forget_snapshots()  # A submitter that finishes an earlier job must plan on the result.
         failures = conflicts = 0
@@ -460,7 +460,7 @@ class TableJob:
             # A publisher that has passed the gate can be stopped only by the table. An empty commit takes the version
             # that it was going to write, so it must load the table again, and finds the mark. If it wins instead, the
             # job is committed after all.
-            outcome = self._transact(fence, JobOutcome.ABORTED)
+            outcome = self.transact(fence, JobOutcome.ABORTED)
         except CommitRefused:
             if needs_fence:
                 raise

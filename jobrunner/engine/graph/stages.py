@@ -39,6 +39,7 @@ class IncrementalOptions(msgspec.Struct, frozen=True):
 
     def table_scans(self) -> dict[str, object]:
         return {table.location: table.scan for table in self.tables}
+
     read_files: Sequence[InputFile] = ()  # With checks: `files`, and those that only the checks need.
 
 

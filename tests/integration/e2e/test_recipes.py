@@ -280,3 +280,7 @@ def test_dagster_retries_without_duplicates(scheduler_home: Path, monkeypatch: p
         query = "SELECT status FROM runs WHERE status IN ('SUCCESS', 'FAILURE')"
         assert wait_for_run(scheduler_home / "history/runs.db", query) == "SUCCESS"
     check_retry_added_nothing(scheduler_home)
+
+
+def test_table_maintenance(tmp_path: Path) -> None:
+    read(RECIPES / "table-maintenance.md", tmp_path)

@@ -239,19 +239,16 @@ def test_zombie_is_refused_after_rollback(lake: Lake) -> None:
 
 
 @pytest.mark.parametrize("lake", ["iceberg-disk"], indirect=True)
-def test_pyiceberg_retries_unless_the_property_is_set_in_memory(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This relies on a detail of pyiceberg. Without it, a stale commit is repeated on a new version."""
+def test_pyiceberg_does_not_repeat_a_stale_commit(lake: Lake) -> None:
+    """This relies on a detail of pyiceberg: it retries only the snapshots that it has written itself."""
     lake.write(OLD)
     table = iceberg_catalog.IcebergCatalog(lake.format().address(lake.name))
-    first, second = table.load(), table.load()
-    assert first is not None and second is not None
+    first = table.load()
+    assert first is not None
     lake.write(LATER)
     with pytest.raises(Exception, match=r"has changed|sequence number"):
         first.commit(JobMark("j-stale", JobOutcome.COMMITTED, uuid.uuid4()), TableChange("append", []))
-    assert lake.version() == 2 and iceberg_catalog.RETRIES not in lake.table().properties
-    monkeypatch.setattr(iceberg_catalog, "RETRIES", "unknown")
-    second.commit(JobMark("j-stale", JobOutcome.COMMITTED, uuid.uuid4()), TableChange("append", []))
-    assert lake.version() == 3
+    assert lake.version() == 2
 
 
 @pytest.mark.parametrize("lake", ["delta-disk", "iceberg-disk"], indirect=True)
@@ -555,3 +552,14 @@ def test_append_is_not_resumed_after_its_commit(lake: Lake) -> None:
     first.publish()
     with pytest.raises(jr.SpecError, match="nothing to resume"):
         second.committer.check_resumable([first.plan.job])
+
+
+@pytest.mark.parametrize("lake", ["delta-s3", "iceberg-s3"], indirect=True)
+def test_append_that_spans_a_compaction_commits(lake: Lake) -> None:
+    lake.write(OLD, partition_by=["day"])
+    lake.write(NEW)
+    running = lake.submit().run(LATER)
+    assert jr.compact(lake.location) == jr.CompactionReport(files_removed=2, files_added=1, files_kept=2)
+    running.finish()
+    assert lake.rows() == in_order(OLD + NEW + LATER)
+    lake.assert_clean()

@@ -10,6 +10,7 @@ from typing import Any
 import polars as pl
 import psutil
 import pyarrow as pa
+import pytest
 from msgspec.structs import replace
 
 import jobrunner as jr
@@ -17,6 +18,7 @@ from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.registry import committer_at, committer_for, committer_named
 from jobrunner.data.formats.inputs import ReadContext, open_split
+from jobrunner.data.formats.lakehouse.formats import load_snapshot
 from jobrunner.data.formats.outputs import writing_rows
 from jobrunner.data.formats.registry import describe_format, load_format
 from jobrunner.data.formats.values.row_buffer import RowBuffer
@@ -126,6 +128,19 @@ class Lake:
         used |= {one.manifest_path for snapshot in table.snapshots() for one in snapshot.manifests(table.io)}
         stored = {os.path.basename(path) for path in self.files() if path.endswith(".avro")}
         return stored - set(map(os.path.basename, used))
+
+
+def before_next_commit(lake: Lake, monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
+    """Call `action` once, after a writer has made all its checks."""
+    kind = type(load_snapshot(lake.format().address(lake.name)))
+    commit = kind.commit
+
+    def delayed(*arguments: Any) -> int:
+        monkeypatch.setattr(kind, "commit", commit)
+        action()
+        return commit(*arguments)
+
+    monkeypatch.setattr(kind, "commit", delayed)
 
 
 def in_order(rows: Iterable[Row]) -> list[Row]:

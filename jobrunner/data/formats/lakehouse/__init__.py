@@ -8,7 +8,7 @@
     table.py            the interface to a table, and the values that plans store
     snapshot_cache.py   one load of each table for the planning of a job
     delta_log.py        the implementation on deltalake
-    iceberg_catalog.py  the implementation on pyiceberg, with iceberg_io.py and catalog_requests.py
+    iceberg_catalog.py  the implementation on pyiceberg, with the other iceberg_*.py and catalog_requests.py
     increments.py       the rows appended since a version, with delta_history.py and iceberg_history.py
     evolution.py        the schema that a table has after a job with `schema_mode`
     merging.py          the ranges of keys with which a merge rules out files

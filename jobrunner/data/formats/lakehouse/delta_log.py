@@ -45,7 +45,7 @@ from jobrunner.data.formats.lakehouse.schemas import encode_schema, rebuild, wal
 from jobrunner.data.formats.lakehouse.table import (
     REMOVING,
     VERSION_PREFIX,
-    DataFile,
+    FilePartition,
     HistoryEntry,
     JobMark,
     JobOutcome,
@@ -62,6 +62,7 @@ from jobrunner.data.formats.lakehouse.table import (
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
 from jobrunner.data.storage.filesystem import exists, open_filesystem
 from jobrunner.data.storage.listing import list_names
+from jobrunner.data.storage.partition_columns import partition_directory
 from jobrunner.data.storage.retries import TransientError, send
 from jobrunner.data.storage.urls import is_local, scheme_of
 from jobrunner.support.errors import SpecError
@@ -150,7 +151,7 @@ class DeltaLog(LakehouseTable):
             create_table_with_add_actions,
             location,
             Schema.from_arrow(layout.schema),
-            _additions(change.added, columns),
+            _additions(change, columns),
             "error",
             columns,
             commit_properties=_marked(mark, change),
@@ -290,13 +291,32 @@ class _DeltaSnapshot(TableSnapshot):
     def history_since(self, start: TablePosition) -> list[HistoryEntry]:
         return read_history(f"{self.location}/{LOG}", start, self.version, self._url_of)
 
-    def layout(self, mode: Mode) -> TableLayout:
-        protocol = self._table.protocol()
-        if unknown := set(protocol.writer_features or ()) - _WRITER_FEATURES:
+    def _check_features(self) -> None:
+        if unknown := set(self._table.protocol().writer_features or ()) - _WRITER_FEATURES:
             self._refuse(f"needs the writer feature {min(unknown)}")
         if self._mapping != "none":
             self._refuse("uses column mapping")
-        if protocol.min_writer_version == 6:
+
+    def compacted_schema(self) -> pa.Schema:
+        self._check_features()  # Constraints need no check, because the rows have met them before.
+        schema = with_only_ids(self._schema)
+        for field in map(schema.field, self._partition):
+            if not pa.types.is_integer(field.type) and field.type not in (pa.string(), pa.date32()):
+                self._refuse(f"is partitioned by {field.name} ({field.type})")
+        return pa.schema([field for field in schema if field.name not in self._partition])
+
+    def compactable_files(self) -> dict[str, FilePartition]:
+        files = {}
+        for action in self._actions():
+            if _is_removable(action["path"]) and not action["has_deletions"]:
+                values = self._typed_partition(action["partition"])
+                directory = "".join(f"{name}/" for name in map(partition_directory, self._partition, values))
+                files[self._url_of(action["path"])] = FilePartition(values, directory=directory)
+        return files
+
+    def layout(self, mode: Mode) -> TableLayout:
+        self._check_features()
+        if self._table.protocol().min_writer_version == 6:
             self._refuse("needs writer version 6 (identity columns)")
         for name in sorted(self._settings):
             if name.lower().startswith("delta.constraints."):
@@ -328,7 +348,7 @@ class _DeltaSnapshot(TableSnapshot):
         """Reject files that would stay in the table, because deltalake would remove them under another spelling."""
         for action in actions:
             path = action["path"]
-            if quote(unquote(path), _UNESCAPED) != path or "//" in path:
+            if not _is_removable(path):
                 raise SpecError(
                     f"{self._address} lists the file {path} in a spelling that deltalake cannot remove: overwrite it "
                     "with the engine that wrote it, or use mode append"
@@ -359,7 +379,7 @@ class _DeltaSnapshot(TableSnapshot):
         )
 
     def commit(self, mark: JobMark, change: TableChange) -> int:
-        actions: list[AddAction | RemoveAction] = [*_additions(change.added, self._partition), *self._removals(change)]
+        actions: list[AddAction | RemoveAction] = [*_additions(change, self._partition), *self._removals(change)]
         base = self
         schema = self._table.schema()
         if change.new_layout is not None:
@@ -436,15 +456,15 @@ class _DeltaSnapshot(TableSnapshot):
         return [
             RemoveAction(
                 path=unquote(action["path"]),
-                data_change=True,
+                data_change=change.changes_rows,
                 deletion_timestamp=now_ms,
                 size=action["size_bytes"],
-                partition_values=self._logged_partition(action["partition"]),
+                partition_values=_partition_values(self._typed_partition(action["partition"]), self._partition),
             )
             for action in old
         ]
 
-    def _logged_partition(self, stored: Sequence[Any]) -> dict[str, str | None]:
+    def _typed_partition(self, stored: Sequence[Any]) -> tuple[Any, ...]:
         """Convert the `stored_value`s of a table that jobrunner can write, which are text, integers and dates."""
         values = []
         for name, value in zip(self._partition, stored, strict=True):
@@ -452,7 +472,11 @@ class _DeltaSnapshot(TableSnapshot):
                 values.append(_EPOCH + timedelta(days=value))
             else:
                 values.append(value)
-        return _partition_values(values, self._partition)
+        return tuple(values)
+
+
+def _is_removable(path: str) -> bool:
+    return quote(unquote(path), _UNESCAPED) == path and "//" not in path
 
 
 def _has_local_times(schema: Schema) -> bool:
@@ -476,7 +500,7 @@ def _marked(mark: JobMark, change: TableChange) -> CommitProperties:
     return CommitProperties(info, max_commit_retries=0, app_transactions=transactions)
 
 
-def _additions(files: Sequence[DataFile], columns: Sequence[str]) -> list[AddAction]:
+def _additions(change: TableChange, columns: Sequence[str]) -> list[AddAction]:
     now_ms = time.time_ns() // 1_000_000
     return [
         AddAction(
@@ -484,10 +508,10 @@ def _additions(files: Sequence[DataFile], columns: Sequence[str]) -> list[AddAct
             size=file.bytes,
             partition_values=_partition_values(file.partition, columns),
             modification_time=now_ms,
-            data_change=True,
+            data_change=change.changes_rows,
             stats=encode_statistics(file.footer),
         )
-        for file in files
+        for file in change.added
     ]
 
 

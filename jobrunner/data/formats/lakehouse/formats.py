@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, cast, get_args
 
@@ -38,9 +40,13 @@ if TYPE_CHECKING:
     from jobrunner.data.formats.lakehouse.scan import SnapshotScan
     from jobrunner.data.formats.values.known_columns import KnownColumns
 
+logger = logging.getLogger(__name__)
+
 ADDRESS_FILE = "_jobrunner/table/address.json"  # In the directory of a table that a job has committed to.
 
 _MERGED_FILE_BYTES = 64 << 20  # A task writes all its files together, and later merges would rewrite them as one.
+_TINY_FILE_BYTES = 4 << 20
+_SPARE_FILES_MAX = 100  # A read suggests a compaction that would save more tiny files than this.
 _EXTRAS: dict[Kind, Extra] = {"delta": Extra("delta", ("deltalake",)), "iceberg": Extra("iceberg", ("pyiceberg",))}
 _IDENTIFIER = re.compile(r"[\w-]+(\.[\w-]+)+")
 _TRANSFORM = re.compile(
@@ -157,6 +163,8 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
                 scan = cast("SnapshotScan", context.table_scans[snapshot.location])
             else:
                 scan = snapshot.scan()
+                if self.pinned is None:
+                    _suggest_compaction(address, snapshot, scan)
         return snapshot, scan.select(self.columns)
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
@@ -234,6 +242,16 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         from jobrunner.data.formats.lakehouse.writer import DataFileWriter
 
         return DataFileWriter(stream, schema, self.target)
+
+
+def _suggest_compaction(address: TableAddress, snapshot: TableSnapshot, scan: SnapshotScan) -> None:
+    tiny = {file.url for file in scan.files if file.bytes < _TINY_FILE_BYTES}
+    if len(tiny) > _SPARE_FILES_MAX:
+        with suppress(SpecError, ValueError):  # jobrunner cannot compact every table that it can read.
+            snapshot.compacted_schema()
+            partitions = [partition for url, partition in snapshot.compactable_files().items() if url in tiny]
+            if len(partitions) - len(set(partitions)) > _SPARE_FILES_MAX:
+                logger.warning("%s has %d small files: run `jobrunner compact` or jr.compact", address, len(tiny))
 
 
 @lru_cache(maxsize=4)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import date
 from decimal import Decimal
 from functools import cached_property
+from itertools import chain
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -25,7 +26,6 @@ from pyiceberg.exceptions import (
     NoSuchTableError,
     ValidationError,
 )
-from pyiceberg.expressions import AlwaysTrue
 from pyiceberg.io import pyarrow as arrow_io
 from pyiceberg.partitioning import PartitionField as IcebergPartitionField
 from pyiceberg.partitioning import PartitionSpec
@@ -35,12 +35,17 @@ from pyiceberg.table import TableProperties, Transaction
 from pyiceberg.table.delete_file_index import DeleteFileIndex
 from pyiceberg.table.metadata import TableMetadata, new_table_metadata
 from pyiceberg.table.name_mapping import update_mapping
+from pyiceberg.table.refs import MAIN_BRANCH, SnapshotRefType
+from pyiceberg.table.snapshots import Operation
 from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
 from pyiceberg.table.update import (
     AddSchemaUpdate,
+    AddSnapshotUpdate,
     AssertCurrentSchemaId,
     AssertLastAssignedFieldId,
+    AssertRefSnapshotId,
     SetCurrentSchemaUpdate,
+    SetSnapshotRefUpdate,
 )
 from pyiceberg.table.update.schema import TABLE_ROOT_ID
 from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
@@ -53,6 +58,7 @@ from jobrunner.data.formats.lakehouse.catalog_requests import REJECTIONS, send_o
 from jobrunner.data.formats.lakehouse.file_ranges import iceberg_range, within_partition
 from jobrunner.data.formats.lakehouse.iceberg_history import read_history
 from jobrunner.data.formats.lakehouse.iceberg_io import StorageFileIO, delete_file, url_of
+from jobrunner.data.formats.lakehouse.iceberg_manifests import IcebergSnapshotWriter, ListedFiles, is_rewritable
 from jobrunner.data.formats.lakehouse.iceberg_trust import check_no_plugin, trusted_config, with_own_io
 from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, make_scan, stored_as
 from jobrunner.data.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, walk, with_only_ids
@@ -61,6 +67,7 @@ from jobrunner.data.formats.lakehouse.table import (
     REMOVING,
     VERSION_PREFIX,
     DataFile,
+    FilePartition,
     HistoryEntry,
     JobMark,
     JobOutcome,
@@ -83,9 +90,9 @@ from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import TablePosition
 
 T = TypeVar("T")
+_ListedEntries = dict[manifest.ManifestFile, list[manifest.ManifestEntry]]
 
 DEFAULT_WAREHOUSE = "warehouse"
-RETRIES = "commit.retry.num-retries"
 
 _CATALOG_FILE = "catalog.db"
 _MARK = "jobrunner.job."  # Followed by the job id.
@@ -97,6 +104,8 @@ _COPIED = ("type", "uri", "warehouse")  # The properties of a configured catalog
 _UNKNOWN_TYPE = re.compile(r"(Unsupported field type: '|Type not recognized: |Could not parse )(?P<name>\w+)")
 _DATA_PATHS = ("write.data.path", "write.object-storage.path", "write.folder-storage.path")  # The last two are older.
 _JAVA_LOCATION_PROVIDER = "write.location-provider.impl"
+# Each metadata file repeats all snapshots and marks, so keeping every one would take quadratic space.
+_DROPS_METADATA = TableProperties.METADATA_DELETE_AFTER_COMMIT_ENABLED
 
 
 def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str]:
@@ -246,27 +255,26 @@ class IcebergCatalog(LakehouseTable):
         created = _arrow_schema(transaction.table_metadata.schema())
         if reason := mismatch(list(layout.schema), list(created)):
             raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")
-        return self.commit(transaction, mark, change, removed=[])
+        transaction.set_properties({_DROPS_METADATA: "true"} | transaction.table_metadata.properties)
+        return self.commit(transaction, mark, change, removed={})
 
-    def commit(
-        self, transaction: Transaction, mark: JobMark, change: TableChange, *, removed: Sequence[manifest.DataFile]
-    ) -> int:
-        """Commit one snapshot and the mark. The names of the snapshot's metadata files contain the transaction's id."""
+    def commit(self, transaction: Transaction, mark: JobMark, change: TableChange, *, removed: ListedFiles) -> int:
+        """Commit one snapshot and the mark. pyiceberg does not retry, because it has not written the snapshot."""
+        metadata = transaction.table_metadata
+        operation = Operation.APPEND
+        if removed:
+            operation = Operation.OVERWRITE if change.changes_rows else Operation.REPLACE
         summary = {_JOB: mark.job, _OUTCOME: mark.outcome.value, _TRANSACTION: str(mark.transaction)}
-        update = transaction.update_snapshot(summary)
-        producer = update.overwrite() if removed else update.fast_append()
-        with producer as snapshot:
-            snapshot.commit_uuid = mark.transaction
-            if removed:
-                snapshot.delete_by_predicate(AlwaysTrue())  # Selects the manifests to search, and deletes nothing.
-            for file in removed:
-                snapshot.delete_data_file(file)
-            for file in _data_files(transaction.table_metadata, change.added):
-                snapshot.append_data_file(file)
+        added = list(_data_files(metadata, change.added))
+        new = IcebergSnapshotWriter(metadata, mark.transaction, added=added, removed=removed).write(operation, summary)
+        head = SetSnapshotRefUpdate(snapshot_id=new.snapshot_id, ref_name=MAIN_BRANCH, type=SnapshotRefType.BRANCH)  # type: ignore[call-arg]
+        parent = AssertRefSnapshotId(snapshot_id=new.parent_snapshot_id, ref=MAIN_BRANCH)  # type: ignore[call-arg]
+        transaction._apply((AddSnapshotUpdate(snapshot=new), head), (parent,))
         versions = {VERSION_PREFIX + name: str(version) for name, version in change.versions.items()}
         transaction.set_properties({_MARK + mark.job: mark.outcome.value, **versions})
-        self._write(transaction.commit_transaction)
-        return producer.snapshot_id
+        table = self._write(transaction.commit_transaction)
+        _drop_old_metadata(metadata, table)
+        return new.snapshot_id
 
     def state_after(self, error: Exception) -> TransactionState:
         if self.address.catalog_file:
@@ -274,6 +282,18 @@ class IcebergCatalog(LakehouseTable):
         if isinstance(error, REJECTIONS):
             return TransactionState.REJECTED
         return TransactionState.OPEN
+
+
+def _drop_old_metadata(before: TableMetadata, table: IcebergTable) -> None:
+    """Delete the metadata files that a commit has dropped from the table's log, if the table asks for that."""
+    if table.properties.get(_DROPS_METADATA, "").lower() != "true":
+        return
+    kept = {table.metadata_location, *(entry.metadata_file for entry in table.metadata.metadata_log)}
+    for path in {entry.metadata_file for entry in before.metadata_log} - kept:
+        # The log of a copied table names the files of the original.
+        if path.endswith(".metadata.json") and os.path.dirname(path) == os.path.dirname(table.metadata_location):
+            with contextlib.suppress(OSError):
+                delete_file(url_of(path))
 
 
 def _check_data_path(address: TableAddress, metadata: TableMetadata) -> None:
@@ -315,31 +335,28 @@ class _IcebergSnapshot(TableSnapshot):
         if version is not None and self._snapshot is None:
             latest = ", ".join(str(one.snapshot_id) for one in table.snapshots()[-5:]) or "none"
             raise SpecError(f"snapshot: found {version}, allowed: a snapshot of {self._address} (the latest: {latest})")
-        if self._snapshot:
-            self.version = self._snapshot.snapshot_id
-        else:
-            self.version = -1
+        self.version = self._snapshot.snapshot_id if self._snapshot else -1
         self.location = canonical_url(url_of(table.location()))
         self.table_id = str(table.metadata.table_uuid)
 
-    def _live_entries(self, content: manifest.ManifestContent) -> list[manifest.ManifestEntry]:
+    def _live_entries(self, content: manifest.ManifestContent) -> _ListedEntries:
         if self._snapshot is None:
-            return []
+            return {}
         io = self._table.io
         manifests = [listed for listed in self._snapshot.manifests(io) if listed.content == content]
         fetched = map_requests(self.location, lambda listed: listed.fetch_manifest_entry(io), manifests)
-        return [entry for entries in fetched for entry in entries]
+        return dict(zip(manifests, fetched, strict=True))
 
     @cached_property
-    def _data_entries(self) -> list[manifest.ManifestEntry]:
+    def _data_manifests(self) -> _ListedEntries:
         return self._live_entries(manifest.ManifestContent.DATA)
 
     def _live_files(self) -> list[manifest.DataFile]:
-        return [entry.data_file for entry in self._data_entries]
+        return [entry.data_file for entries in self._data_manifests.values() for entry in entries]
 
     def _index_deletes(self) -> DeleteFileIndex:
         index = DeleteFileIndex()
-        for entry in self._live_entries(manifest.ManifestContent.DELETES):
+        for entry in chain.from_iterable(self._live_entries(manifest.ManifestContent.DELETES).values()):
             file = entry.data_file
             unsupported = ""
             if file.content == manifest.DataFileContent.EQUALITY_DELETES:
@@ -373,7 +390,7 @@ class _IcebergSnapshot(TableSnapshot):
             return stored_as(field, names.get(number, []), number)
 
         files = []
-        for entry in self._data_entries:
+        for entry in chain.from_iterable(self._data_manifests.values()):
             file = entry.data_file
             deletes = index.for_data_file(entry.sequence_number or 0, file, _partition_key(file))
             files.append(self._scan_file(file, deletes, schema))
@@ -462,6 +479,18 @@ class _IcebergSnapshot(TableSnapshot):
             kept_columns=tuple(_referenced_columns(table.metadata)),
         )
 
+    def compacted_schema(self) -> pa.Schema:
+        return self.layout("append").schema
+
+    def compactable_files(self) -> dict[str, FilePartition]:
+        specs = {spec_id for spec_id in self._table.specs() if is_rewritable(self._table.metadata, spec_id)}
+        files = {}
+        for file in self._live_files():
+            if file.spec_id in specs:
+                values = tuple(file.partition[number] for number in range(len(file.partition)))
+                files[url_of(file.file_path)] = FilePartition(values, file.spec_id)
+        return files
+
     def _check_earlier_partitionings(self, mode: Mode) -> None:
         """Raise SpecError if `mode` cannot remove the files that were written with another partitioning."""
         table = self._table
@@ -508,8 +537,9 @@ class _IcebergSnapshot(TableSnapshot):
         return None
 
     def is_placeholder(self) -> bool:
-        summaries = [snapshot.summary for snapshot in self._table.snapshots()]
-        return len(summaries) == 1 and summaries[0] is not None and summaries[0][_OUTCOME] == JobOutcome.ABORTED
+        summary = self._snapshot.summary if self._snapshot else None
+        is_first = self._table.metadata.next_sequence_number() == 2  # After an expiry, any snapshot may be alone.
+        return is_first and summary is not None and summary[_OUTCOME] == JobOutcome.ABORTED
 
     def commit(self, mark: JobMark, change: TableChange) -> int:
         check_no_plugin(self._address, self._table.properties)
@@ -521,11 +551,15 @@ class _IcebergSnapshot(TableSnapshot):
             old = [file for file in old if file.partition in written]
         if urls := set(change.removed):
             old = [file for file in self._live_files() if url_of(file.file_path) in urls]
-        self._table.metadata.properties[RETRIES] = "0"  # Only in memory. Inside the transaction, it would be too late.
+        removed = {}
+        if unwanted := set(old):
+            for listed, entries in self._data_manifests.items():
+                if files := unwanted.intersection(entry.data_file for entry in entries):
+                    removed[listed] = files
         transaction = self._table.transaction()
         if change.new_layout is not None:
             _set_schema(transaction, change.new_layout.schema)
-        return self._owner.commit(transaction, mark, change, removed=old)
+        return self._owner.commit(transaction, mark, change, removed=removed)
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
         summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]
@@ -590,15 +624,16 @@ def _data_files(metadata: TableMetadata, files: Sequence[DataFile]) -> Iterator[
         statistics = arrow_io.data_file_statistics_from_parquet_metadata(file.footer, plan, ids)
         for path in _unbounded_columns(file.footer):
             statistics.column_aggregates.pop(ids[path], None)
-        yield manifest.DataFile.from_args(
+        described = manifest.DataFile.from_args(
             content=manifest.DataFileContent.DATA,
             file_path=f"{metadata.location.rstrip('/')}/{file.path}",
             file_format=manifest.FileFormat.PARQUET,
             partition=_partition_record(file),
             file_size_in_bytes=file.bytes,
-            spec_id=metadata.default_spec_id,
             **statistics.to_serialized_dict(),
         )
+        described.spec_id = metadata.default_spec_id if file.spec_id is None else file.spec_id
+        yield described
 
 
 def _unbounded_columns(footer: pq.FileMetaData) -> Iterator[str]:

@@ -140,6 +140,15 @@ class DataFile(msgspec.Struct, frozen=True):
     bytes: int
     partition: tuple[Any, ...]  # A str, int, date or None for each PartitionField.
     footer: Any  # pyarrow.parquet.FileMetaData
+    spec_id: int | None = None  # Iceberg's partitioning, by default the current one.
+
+
+class FilePartition(msgspec.Struct, frozen=True):
+    """The partition of a live file, in the terms of `DataFile`."""
+
+    values: tuple[Any, ...]
+    spec_id: int | None = None
+    directory: str = ""  # Such as "day=1/". Some readers of Delta take the values from the path.
 
 
 class TableChange(msgspec.Struct, frozen=True):
@@ -150,6 +159,7 @@ class TableChange(msgspec.Struct, frozen=True):
     removed: Collection[str] = ()  # The `ScanFile.url` of live files to remove, besides those that `mode` replaces.
     new_layout: TableLayout | None = None  # Set if the table has another schema afterwards.
     versions: Mapping[str, int] = {}  # Named numbers to set, from 0 to 2**63 - 1. See `TableSnapshot.version_of`.
+    changes_rows: bool = True  # False for a compaction, which incremental readers then ignore.
 
 
 class JobMark(msgspec.Struct, frozen=True):
@@ -206,6 +216,14 @@ class TableSnapshot(ABC):
     @abstractmethod
     def layout(self, mode: Mode) -> TableLayout:
         """Return the layout for new files, after checking that jobrunner can write to this table in `mode`."""
+
+    @abstractmethod
+    def compacted_schema(self) -> pa.Schema:
+        """Return the columns of a data file, after checking that jobrunner can compact this table."""
+
+    @abstractmethod
+    def compactable_files(self) -> dict[str, FilePartition]:
+        """Return the partitions of the files that a compaction can replace, by URL."""
 
     @abstractmethod
     def outcome(self, job: JobId) -> JobOutcome | None:

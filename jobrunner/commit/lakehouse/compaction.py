@@ -1,0 +1,192 @@
+"""`compact`, which rewrites the small files of a table in the caller's process.
+
+    group the small files of each partition ─► write one file for each group ─► commit the groups that are unchanged
+
+pyiceberg has no compaction. That of deltalake deletes expired log entries even if told not to, after which a delayed
+commit could be applied again (findings/delta_compaction_ignores_options.sh).
+"""
+
+import logging
+import os
+import secrets
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing, suppress
+from typing import BinaryIO, cast
+from uuid import UUID
+
+import msgspec
+import pyarrow as pa
+from msgspec.structs import replace
+
+from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.lakehouse.directory import open_directory
+from jobrunner.commit.lakehouse.maintenance import find_table
+from jobrunner.commit.lakehouse.protocol import TableJob
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
+from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, read_scan
+from jobrunner.data.formats.lakehouse.schemas import encode_schema, mismatch
+from jobrunner.data.formats.lakehouse.table import (
+    DataFile,
+    FilePartition,
+    JobMark,
+    JobOutcome,
+    LakehouseTarget,
+    TableAddress,
+    TableChange,
+    TableLayout,
+    TableSnapshot,
+    table_errors,
+)
+from jobrunner.data.formats.lakehouse.writer import DataFileWriter, inspect_file
+from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.registry import input_format
+from jobrunner.data.storage.urls import refuse_password, shown_url
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import new_job_id
+from jobrunner.support.settings.structs import OutputSection
+
+logger = logging.getLogger(__name__)
+
+_SMALL_BYTES = 32 << 20
+_FILE_BYTES = 64 << 20  # Larger files would make each merge rewrite more rows.
+_ROW_GROUP_BYTES = 32 << 20  # In memory.
+_LIMITS = {
+    "delta": "deletion vectors, or paths in a spelling that deltalake cannot remove",
+    "iceberg": "a partitioning by a float, a dropped column or an unknown transform",
+}
+
+
+class CompactionReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The numbers of data files that `compact` has removed from a table, has added to it, and has left as they were."""
+
+    files_removed: int
+    files_added: int
+    files_kept: int
+
+
+def compact(url: str | os.PathLike[str], format: OutputFormat | str | None = None) -> CompactionReport:
+    """Combine the small files of each partition of a Delta or Iceberg table, in one transaction that changes no row.
+
+    The table is named as for `open_output`. Other writers may commit meanwhile, and earlier versions stay readable.
+    Raises SpecError if the table cannot be compacted, and Refused if it does not accept the commit.
+    """
+    address = _table_named(os.fspath(url), format)
+    with table_errors("compact", address):
+        return _Compaction(address).run()
+
+
+def _table_named(url: str, format: OutputFormat | str | None) -> TableAddress:
+    refuse_password(url, "table")
+    if format is not None:
+        resolved = input_format(format)
+        if not isinstance(resolved, LakehouseFormat) or resolved.pinned is not None or resolved.columns:
+            raise SpecError("format: allowed: delta or iceberg, without a version, a snapshot or columns")
+        return resolved.address(url)
+    try:
+        address = find_table(url)
+    except OSError as error:
+        raise SpecError(shown_url(f"{url} cannot be read: {error.strerror or error}")) from error
+    if address is None:
+        raise SpecError(f"table: found {shown_url(url)!r}, allowed: an existing Delta or Iceberg table")
+    return address
+
+
+class _Compaction:
+    def __init__(self, address: TableAddress) -> None:
+        self._address = address
+        self._snapshot = load_snapshot(address)
+        self._schema = self._snapshot.compacted_schema()
+        self._directory = open_directory(self._snapshot.location)
+        id = new_job_id(time.time_ns() // 1_000_000, secrets.randbits(80))
+        self._job = TableJob(self._directory, address, id, OutputSection())
+        self._written: list[tuple[DataFile, list[ScanFile]]] = []  # Each new file, with those that it replaces.
+        self._sent: set[str] = set()  # The paths that a transaction has named, which may be applied despite an error.
+        self._transactions: list[UUID] = []
+        self._change = TableChange("append", [])  # Of the last transaction.
+
+    def run(self) -> CompactionReport:
+        scan = self._snapshot.scan()
+        partitions = self._snapshot.compactable_files()
+        if others := len(scan.files) - len(partitions):
+            limits = _LIMITS[self._address.kind]
+            logger.warning("%s: another engine must compact %d files with %s", self._address, others, limits)
+        try:
+            for files in _groups(scan.files, partitions):
+                new = self._write(replace(scan, files=files), partitions[files[0].url])
+                self._written.append((new, files))
+            if self._written:
+                self._job.transact(self._commit, JobOutcome.COMMITTED)
+        finally:
+            with suppress(OSError):
+                self._directory.delete(*(set(self._job.written_files()) - self._sent))
+                self._job.prune()
+        if len(self._transactions) > 1:
+            load_snapshot(self._address).delete_unapplied(self._job.job, self._transactions)
+        removed = len(self._change.removed)
+        if removed < sum(len(files) for _, files in self._written):
+            logger.warning("another writer has changed %s, so small files may remain", self._address)
+        kept = len(scan.files) - removed
+        return CompactionReport(files_removed=removed, files_added=len(self._change.added), files_kept=kept)
+
+    def _write(self, scan: SnapshotScan, partition: FilePartition) -> DataFile:
+        path = f"{self._job.data}/{partition.directory}compacted-{len(self._written):05d}.parquet"
+        layout = TableLayout(encode_schema(self._schema), partition=())
+        target = LakehouseTarget(self._address, "append", partition=(), layout=layout)
+        with closing(OutputWriter(self._directory.open_new(path), path)) as file:
+            with closing(DataFileWriter(cast(BinaryIO, file), self._schema, target)) as writer:
+                for batch in _row_groups(read_scan(scan)):
+                    columns = [conform(batch[field.name], field.type, field.name) for field in self._schema]
+                    writer.write_batch(pa.RecordBatch.from_arrays(columns, schema=self._schema))
+                    file.records += len(batch)
+            file.finish()
+        self._directory.sync_names([path])
+        parent, name = os.path.split(f"{self._directory.url}/{path}")
+        new = inspect_file(parent, name, self._address.kind, layout, size=file.bytes, records=file.records)
+        return replace(new, path=path, partition=partition.values, spec_id=partition.spec_id)
+
+    def _commit(self, snapshot: TableSnapshot | None, mark: JobMark) -> None:
+        if snapshot is None or (snapshot.table_id, snapshot.location) != (self._snapshot.table_id, self._directory.url):
+            raise SpecError(f"{self._address} was dropped, replaced or moved during the compaction")
+        if mismatch(list(self._schema), list(snapshot.compacted_schema())):
+            raise SpecError(f"the columns of {self._address} changed during the compaction: run it again")
+        # If another writer has removed a file or deleted rows from it, our copy would bring those rows back.
+        live = {file.url: file for file in snapshot.scan().files}
+        valid = [(new, files) for new, files in self._written if all(live.get(file.url) == file for file in files)]
+        added = [new for new, _ in valid if new.footer.num_rows]
+        removed = [file.url for _, files in valid for file in files]
+        self._change = TableChange("append", added, removed, changes_rows=False)
+        if removed:
+            self._sent.update(file.path for file in added)
+            self._transactions.append(mark.transaction)
+            snapshot.commit(mark, self._change)
+
+
+def _groups(files: Iterable[ScanFile], partitions: Mapping[str, FilePartition]) -> Iterator[list[ScanFile]]:
+    """Yield the files to combine. They stay in order, so that the statistics of ascending keys still rule out files."""
+    groups: dict[FilePartition, list[ScanFile]] = {}
+    sizes: dict[FilePartition, int] = {}
+    for file in files:
+        if file.bytes < _SMALL_BYTES and file.url in partitions:
+            partition = partitions[file.url]
+            groups.setdefault(partition, []).append(file)
+            sizes[partition] = sizes.get(partition, 0) + file.bytes
+            if sizes[partition] >= _FILE_BYTES:
+                del sizes[partition]
+                yield groups.pop(partition)
+    yield from (group for group in groups.values() if len(group) > 1)
+
+
+def _row_groups(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    held = []
+    held_bytes = 0
+    for batch in filter(len, batches):
+        held.append(batch)
+        held_bytes += batch.nbytes
+        if held_bytes >= _ROW_GROUP_BYTES:
+            yield from pa.Table.from_batches(held).combine_chunks().to_batches()
+            held = []
+            held_bytes = 0
+    if held:
+        yield from pa.Table.from_batches(held).combine_chunks().to_batches()
