@@ -1,5 +1,6 @@
 """The `on_error` of Delta and Iceberg tables. The jobs run in this process."""
 
+import gzip
 import json
 from pathlib import Path
 from typing import Any
@@ -100,3 +101,14 @@ def test_option_changes_no_type_of_new_column(lake: Lake, tmp_path: Path) -> Non
     (tmp_path / "new.csv").write_text("id,n\n0,5\n")
     write(lake, jr.read_csv(tmp_path / "new.csv").with_columns(copy="n"), **MERGE, schema_mode="merge", on_error="skip")
     assert lake.rows() == [{"id": 0, "n": 5, "copy": 5}]
+
+
+@pytest.mark.parametrize(("options", "good_rows"), [({}, 1), (MERGE, 1), ({}, 900_000)])
+def test_default_shows_csv_row_in_or_after_sample(
+    lake: Lake, tmp_path: Path, options: dict[str, Any], good_rows: int
+) -> None:
+    path = tmp_path / "new.csv.gz"  # It is sampled only at its start.
+    path.write_bytes(gzip.compress(b"id,n\n" + b"1000000000,1000000000\n" * good_rows + b"777,many\n", 1))
+    row = "'id': 777, 'n': 'many'" if good_rows == 1 else "777,many"
+    with pytest.raises(jr.TaskError, match=f"{row}.*on_error="):
+        write(lake, jr.read_csv(path), **options)

@@ -33,6 +33,7 @@ from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.loop_variables import check_loop_variables
+from jobrunner.support.spec.error_policy import ErrorPolicy
 
 if TYPE_CHECKING:
     from jobrunner.dataset.planning.on_tables import TablePlanner, TypedBranches
@@ -100,8 +101,8 @@ def compile_plan(
 
 def _screened(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> Branches:
     """Apply the `on_error` of a table."""
-    policy = format.row_policy()
-    if policy is None:
+    policy = format.row_policy() or ErrorPolicy(name="write")
+    if policy.on_error == "fail" and not plan.unparsed:
         return branches
     from jobrunner.dataset.tables.screening import BatchScreen, RecordScreen  # Lazy, because it imports pyarrow.
 

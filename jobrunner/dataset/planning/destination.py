@@ -94,16 +94,39 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
         )
         if type(format) is JsonLines:
             format = _informed_json(node, format, expected)
+        elif type(format) is Csv and isinstance(table, LakehouseFormat) and not table.row_policy():
+            format = replace(format, _table_columns=tuple(expected.types))
         return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
 
     typed = with_reads(root, informed)
-    if table.row_policy():
-        parsed = {name: kind for name, kind in types.items() if kind != pa.string() and name != table.delete_if}
+    parsed = {name: kind for name, kind in types.items() if kind != pa.string() and name != table.delete_if}
+    usual = None
+    if not table.row_policy():  # Parsing late is slower, so it only serves to show the row that fails the job.
+        usual = resolve(typed, settings)
+        formats = [node.source.format for node in reads_of(output)]
+        infers = any(type(format) is Csv and format.infer_types is not False for format in formats)
+        parsed = _misfits(usual, parsed) if infers and isinstance(table, LakehouseFormat) else {}
+    if parsed:
         with suppress(SpecError):  # Text may clash with another source's type.
             plan = _with_unparsed_columns(typed, parsed, settings)
             if plan and _has_same_new_columns(plan, typed, types, settings):
                 return plan
-    return resolve(typed, settings)
+    return usual or resolve(typed, settings)
+
+
+def _misfits(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
+    """Return the columns of a table that cannot take the types that the plan has for them."""
+    from jobrunner.data.columns.conversion import conform  # Lazy, because they import pyarrow.
+    from jobrunner.data.columns.types import ColumnTypeError
+
+    misfits = {}
+    for field in plan.schemas.get(plan.root, ()):
+        try:
+            if field.type != types.get(field.name, field.type):
+                conform(pa.nulls(0, field.type), types[field.name])
+        except ColumnTypeError:
+            misfits[field.name] = types[field.name]
+    return misfits
 
 
 def _has_same_new_columns(plan: ResolvedPlan, typed: Node, known: Targets, settings: Settings | None) -> bool:

@@ -48,7 +48,7 @@ from jobrunner.data.formats.lakehouse.table import Footprint, Interval, KeyRange
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.formats.tabular.value_ranges import bounds_of
-from jobrunner.data.formats.values.known_columns import BAD_ROW_FIX, KnownColumns
+from jobrunner.data.formats.values.known_columns import KnownColumns
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator, own_rows
@@ -72,6 +72,7 @@ from jobrunner.engine.functions.context import StoredBatches, refute, task
 from jobrunner.protocol.values import FOOTPRINT
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.column_types import ColumnType
+from jobrunner.support.spec.error_policy import BAD_ROW_FIX
 from jobrunner.support.spec.file_counts import DELETED, INSERTED, MERGED, UPDATED
 
 _DELETES = f"{HIDDEN}deletes"  # Of a new row: its `delete_if`, without nulls.

@@ -26,7 +26,8 @@ from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.dataset.tables.columns import shown_row
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.runtime.user_code import CursorMark
-from jobrunner.support.spec.error_policy import ErrorPolicy
+from jobrunner.support.errors import Fatal
+from jobrunner.support.spec.error_policy import BAD_ROW_FIX, ErrorPolicy
 
 T = TypeVar("T")
 
@@ -72,6 +73,9 @@ class RecordScreen(Operator, frozen=True):
                     waiting += [slice(middle, rows.stop), slice(rows.start, middle)]
                 else:
                     mark = place(rows.start)
+                    if self.policy.on_error == "fail":
+                        task_cursor().pinned = mark
+                        raise Fatal(f"{error}, in the row {mark.record!r:.300}; {BAD_ROW_FIX}") from None
                     bad_records.failed(self.policy, mark.position(), mark.record, str(error))
             else:
                 yield part

@@ -8,6 +8,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import BadRecordPolicy
 
 RETRIES_MAX = 100
+BAD_ROW_FIX = 'on_error="skip" or "keep" makes write_delta and write_iceberg leave such rows out'
 
 
 class ErrorPolicy(msgspec.Struct, frozen=True):

@@ -25,6 +25,7 @@ class _CsvKeywords(PartitionedFormat, frozen=True, kw_only=True):
     null_values: Sequence[str] = ()
     infer_types: bool | None = None
     _scanned: tuple[tuple[str, str], ...] | None = None  # The names and type names that `with_columns` was given.
+    _table_columns: tuple[str, ...] = ()  # Those to which the `on_error` of the job's table would apply.
     _path_column: str | None = None
 
 

@@ -35,6 +35,7 @@ from jobrunner.data.storage.read_ahead import remote_file_of
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.error_policy import BAD_ROW_FIX
 from jobrunner.support.spec.file_counts import UNDECODABLE
 
 if TYPE_CHECKING:
@@ -429,9 +430,13 @@ class _CsvReaderBase(LineReader):
         if inferred == "int64" and value_texts.infer_type(texts[: misfit.row + 1]) == pa.float64():
             wider = "float64"
         advice = f"declare its type, as in types={{{name!r}: {wider!r}}}"
+        why = f"{misfit.text!r:.100} does not fit {inferred}, the type that was inferred from a sample"
+        if name in self.options._table_columns:
+            row = self._data[offset - self._offset :].splitlines()[0].decode(errors="replace")
+            why = f"{misfit.text!r:.100} does not fit {inferred}, in the row {row!r:.300}"
+            advice += f"; {BAD_ROW_FIX}"
         if misfit.text in NULL_SPELLINGS:
             advice = f"{self._null_advice(misfit.text)}, or {advice}"
-        why = f"{misfit.text!r:.100} does not fit {inferred}, the type that was inferred from a sample"
         message = f"{shown_url(self.url)}, {where}, column {name!r}: {why}; {advice}"
         return BadInput(message, url=self.url, offset=offset)
 

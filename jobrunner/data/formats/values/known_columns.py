@@ -18,9 +18,9 @@ from jobrunner.data.columns import rows as row_values
 from jobrunner.data.columns.arrow import NoPythonValue, python_values, struct_of
 from jobrunner.data.columns.conversion import UnknownField, conform, first_failure
 from jobrunner.data.columns.types import ColumnTypeError, Family, family, is_list, path_below
+from jobrunner.support.spec.error_policy import BAD_ROW_FIX
 
 NEW_COLUMN_FIX = 'schema_mode="merge" adds it to the table'
-BAD_ROW_FIX = 'on_error="skip" or "keep" makes write_delta and write_iceberg leave such rows out'
 _MAP_FIX = "schema_mode cannot add fields to the values of a map"
 
 
@@ -84,7 +84,8 @@ class KnownColumns:
             if self._shows_rows and len(rows):
                 _blame_row(convert, rows)
             elif self._shows_rows and all(field.type == pa.string() for field in rows.type):
-                raise ColumnTypeError(f"{error}; if only some values of a CSV file are wrong, {BAD_ROW_FIX}") from None
+                fix = "on_error= does not cover a CSV column that an operation reads; types= finds its wrong values"
+                raise ColumnTypeError(f"{error}; {fix}") from None
             raise
 
 
