@@ -279,7 +279,7 @@ def test_csv_takes_the_types_of_the_table(lake: Lake, tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="'zip'"):  # The filter must see what `show` would.
         load(lake, jr.read_csv(path).filter(jr.col("zip") > 1))
     path.write_text("n,delay\n3,007\n")
-    with pytest.raises(SpecError, match="'delay'"):
+    with pytest.raises(jr.TaskError, match="'delay': '007'"):
         load(lake, jr.read_csv(path))
 
 
