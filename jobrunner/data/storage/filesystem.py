@@ -20,7 +20,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar, cast
 
 from jobrunner.data.storage.blobs import hash_of_blob, is_blob_name, open_blob
-from jobrunner.data.storage.object_store import Info, os_errors, send_for, to_os_error
+from jobrunner.data.storage.object_store import Info, has_protocol, os_errors, send_for, to_os_error
 from jobrunner.data.storage.read_ahead import SMALL_BYTES, FileQueue, Prepare, RemoteFile, tails, take_opened
 from jobrunner.data.storage.retries import send
 from jobrunner.data.storage.traffic import READ_BYTES, map_in_background, traffic
@@ -346,14 +346,14 @@ def read_range(
 
     `early` is S3's `EarlyRequest` for those bytes, if any. Propagates the client library's errors.
     """
-    if "s3" in filesystem.protocol:
+    if has_protocol(filesystem, "s3"):
         return cast("tuple[bytes, Info]", filesystem.read_range(path, start, end, early))
     read = _cat_range
     if is_http(path):
         from jobrunner.data.storage.http_files import read_range as read
-    elif "gs" in filesystem.protocol:
+    elif has_protocol(filesystem, "gs"):
         from jobrunner.data.storage.gcs import read_range as read
-    elif "abfs" in filesystem.protocol:
+    elif has_protocol(filesystem, "abfs"):
         read = _read_azure_range
     data, info = send_for(filesystem, path, partial(read, filesystem, path, start=start, end=end))
     traffic.add(READ_BYTES, len(data))

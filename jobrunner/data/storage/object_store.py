@@ -202,7 +202,7 @@ def send_for(filesystem: AbstractFileSystem, path: str, call: Callable[[], T]) -
 
 def find_files(filesystem: AbstractFileSystem, path: str) -> dict[str, int]:
     """Return the sizes of all files below a directory, by path. Propagates the client library's errors."""
-    if filesystem.async_impl or "s3" in filesystem.protocol:  # An object store lists all keys with a prefix at once.
+    if filesystem.async_impl or has_protocol(filesystem, "s3"):  # An object store lists all keys with a prefix at once.
         found = filesystem.find(path, detail=True)
         return {name: found[name]["size"] for name in found if name != path}  # For a file, adlfs returns a list.
     files = {}
@@ -451,3 +451,8 @@ class _ManifestSink(DeferredSink):
         super().close()
         if self._sink is not None and self._sink.staged.source != self.staged.source:
             self._store.withdraw(self._sink.staged)
+
+
+def has_protocol(filesystem: AbstractFileSystem, name: str) -> bool:
+    names = filesystem.protocol
+    return name == names if isinstance(names, str) else name in names
