@@ -50,6 +50,7 @@ plugins:
 nav:
   - Home: index.md
   - tutorial.md
+  - pipeline.md
   - Recipes:
       - recipes/index.md
       - recipes/daily-partitions.md
@@ -59,6 +60,8 @@ nav:
       - recipes/table-maintenance.md
       - recipes/backfill.md
       - recipes/postgresql.md
+      - recipes/watermark.md
+      - recipes/changing-dimensions.md
       - recipes/top-n.md
       - recipes/sessions.md
       - recipes/near-duplicates.md

@@ -34,7 +34,7 @@ CHANGES = {
     "deleted": ["delete from {table} where day = 'mon'", APPEND, "delete from {table} where n = 4"],
     "updated": ["update {table} set n = 9 where n = 1"],
     "restored": ["roll back", APPEND],
-    "replaced": ["create or replace table {table} (n long, day string) using {kind}", APPEND],
+    "replaced": ["create or replace table {table} using {kind} as select 7L n, 'sun' day", APPEND],
 }
 PROGRAM = """
 for name, statements in STATEMENTS.items():

@@ -113,6 +113,29 @@ def test_totals_reach_postgresql(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("either_way")
+def test_watermark_finds_changed_and_late_rows(tmp_path: Path) -> None:
+    with postgres() as server, psycopg.connect(server.url, autocommit=True) as connection, clone(tmp_path):
+        connection.execute(block("watermark.md", "sql"))
+        program = block("watermark.md", "python").replace("postgresql://ann@db.example.com/shop", server.url)
+        names: dict[str, Any] = {}
+        exec(program, names)
+        connection.execute("UPDATE orders SET status = 'paid', updated = '2026-12-03 09:00Z' WHERE id = 2")
+        connection.execute("INSERT INTO orders VALUES (3, 'open', '2026-12-02 08:30Z')")
+        exec(program, names)
+    assert names["result"].report.rows_read == 2
+    assert delta_rows(tmp_path / "lake/orders", "id", "status") == [(1, "paid"), (2, "paid"), (3, "open")]
+
+
+@pytest.mark.usefixtures("either_way")
+def test_each_version_ends_at_the_next_change(tmp_path: Path) -> None:
+    read(RECIPES / "changing-dimensions.md", tmp_path)
+    versions = delta_rows(tmp_path / "lake/customer_history", "id", "valid_from", "valid_to", "city")
+    ids, starts, ends, _ = zip(*versions, strict=True)
+    assert ids == (1, 1, 1, 2, 3) and ends[:2] == starts[1:3]
+    assert [city for _, _, end, city in versions if end is None] == ["Turin", "Austin"]
+
+
+@pytest.mark.usefixtures("either_way")
 def test_each_shop_keeps_its_two_largest_sales(tmp_path: Path) -> None:
     names = read(RECIPES / "top-n.md", tmp_path)
     assert [row["id"] for row in names["top"].collect(inline=True)] == [1, 7, 5, 8, 6]

@@ -26,6 +26,7 @@ RECIPES = sorted((ROOT / "docs/recipes").glob("*.md"))  # These are run by tests
 FIRST_PAGES = [ROOT / "README.md", ROOT / "docs/tutorial.md"]  # The pages that a new user follows.
 # These pages are run by tests/integration/external_locks, tests/integration/stores and tests/integration/ray.
 SERVER_PAGES = [ROOT / "docs/reference" / name for name in ("external-locks.md", "object-stores.md", "ray.md")]
+SERVER_PAGES.append(ROOT / "docs/pipeline.md")
 
 INSTALL = "python3 -m venv .venv && .venv/bin/pip install --quiet ."
 REPLACED = {INSTALL: f"ln -s {sys.prefix} .venv"}  # tests/integration/e2e/test_docs.py runs it unmodified once.
