@@ -103,9 +103,11 @@ def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequ
 
     located = locate(where)
     settings = settings_of(where, config=config or located.settings_file, sets=sets)
-    return Client(
+    client = Client(
         located.addresses, token=located.token, cluster_id=located.cluster_id, settings=settings, _is_validated=True
     )
+    client.connection.options = where.arguments().strip()
+    return client
 
 
 def find_path(client: "Client", text: str) -> JobId | TaskId | AttemptId:

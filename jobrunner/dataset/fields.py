@@ -65,7 +65,9 @@ class FieldReader:
         if name in self.unseen and name not in self._suspected:
             self._suspected.add(name)
             names = ", ".join(map(repr, list(row)[:_SHOWN_FIELDS]))
-            suspect(self._no_record_has(name), f"; one has the fields {names:.500}")
+            suspect(
+                self._no_record_has(name), f"; one has the fields {names:.500}" if row else "; one has no fields at all"
+            )
         return None
 
     def _no_record_has(self, name: str) -> str:

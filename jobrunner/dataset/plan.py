@@ -45,6 +45,12 @@ class CallSite(msgspec.Struct, frozen=True):
     arguments: str
     place: str  # Such as "report.py:12".
     function: str = ""  # The name of the user's function, unless it is a lambda.
+    step: str = ""  # Set for a stage that only prepares for the call, as "sample" does for a sort.
+
+    @property
+    def word(self) -> str:
+        """Its part of a stage's name."""
+        return f"{self.method}-{self.step}" if self.step else self.function or self.method
 
     def __str__(self) -> str:
         return f"{self.method}({self.arguments}) at {self.place}"

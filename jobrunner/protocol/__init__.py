@@ -10,7 +10,7 @@ types, `messages` the decoder, `locations` the encoding of split locations, and 
 `secret_masking` redacts what they display. `tally` sums the reports of a job's tasks. `run_options` declares the
 options of a run, and `host` describes this machine. `discovery` connects to the masters and follows their
 announcements. `rpc/` has the connections, and knows nothing of the messages.
-`balancing` chooses the input of each reduce task, and `advice` explains a slow job.
+`balancing` chooses the input of each reduce task, `advice` explains a slow job, and `operations` sums up stages.
 
 May use: `data` and `support`. Only `discovery`, `host` and `rpc/` touch the network.
 Start reading at `client.py` and `worker.py`.

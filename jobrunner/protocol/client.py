@@ -14,9 +14,11 @@ from jobrunner.protocol.values import (
     MAIN_OUTPUT,
     OUTPUT_NAME,
     OUTPUT_NAMES,
+    RESERVED_OUTPUTS,
     BalancingRule,
     InputPath,
     Message,
+    OutputFile,
     Positive,
     Priority,
     ResourceRequest,
@@ -251,6 +253,7 @@ class SubmitJob(Message, frozen=True):
     keeps: WorkRetention | None = None  # None: the job keeps no finished work.
     # The user's functions in each stage, for display.
     labels: dict[StageName, str] = msgspec.field(default_factory=dict)
+    operations: dict[StageName, str] = msgspec.field(default_factory=dict)  # See `StageStatus.operation`.
     key: JobKey | None = None
     report: RunReport | None = None  # Set for a run with nothing to do. It has no stages, and is only recorded.
     max_error_rate: float | None = None  # The job fails if a larger share of a function's records have failed.
@@ -323,11 +326,19 @@ class JobError(Value, frozen=True):
 
 
 class OutputTotals(Value, frozen=True):
-    """Totals over a job's sealed partitions."""
+    """Totals over a job's sealed files, without the empty ones and those of bad records."""
 
     files: int = 0
     records: int = 0
     bytes: int = 0
+
+    def plus(self, files: Iterable[OutputFile], sign: int = 1) -> "OutputTotals":
+        counted = [file for file in files if file.records and file.output not in RESERVED_OUTPUTS]
+        return OutputTotals(
+            files=self.files + sign * sum(file.count or 1 for file in counted),
+            records=self.records + sign * sum(file.records for file in counted),
+            bytes=self.bytes + sign * sum(file.bytes for file in counted),
+        )
 
 
 class GetJob(Message, frozen=True):

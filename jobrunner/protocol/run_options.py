@@ -415,6 +415,10 @@ def check_names(group: Any, given: Mapping[str, object]) -> None:
     for name in given:
         if name not in declared(group) and name in declared(TaskOptions):
             raise TypeError(f"unknown option {name!r}; it is an argument of the job, as in Job({name}=...)")
+        if name == "mode" and "if_exists" in declared(group):
+            raise TypeError(
+                "unknown option 'mode', which is for tables; to overwrite files, pass if_exists=\"replace\""
+            )
         if name not in declared(group):
             from jobrunner.support.error_text import nearest
 

@@ -101,6 +101,8 @@ class StageStatus(Value, frozen=True):
     `label` names the user's functions in the stage. `rows` and `bytes` total what its finished tasks have written,
     after combining, and `input_rows` and `input_bytes` what they have read of the job's input. All five are null in job
     lists. `functions` has the time in each of those functions, the slowest first, and is empty in lists.
+
+    `operation` names the operations of a dataset that the stage serves, alone or with others. It is null for a `Job`.
     """
 
     name: StageName
@@ -120,6 +122,7 @@ class StageStatus(Value, frozen=True):
     input_rows: int | None = None
     input_bytes: int | None = None
     functions: tuple[FunctionSeconds, ...] = ()
+    operation: str | None = None
 
     def describe_totals(self) -> str:
         """Describe what the finished tasks have read of the job's input, and what they have written."""
@@ -151,6 +154,7 @@ def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, do
         reused=totals.reused,
         reruns=dict(sorted(totals.reruns.items())),
         label=submit.labels.get(spec.name) or None,
+        operation=submit.operations.get(spec.name),
         rows=totals.rows,
         bytes=totals.bytes,
         input_rows=totals.input_rows,

@@ -18,6 +18,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 import msgspec
 from msgspec.structs import replace
 
+from jobrunner.protocol.client import OutputTotals
 from jobrunner.protocol.values import TaskKind, Value
 from jobrunner.protocol.worker import BlockOffer, MapResult, OutputResult
 from jobrunner.support.encoding import big_integers
@@ -130,8 +131,9 @@ class Ledger(msgspec.Struct, array_like=True):
 
     def counts_of(self, report: MapResult | OutputResult | BlockOffer) -> _TaskCounts:
         if isinstance(report, OutputResult):
-            rows = sum(file.records for file in report.files)
-            size = sum(file.bytes for file in report.files)
+            written = OutputTotals().plus(report.files)
+            rows = written.records
+            size = written.bytes
         else:
             rows = report.rows
             size = report.bytes

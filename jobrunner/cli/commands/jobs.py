@@ -111,7 +111,15 @@ def day_of(text: str) -> tuple[datetime, datetime]:
 
 
 @takes_cluster
-def status(where: ClusterOptions, job: JobArg, stale: StaleOpt = False, as_json: JsonOpt = False) -> None:
+def status(
+    where: ClusterOptions,
+    job: JobArg,
+    stages: Annotated[
+        bool, typer.Option("--stages", help="Show a dataset's stages instead of its operations.")
+    ] = False,
+    stale: StaleOpt = False,
+    as_json: JsonOpt = False,
+) -> None:
     """Show a job's state and what it is waiting for.
 
     The output includes task progress, counters and, for a failed job, the error.
@@ -122,9 +130,12 @@ def status(where: ClusterOptions, job: JobArg, stale: StaleOpt = False, as_json:
       jobrunner status j-06f0 --json | jq .state
     """
     from jobrunner.cli.output.formatting import status_text, to_json
+    from jobrunner.protocol.operations import by_operation
 
     with open_client(where) as client:
         current = client.job(client.find_job(job, stale=stale)).status(stale=stale)
+    if not (stages or as_json):
+        current = by_operation(current)
     print(to_json(current) if as_json else status_text(current, time.time_ns() // 1_000_000))
 
 

@@ -168,8 +168,8 @@ def wait(
 def _check_prints(*, as_json: bool, is_remote: bool) -> None:
     """Raise SpecError if the result cannot be printed."""
     if as_json or is_remote:
-        when = "with --json" if as_json else "on a running cluster, or on Ray"
-        raise SpecError(f"--output: found none, allowed {when}: the URL of a directory to create")
+        when = "with --json" if as_json else "on a running cluster or on Ray"
+        raise SpecError(f"--output is required {when}, because the result cannot be printed")
 
 
 def _output_of(arguments: JobArguments) -> AbstractContextManager[object]:
@@ -195,7 +195,7 @@ def _load(arguments: JobArguments, *, output: object, prints: bool = False) -> "
         target = arguments.target()
     job = _with_overrides(target.job, arguments.overrides)
     if prints and is_database(job.output_format):
-        raise SpecError("--output: found none, allowed: the table's name; to print rows, use --output-format jsonl")
+        raise SpecError("--output is required, and names the table; to print rows, use --output-format jsonl")
     if prints and is_table(job.output_format):
         job = _with_overrides(job, {"output_format": "jsonl"})
     options = select_options(SubmitOptions, {"name": target.name, **arguments.options, "output": output})

@@ -18,6 +18,7 @@ import msgspec
 from jobrunner.cli.output.formatting import progress_line, stage_notes, waiting_text
 from jobrunner.cli.output.stdio import redirect_to_devnull, unescaped_stderr
 from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.protocol.operations import by_operation
 from jobrunner.protocol.status import JobStatus
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import JobrunnerError, SpecError
@@ -50,6 +51,7 @@ class PlainDisplay:
         self._shown_at = 0.0
 
     def show(self, status: JobStatus) -> None:
+        status = by_operation(status)
         # Ignore other jobs' slot counts, which change constantly.
         line = progress_line(msgspec.structs.replace(status, waiting_behind=None))
         failures = [stage.attempts.get(end, 0) for stage in status.stages for end in ("failed", "lost")]
@@ -97,6 +99,7 @@ class LiveDisplay:
         self._bars: dict[str, TaskID] = {}
 
     def show(self, status: JobStatus) -> None:
+        status = by_operation(status)
         for index, stage in enumerate(status.stages):
             if stage.name not in self._bars:
                 if index == 0:

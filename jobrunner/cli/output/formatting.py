@@ -122,7 +122,7 @@ def _stages_text(stages: Sequence[StageStatus]) -> str:
     left = [stage for stage in stages if stage.done < stage.tasks]
     started = [stage for stage in left if stage.attempts.get("started")]
     shown = started[:_STAGES_MAX] or left[:1]
-    parts = [f"{len(stages) - len(left)} of {len(stages)} stages done", *map(_stage_text, shown)]
+    parts = [f"{len(stages) - len(left)} of {len(stages)} steps done", *map(_stage_text, shown)]
     return ", ".join(parts)
 
 

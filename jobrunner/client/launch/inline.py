@@ -279,5 +279,4 @@ def _status(built: BuiltJob, local: LocalJob, end: RunReport | JobError) -> JobS
     files = []
     if end.outcome is RunOutcome.COMMITTED:
         files = [file for done in local.sealed.values() for file in done.files]
-    written = OutputTotals(len(files), sum(file.records for file in files), sum(file.bytes for file in files))
-    return msgspec.structs.replace(status, report=end, written=written)
+    return msgspec.structs.replace(status, report=end, written=OutputTotals().plus(files))

@@ -25,6 +25,7 @@ from jobrunner.protocol.client import (
     PrioritizeJob,
     WaitJob,
 )
+from jobrunner.protocol.operations import by_operation
 from jobrunner.protocol.run_report import RunReport, describe_idle_run
 from jobrunner.protocol.secret_masking import HIDDEN
 from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, limit_note_of
@@ -362,6 +363,7 @@ def _resume_note(command: str) -> str:
 
 def reuse_report(status: JobStatus) -> Iterator[str]:
     """Yield lines about the finished work that a job has reused or rejected."""
+    status = by_operation(status)
     reused = [f"{stage.reused} of {stage.tasks} in {stage.name}" for stage in status.stages if stage.reused]
     if reused:
         yield f"reused finished tasks: {', '.join(reused)}"

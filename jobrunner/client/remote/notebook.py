@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from html import escape
 
 from jobrunner.commit.reader import open_output
+from jobrunner.protocol.operations import by_operation
 from jobrunner.protocol.status import JobStatus
 from jobrunner.support.errors import JobrunnerError
 
@@ -32,11 +33,13 @@ def notebook_progress() -> Callable[[JobStatus], None] | None:
 
 
 def progress_text(status: JobStatus) -> str:
+    status = by_operation(status)
     stages = ", ".join(f"{stage.name} {stage.done}/{stage.tasks}" for stage in status.stages)
     return f"{status.name} {status.state.value}: {stages}"
 
 
 def progress_html(status: JobStatus) -> str:
+    status = by_operation(status)
     bars = "".join(
         f' {escape(stage.name)} <progress max="{stage.tasks}" value="{stage.done}"></progress>'
         f" {stage.done}/{stage.tasks}"

@@ -21,6 +21,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import chain
+from pathlib import Path
 from typing import TYPE_CHECKING, Unpack, cast
 
 import msgspec
@@ -99,7 +100,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
         graph=graph,
         options=options,
         job=new_job_id(_now_ms(), secrets.randbits(80)),
-        name=_job_name(graph, options["name"]),
+        name=_job_name(graph, options["name"] or _dataset_name(graph, output)),
         input=tuple(_urls_of(source) for source in graph.sources),
         output=output,
         user=options["user"] or this_user(),
@@ -261,6 +262,17 @@ def _check_reducers(graph: JobGraph, reducers: int | None) -> None:
         raise SpecError("reducers: found 0, allowed: at least 1, because the job has a reduce function")
     if reducers and not graph.has_reduce and graph.logical_plan is None:
         raise SpecError(f"reducers: found {reducers}, allowed: none, because the job has no reduce function")
+
+
+def _dataset_name(graph: JobGraph, output: str) -> str:
+    """Return a name such as "daily:orders", from the script and the output. Return "" for a `Job`."""
+    if not graph.recipe:
+        return ""
+    script = Path(getattr(sys.modules["__main__"], "__file__", None) or "dataset")
+    name = script.parent.name if script.stem == "__main__" else script.stem
+    if graph.logical_plan is not None:  # Otherwise the output is temporary.
+        name += f":{Path(shown_url(output)).name}"
+    return re.sub(r"[^\w.:=-]", "_", name)[:200]
 
 
 def _job_name(graph: JobGraph, given: str) -> str:

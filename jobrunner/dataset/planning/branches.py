@@ -36,9 +36,11 @@ from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.decorators import Takes
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.graph.builder import GraphBuilder
+from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.protocol.client import EDGES_MAX
 
 _BRANCHES_MAX = (EDGES_MAX - 1) // 2  # Of one input of a stage, which may have two.
+_NAMED_CALLS_MAX = 4
 _NAME_CHARS_MAX = 22  # The stages that the graph adds have longer names.
 
 
@@ -151,10 +153,23 @@ class Stages:
     def __init__(self) -> None:
         self.builder = GraphBuilder()
         self.notes: dict[str, tuple[str, ...]] = {}  # Those of the branch that became each stage.
+        self._calls: dict[str, Sequence[CallSite]] = {}
+
+    def operations(self, graph: JobGraph) -> dict[str, str]:
+        """Return `JobGraph.operations`. A stage that only prepares for another belongs to that one's operation."""
+        operations = dict[str, str]()
+        for stage in reversed(graph.stages):
+            calls = self._calls.get(stage.name, ())
+            own = [call for call in calls if not call.step]
+            if own or stage.name not in operations:
+                operations[stage.name] = _operation_name(own or calls)
+            operations.update(dict.fromkeys((*stage.parents, *stage.broadcasts), operations[stage.name]))
+        return operations
 
     def close(self, branch: Branch) -> str:
         name = _stage_name(len(self.notes) + 1, branch.calls)
         self.notes[name] = branch.notes
+        self._calls[name] = branch.calls
         label = " -> ".join(map(str, branch.calls)) or "copying"
         broadcasts = branch.broadcasts
         gives = branch.operators[-1].gives
@@ -304,10 +319,19 @@ def _input_kind(branch: Branch) -> Takes:
     return "records"
 
 
+def _operation_name(calls: Sequence[CallSite]) -> str:
+    """Return a name such as "read_csv -> map(parse)". If there are many calls, the user's functions are preferred."""
+    if len(calls) > _NAMED_CALLS_MAX:
+        with_functions = [call for call in calls[1:-1] if call.function]
+        calls = [calls[0], *with_functions[: _NAMED_CALLS_MAX - 2], calls[-1]]
+    words = [f"{call.method}({call.function:.40})" if call.function else call.method for call in calls]
+    return " -> ".join(dict.fromkeys(words)) or "write"
+
+
 def _stage_name(number: int, calls: Sequence[CallSite]) -> str:
     """Return a name such as "2-parse-is_paid". If not everything fits, the user's own functions are preferred."""
-    everything = [call.function or call.method for call in calls] or ["copy"]
-    functions = [call.function for call in calls if call.function] or everything
+    everything = [call.word for call in calls] or ["copy"]
+    functions = [call.word for call in calls if call.function or call.step] or everything
     for words in (everything, functions):
         name = re.sub(r"[^A-Za-z0-9_-]", "", "-".join([str(number), *dict.fromkeys(words)]))
         if len(name) <= _NAME_CHARS_MAX:

@@ -94,7 +94,8 @@ def compile_plan(
     for branch in branches:
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
-    graph = msgspec.structs.replace(stages.builder.build(), recipe=summary(plan.root))
+    graph = stages.builder.build()
+    graph = msgspec.structs.replace(graph, recipe=summary(plan.root), operations=stages.operations(graph))
     check_loop_variables(graph.user_functions())
     return CompiledPlan(graph, stages.notes, compiler.plan)
 

@@ -35,7 +35,7 @@ def _reducing(parents: tuple[str, ...]) -> Branch:
 
 
 def _step(call: CallSite, step: str) -> CallSite:
-    return CallSite(method=f"{call.method}-{step}", arguments=call.arguments, place=call.place)
+    return CallSite(method=call.method, arguments=call.arguments, place=call.place, step=step)
 
 
 def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, must_be_known: bool) -> None:

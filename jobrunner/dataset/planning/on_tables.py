@@ -582,4 +582,4 @@ def _as_step(call: CallSite | None, step: str) -> CallSite | None:
     """Return a call under which a stage that only prepares for it gets a name of its own."""
     if call is None:
         return None
-    return replace(call, function=f"{call.method}-{step}")
+    return replace(call, step=step)

@@ -16,6 +16,7 @@ import msgspec
 
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
+from jobrunner.dataset.fields import blame
 from jobrunner.dataset.keys import CANONICAL_TYPES, canonical, frozen, sort_encoder, unpinned
 from jobrunner.dataset.operators import Apply, Group, Operator, Pair, positions, records_of, run_positions
 from jobrunner.dataset.plan import Field, Key, parse_field
@@ -135,7 +136,7 @@ class MapGroups(Apply, frozen=True):
     method = "map_groups"
 
     def apply(self, call: Callable[..., object], items: Iterator[Group]) -> Iterator[object]:
-        from jobrunner.engine.shuffle.kernels.groups import read_once
+        from jobrunner.engine.shuffle.kernels.groups import ValueIterator, read_once
 
         steps = Steps()
         for key, records in items:
@@ -143,7 +144,12 @@ class MapGroups(Apply, frozen=True):
             if self.is_sorted:
                 records = read_once(steps.of(as_input(_unpickled(iter(records)))))
                 records.key = key
-            yield from self.several(call(key, records))
+            try:
+                yield from self.several(call(key, records))
+            except Exception as error:
+                current = records.current() if isinstance(records, ValueIterator) else []
+                blame(error, ": ".join([f"in the group {key!r}", *map(repr, current)]))
+                raise
 
     def several(self, result: object) -> Iterable[object]:
         if isinstance(result, tuple):

@@ -183,6 +183,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     depends_on: Sequence[str | PathLike[str]] = ()
     module: str = ""  # The module that defines the job. Workers import it first.
     recipe: str = ""  # The calls that make up a dataset. Unlike its stages, they do not depend on the input.
+    operations: Mapping[str, str] = {}  # For display, the dataset's operations that each stage serves.
     # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
     logical_plan: LogicalPlan | None = None  # Set until a dataset is compiled. Its stages then only hold its sources.
@@ -197,7 +198,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
         if self.logical_plan is None:
             return self
         built = self.logical_plan.compile(self, output=output, settings=settings, parts=reducers or None)
-        return replace(self, stages=built.stages, schemas=built.schemas, logical_plan=None)
+        return replace(self, stages=built.stages, schemas=built.schemas, operations=built.operations, logical_plan=None)
 
     @property
     def sources(self) -> tuple[Source, ...]:

@@ -530,6 +530,7 @@ def build_job(
         large_blobs=_large_blobs(plan_blob, code.bundle, code.spools, settings.limits),
         keeps=_keeps(plan),
         key=request.key,
+        operations={StageName(stage): name for stage, name in request.graph.operations.items()},
         labels={StageName(stage.name): _shortened(stage.label) for stage in request.graph.stages},
         is_split_by_size=not fills_slots,
         queue=options["queue"] or DEFAULT_QUEUE,

@@ -421,7 +421,10 @@ def _widened(task: KeptTask) -> set[tuple[str, str]]:
 
 
 def _changed(names: Iterable[str]) -> str:
-    return f"{first_few(sorted(names), _NAMED_MAX)} changed"
+    """Name what has changed. A stage's function changes along with any of the user's that it calls."""
+    changed = set(names)
+    own = changed - {"the map function", "the reduce function"}
+    return f"{first_few(sorted(own or changed), _NAMED_MAX)} changed"
 
 
 def match(run: RunRecord, history: History, *, ignores_code: bool) -> dict[str, StageMatch]:

@@ -49,6 +49,8 @@ def sanitized(command: AnyCommand) -> AnyCommand:
 
 def _job(job: SubmitJob) -> SubmitJob:
     """The submitter has masked the command and the parameters word by word, which keeps their quoting intact."""
+    if job.operations:
+        job = replace(job, operations={stage: sanitize(name) for stage, name in job.operations.items()})
     if job.labels:
         job = replace(job, labels={stage: sanitize(label) for stage, label in job.labels.items()})
     return replace(

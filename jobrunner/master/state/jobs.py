@@ -481,11 +481,7 @@ class JobRecord(msgspec.Struct):
 
     def add_written(self, files: Iterable[OutputFile], sign: int = 1) -> None:
         """Add a sealed partition's files to the totals, or subtract them if `sign` is -1."""
-        total = self.written
-        for file in files:
-            count = total.files + sign * (file.count or 1)
-            total = OutputTotals(count, total.records + sign * file.records, total.bytes + sign * file.bytes)
-        self.written = total
+        self.written = self.written.plus(files, sign)
 
     def reason(self) -> str:
         """Return the reason for the job's current phase, or "" if it needs no explanation."""

@@ -268,4 +268,4 @@ def _progress(job: JobRecord, wanted: str, workers: Mapping[SessionId, WorkerRec
             if job.submit.slots_max:
                 text += f" (at most {job.submit.slots_max} at once)"
         parts.append(text)
-    return "; ".join(parts) or "all partitions are sealed: commit"
+    return "; ".join(parts) or "the commit"

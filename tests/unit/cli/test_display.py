@@ -52,7 +52,7 @@ def test_output_is_required_when_result_cannot_be_printed(more: list[str], monke
     """--json needs stdout for its object, and other machines cannot see a local temporary directory."""
     monkeypatch.delenv("JOBRUNNER_CLUSTER", raising=False)
     _, errors = invoke("run", "wc.py", "in.txt", *more, status=2)
-    assert "--output: found none, allowed" in errors
+    assert "--output is required" in errors
 
 
 def test_suggested_commands_include_cluster_options() -> None:

@@ -60,6 +60,7 @@ def test_status_json_matches_contract() -> None:
                 "input_rows": None,
                 "input_bytes": None,
                 "functions": [],
+                "operation": None,
             }
         ],
         "skew": None,
@@ -165,9 +166,9 @@ def test_progress_line_fits_terminal_with_many_stages() -> None:
     runs = msgspec.structs.replace(stage, name="8-map", running=2, attempts={"started": 3})
     later = [msgspec.structs.replace(stage, name=f"{number}-map", done=0) for number in range(9, 13)]
     many = msgspec.structs.replace(status, stages=[*done, runs, *later], waiting_for=None)
-    assert progress_line(many) == "running: 7 of 12 stages done, 8-map 1/3 (2 running)"
+    assert progress_line(many) == "running: 7 of 12 steps done, 8-map 1/3 (2 running)"
     between = msgspec.structs.replace(many, stages=[*done, *later])
-    assert progress_line(between) == "running: 7 of 11 stages done, 9-map 0/3"
+    assert progress_line(between) == "running: 7 of 11 steps done, 9-map 0/3"
 
 
 def test_status_shows_wait_duration_and_blocking_jobs() -> None:

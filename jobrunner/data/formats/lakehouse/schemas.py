@@ -118,7 +118,7 @@ def unstorable(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
             )
         if field.type in (pa.null(), pa.struct([])):
             if is_final:
-                fix = f'pass schema= to {format.title()}(), or schema_mode="merge" to add it once it has a value'
+                fix = 'declare its type with schema=, or pass schema_mode="merge" to add it once it has a value'
                 reasons.append(f"column {path!r} has no values, so its type is unknown: {fix}")
         elif not _is_storable(field.type, format):
             reasons.append(

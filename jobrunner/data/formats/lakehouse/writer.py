@@ -115,7 +115,7 @@ def _evolved_layout(target: LakehouseTarget, rows: pa.Schema) -> TableLayout:
     reason = unstorable(schema, target.address.kind)
     if old is None:
         if not schema.names:
-            reason = f"no column has a value, so the types are unknown: pass schema= to {target.address.kind.title()}()"
+            reason = "no column has a value, so the types are unknown: declare them with schema="
         if reason := reason or _unpartitionable(schema, target.partition):
             raise SpecError(f"{target.address} cannot be created: {reason}")
         return TableLayout(encode_schema(schema), target.partition)
@@ -242,7 +242,7 @@ def written_layout(target: LakehouseTarget, schemas: Iterable[str]) -> TableLayo
     if not types and target.layout is not None:
         return target.layout
     if not types:
-        fix = f"pass schema= to {target.address.kind.title()}()"
+        fix = "declare the types with schema="
         raise SpecError(f"{target.address} cannot be created: the job has no rows, so the columns are unknown: {fix}")
     return _evolved_layout(target, pa.schema(list(arrow_type(types))))
 

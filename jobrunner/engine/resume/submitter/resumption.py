@@ -9,7 +9,8 @@ import contextlib
 import logging
 import os
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -271,7 +272,7 @@ class Resumption:
         plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
         plan, matches = with_reusable(plan, history, ignores_code=self._ignores_code)
         _refuse_second_append(plan, matches, history)
-        for line in _describe(plan, matches, history):
+        for line in _describe(plan, matches, history, code.operations):
             logger.warning("resume: %s", line)
         return plan
 
@@ -296,6 +297,7 @@ class JobCodeFingerprints:
     """The fingerprints of a job's code, by stage and input. A stage that reads no files has input 0."""
 
     def __init__(self, job: JobGraph, snapshot: JobSnapshot, code: bytes) -> None:
+        self.operations = job.operations
         self.fingerprinter = JobFingerprinter(snapshot, open_code(code))
         formats: dict[int | str, object] = snapshot.roots.formats
         functions = [function for stage in job.stages for _, function in stage.functions.by_role()]
@@ -495,7 +497,9 @@ def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", histo
         committer_for(plan).check_resumable(JobId(run.job) for id, run in history.runs.items() if id >= min(runs))
 
 
-def _describe(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> Iterator[str]:
+def _describe(
+    plan: JobPlan, matches: "dict[str, StageMatch]", history: "History", operations: Mapping[str, str]
+) -> Iterator[str]:
     from jobrunner.engine.resume.matching import UNFINISHED
 
     if any(one.reusable for one in matches.values()):
@@ -506,15 +510,19 @@ def _describe(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History
     for stage in plan.stages:
         if stage.balancing is not None and stage.balancing.coalesces:
             coalesced.update(with_followers(plan.stages, stage.name))
+    groups = defaultdict[str, list[StagePlan]](list)
     for stage in plan.stages:
-        one = matches[stage.name]
-        tasks = str(stage.tasks)
-        reasons = one.reasons.copy()
-        if stage.name in coalesced:
-            tasks = f"at most {stage.tasks}"
+        groups[operations.get(stage.name, stage.name)].append(stage)
+    for name, stages in groups.items():
+        own = [matches[stage.name] for stage in stages]
+        tasks = str(sum(stage.tasks for stage in stages))
+        reasons = sum((one.reasons for one in own), Counter())
+        if any(stage.name in coalesced for stage in stages):
+            tasks = f"at most {tasks}"
             del reasons[UNFINISHED]  # They may never have existed.
-        clauses = [f"{stage.name}: {len(one.reusable)} of {tasks} tasks can be reused"]
-        clauses += [f"{len(some)} of them ran with the code of job {job}" for job, some in one.earlier_code.items()]
+        earlier = Counter(job for one in own for job, some in one.earlier_code.items() for _ in some)
+        clauses = [f"{name}: {sum(len(one.reusable) for one in own)} of {tasks} tasks can be reused"]
+        clauses += [f"{count} of them ran with the code of job {job}" for job, count in earlier.items()]
         common = reasons.most_common(_REASONS_MAX)
         clauses += [f"{count} must run because {reason}" for reason, count in common]
         others = reasons.total() - sum(count for _, count in common)

@@ -88,6 +88,15 @@ class ValueIterator:
         self.source.pop()
         return not remaining
 
+    def current(self) -> list[object]:
+        """Return a list of the item that a loop is at, or an empty one."""
+        if self.items is None or self.items is _EXPIRED or self._is_exhausted():
+            return []
+        part, rest = self.source.place if isinstance(self.source, ItemStream) else (self.source, self.items)
+        if not isinstance(part, list):
+            return []
+        return part[: len(part) - length_hint(rest)][-1:]
+
     def __reduce__(self) -> NoReturn:
         raise TypeError(repr(self))
 
@@ -98,6 +107,8 @@ class ValueIterator:
 class ItemStream:
     """Items that are produced in parts. It can be iterated once."""
 
+    place: tuple[Iterable[object], Iterable[object]] = ((), ())  # The latest part, and its iterator.
+
     def __init__(self, parts: Iterable[Iterable[object]]) -> None:
         self.is_exhausted = False
         self._parts = parts
@@ -106,7 +117,10 @@ class ItemStream:
         return chain.from_iterable(self._until_end())
 
     def _until_end(self) -> Iterator[Iterable[object]]:
-        yield from self._parts
+        for part in self._parts:
+            rest = iter(part)
+            self.place = part, rest
+            yield rest
         self.is_exhausted = True
 
 

@@ -1,0 +1,54 @@
+"""A dataset's job in terms of the user's operations, of which each may need several stages."""
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from jobrunner.protocol.status import JobStatus, StageStatus
+from jobrunner.support.ids import StageName
+
+
+def by_operation(status: JobStatus) -> JobStatus:
+    """Return a status for display, in which the stages of each operation are one. That of a `Job` is unchanged."""
+    if not any(stage.operation for stage in status.stages):
+        return status
+    names = {str(stage.name): stage.operation or stage.name for stage in status.stages}
+    groups = defaultdict[str, list[StageStatus]](list)
+    for stage in status.stages:
+        groups[names[stage.name]].append(stage)
+    stages = [_combined(name, members) for name, members in groups.items()]
+    return replace(status, stages=stages, waiting_for=status.waiting_for and _renamed(status.waiting_for, names))
+
+
+def _combined(name: str, members: Sequence[StageStatus]) -> StageStatus:
+    intermediate = {edge.source for stage in members for edge in stage.edges}
+    last = [stage for stage in members if stage.name not in intermediate]
+    return StageStatus(
+        name=StageName(name),
+        kind=members[-1].kind,
+        tasks=sum(stage.tasks for stage in members),
+        done=sum(stage.done for stage in members),
+        running=sum(stage.running for stage in members),
+        attempts=sum((Counter(stage.attempts) for stage in members), Counter()),
+        reused=sum(stage.reused for stage in members),
+        reruns=sum((Counter(stage.reruns) for stage in members), Counter()),
+        label="; ".join(dict.fromkeys(stage.label or "" for stage in last)),
+        rows=sum(stage.rows or 0 for stage in last),
+        bytes=sum(stage.bytes or 0 for stage in last),
+        input_rows=sum(stage.input_rows or 0 for stage in members),
+        input_bytes=sum(stage.input_bytes or 0 for stage in members),
+        functions=tuple(function for stage in members for function in stage.functions),
+    )
+
+
+def _renamed(waiting_for: str, names: Mapping[str, str]) -> str:
+    """Rename the stages in a wait reason, and omit those that only wait for others."""
+    clauses = []
+    for clause in waiting_for.split("; "):
+        stage, _, reason = clause.partition(": ")
+        if stage not in names:
+            clauses.append(clause)
+        elif not reason.startswith("waiting for "):
+            clauses.append(f"{names[stage]}: {reason}")
+    return "; ".join(clauses) or waiting_for
