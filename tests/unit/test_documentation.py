@@ -53,6 +53,12 @@ def test_reference_index_lists_every_page() -> None:
     assert sorted([*listed, index.name]) == sorted(page.name for page in index.parent.glob("*.md"))
 
 
+def test_reference_stays_short() -> None:
+    """To make room, remove repetition and the rare cases that an error message already explains."""
+    words = sum(len(page.read_text().split()) for page in (ROOT / "docs/reference").glob("*.md"))
+    assert words <= 45_000
+
+
 @pytest.mark.parametrize("page", [page for page in RECIPES if page.name != "index.md"], ids=lambda page: page.name)
 def test_recipe_is_short_listed_and_tested(page: Path) -> None:
     assert len(page.read_text().splitlines()) <= 50
@@ -61,7 +67,7 @@ def test_recipe_is_short_listed_and_tested(page: Path) -> None:
 
 
 def test_introductory_job_matches_example_file() -> None:
-    shown = next(text for language, text in blocks(ROOT / "README.md") if language == "python")
+    shown = next(text for language, text in blocks(ROOT / "README.md") if language == "python" and "Job(" in text)
     example = (ROOT / "examples/wordcount.py").read_text().splitlines()
     assert [line for line in shown.splitlines() if line not in example and not line.startswith(("def ", '"""'))] == []
 
