@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
 
-from jobrunner.client.remote.cluster_connection import HOME, TOKEN_FILE, read_token
+from jobrunner.client.remote.cluster_connection import HOME, TOKEN_FILE, read_token, with_ca_beside
 from jobrunner.protocol.rpc.tls import client_context
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, JobId, TaskId, parse_path
@@ -55,10 +55,10 @@ class ClusterAddress(msgspec.Struct, frozen=True):
 
     def with_settings(self, settings: Settings) -> "ClusterAddress":
         """Return the address with which `from_daemon` can reach a cluster that has these settings."""
-        from jobrunner.protocol.rpc.tls import certificates_of
+        from jobrunner.protocol.rpc.tls import client_certificates
 
         timeout_s = 2 * settings.probe_timeout_s  # A master may have to ask another daemon in turn.
-        return msgspec.structs.replace(self, certificates=certificates_of(settings.cluster), timeout_s=timeout_s)
+        return msgspec.structs.replace(self, certificates=client_certificates(settings.cluster), timeout_s=timeout_s)
 
 
 def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home: Path = HOME) -> ClusterAddress:
@@ -103,6 +103,7 @@ def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequ
 
     located = locate(where)
     settings = settings_of(where, config=config or located.settings_file, sets=sets)
+    settings = with_ca_beside(where.token_file or os.environ.get(TOKEN_FILE), located.token, settings)
     client = Client(
         located.addresses, token=located.token, cluster_id=located.cluster_id, settings=settings, _is_validated=True
     )

@@ -23,6 +23,7 @@ from pathlib import Path
 
 import msgspec
 
+from jobrunner.data.storage.temporary import temporary_name
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.resume.retention import FINISHED, cache_store, create_cache, move_to_cache, prune
 from jobrunner.protocol.host import same_pid_space, this_host
@@ -220,8 +221,8 @@ def _is_killed(descriptor: int) -> bool:
 
 
 def is_temporary_output(url: str) -> bool:
-    """Return whether this is the directory of a `temporary_output` that is still in use."""
-    return os.path.exists(os.path.join(os.path.dirname(url), TEMPORARY))
+    """Return whether this is the directory of a `temporary_output` that is still in use, or of a cluster's."""
+    return bool(temporary_name(url)) or os.path.exists(os.path.join(os.path.dirname(url), TEMPORARY))
 
 
 @contextlib.contextmanager

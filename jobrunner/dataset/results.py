@@ -11,7 +11,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from html import escape
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -24,6 +24,7 @@ from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.read_ahead import tails
+from jobrunner.data.storage.temporary import delete_temporary
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import (
@@ -42,6 +43,7 @@ from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_cluster, scanned_bytes, unscanned_bytes
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.protocol.client import NO_ACCESS_ERROR
+from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
 from jobrunner.protocol.run_options import (
     CollectOptions,
     RunOptions,
@@ -62,7 +64,8 @@ PREVIEW_ROWS = 10
 PREVIEW_INPUT_RECORDS = 1_000
 _UNSHARED = (
     "output: collect(), take() and count() pass their result through a temporary directory, which the workers' hosts "
-    'cannot see; name a new directory on storage that they share with this machine, as in output="s3://bucket/tmp/1"'
+    "cannot see; set the cluster's output.temporary_url to storage that they share with this machine, or name a new "
+    'directory there, as in output="s3://bucket/tmp/1"'
 )
 
 
@@ -178,22 +181,15 @@ class Runs:
 
     def _read_back(self, compiled: CompiledPlan, options: CollectOptions, read: Callable[[JobResult], T]) -> T:
         """Run a job, and read its output before that is deleted."""
-        from jobrunner.cluster.run_directory import temporary_output
-
-        output: AbstractContextManager[object]
-        if options.get("output"):
-            output = nullcontext(options["output"])
-        else:
-            output = temporary_output()
         job = Job.from_graph(compiled.graph, **select_options(TaskOptions, options))
-        with output as url:
+        with _with_output(options) as given:
             try:
                 if needs_cluster(self._node, options):
-                    result = _run(job, {**options, "output": url})
+                    result = _run(job, given)
                 else:
-                    result = _run_by_size(job, compiled.optimized, {**options, "output": url})
+                    result = _run_by_size(job, compiled.optimized, given)
             except TaskError as error:
-                is_unshared = error.fields.get("kind") == NO_ACCESS_ERROR and str(url) in error.message
+                is_unshared = error.fields.get("kind") == NO_ACCESS_ERROR and str(given["output"]) in error.message
                 if is_unshared and not options.get("output"):
                     raise SpecError(_UNSHARED) from None
                 raise
@@ -211,6 +207,24 @@ class Runs:
         compiled, result = self._last
         advice = [f"advice: {one}" for one in result.status.advice]
         return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
+
+
+@contextmanager
+def _with_output(options: CollectOptions) -> Iterator[dict[str, Any]]:
+    """Yield the options with an output. Unless it is the user's own, it is deleted afterwards."""
+    from jobrunner.client.launch.run import open_cluster
+    from jobrunner.cluster.run_directory import temporary_output
+
+    given: dict[str, Any] = {**options}
+    with ExitStack() as stack:
+        if given.get("cluster") is not None and not given.get("output"):
+            with open_cluster(options) as client:
+                url = client.connection.call(NewTemporaryUrl(), TemporaryUrl).url
+            given["output"] = url
+            if url:
+                stack.callback(delete_temporary, url)
+        given["output"] = given.get("output") or stack.enter_context(temporary_output())
+        yield given
 
 
 def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobResult:

@@ -16,6 +16,14 @@ class SlotCount(Message, frozen=True):
     count: int
 
 
+class NewTemporaryUrl(Message, frozen=True):
+    """Ask for an unused output below the cluster's `output.temporary_url`. The response is TemporaryUrl."""
+
+
+class TemporaryUrl(Message, frozen=True):
+    url: str  # "" if the cluster has no such place.
+
+
 class DrainWorker(Message, frozen=True):
     """Start (`on`) or stop draining a worker. The response is DrainStatus.
 
@@ -45,7 +53,7 @@ class ForgetWorker(Message, frozen=True):
     worker: int
 
 
-WorkerMessage = GetSlots | SlotCount | DrainWorker | DrainStatus | ForgetWorker
+WorkerMessage = GetSlots | SlotCount | NewTemporaryUrl | TemporaryUrl | DrainWorker | DrainStatus | ForgetWorker
 
 
 # --- master membership -----------------------------------------------------------------------------------------------

@@ -14,7 +14,20 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
 from os import PathLike
-from typing import Annotated, Any, Literal, Required, TypedDict, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    Protocol,
+    Required,
+    TypedDict,
+    TypeVar,
+    cast,
+    get_args,
+    get_origin,
+    get_type_hints,
+    runtime_checkable,
+)
 
 import msgspec
 
@@ -103,6 +116,19 @@ def check_utf8(name: str, texts: Iterable[str]) -> None:
         if len(bad) > 1:
             more = f" (and {len(bad) - 1} more)"
         raise SpecError(f"{name}: found {bad[0]!r}{more}, allowed: names and text in UTF-8")
+
+
+@runtime_checkable
+class ClusterClient(Protocol):
+    """A `Client`, which this layer cannot import."""
+
+    addresses: tuple[str, ...]
+
+    def slots(self) -> int: ...
+
+
+def _parse_cluster(name: str, value: object) -> str | ClusterClient:
+    return value if isinstance(value, ClusterClient) else _parse_path(name, value)
 
 
 def _parse_path(name: str, value: object) -> str:
@@ -300,9 +326,11 @@ class LaunchOptions(TypedDict, total=False):
     """Where a job runs: on an existing cluster, or on a temporary one of the given size."""
 
     cluster: Annotated[
-        str | PathLike[str] | None,
+        str | PathLike[str] | ClusterClient | None,
         Option(
-            OptionType(_parse_path), "Directory of a running cluster.", shown_default="start a temporary local cluster"
+            OptionType(_parse_cluster),
+            "A running cluster: its directory, `host:port,...` or a `Client`.",
+            shown_default="start a temporary local cluster",
         ),
     ]
     ray: Annotated[

@@ -3,6 +3,7 @@
 import os
 import shlex
 import sys
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -142,6 +143,7 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
     from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, scope_of
 
     user = this_user()
+    users = {user}
     running = set[str]()
     shared = None
     if checkpoint:
@@ -154,6 +156,8 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
         timeout_s = where.connect_timeout_s or settings.probe_timeout_s
         try:
             with open_client(replace(where, connect_timeout_s=timeout_s)) as client:
+                if client.grant is not None:
+                    users.add(client.grant.user)
                 stores += client.kept_work(user, "").stores
                 running = {job.id for job in client.jobs() if not job.cleaned_up}
         except Unavailable:
@@ -162,7 +166,7 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
                 stores += stores_in_cluster_directory(located.directory)
     if shared is not None:
         stores.append(shared)
-    for store in stores:
+    for store, user in product(stores, sorted(users)):
         try:
             for lineage in store.lineages(scope_of(user, output and canonical_url(output))):
                 if not store.names(lineage):  # Some object stores list deleted directories for a while.

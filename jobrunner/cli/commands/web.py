@@ -8,7 +8,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal, cast
 from urllib.parse import urlencode
 
 import msgspec
@@ -16,18 +16,11 @@ import typer
 
 from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, find_path, locate, open_client
 from jobrunner.cli.options import takes_cluster
-from jobrunner.cluster.web.access.authorization import (
-    Caller,
-    Grant,
-    GrantKind,
-    Signer,
-    WebRole,
-    check_user,
-    generation_key,
-)
+from jobrunner.cluster.web.access.authorization import Caller
 from jobrunner.cluster.web.access.login import TicketBody
 from jobrunner.protocol.host import is_loopback
-from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.protocol.rpc.tls import client_certificates
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, check_user, generation_key
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.ids import AttemptId, JobId, TaskId
 from jobrunner.support.system.event_loop import new_event_loop
@@ -37,7 +30,7 @@ if TYPE_CHECKING:
 
 token = typer.Typer(
     help="Manage access tokens.\n\n"
-    "Access tokens give users and programs revocable access to the web UI, REST API and metrics.\n\n"
+    "Access tokens give users and programs revocable access to a cluster, within a role.\n\n"
     "\b\nExample:\n  jobrunner token create grafana > grafana.token",
     no_args_is_help=True,
     rich_markup_mode=None,
@@ -88,6 +81,9 @@ def ui(
         if what:
             query = _query_of(find_path(client, what))
     user = re.sub(r"[^A-Za-z0-9._@-]", "-", getpass.getuser())[:64]
+    if client.grant is not None:
+        user = client.grant.user
+        role = cast(RoleName, min(AccessRole[role.upper()], client.grant.role).name.lower())
     opens = browser and _has_browser()
     wanted = TicketBody(role=role, user=user, seconds=_SOON_S if opens else _LATER_S)
     leaders = [one.address for one in info.masters if one.role == "leader"]
@@ -96,7 +92,8 @@ def ui(
     def show(address: str, ticket: str) -> None:
         _show(f"http://{address}/{query}#t={ticket}", address, opens=opens)
 
-    if port is None and certificates_of(settings.cluster) is None and all(map(_is_loopback, addresses)):
+    is_direct = client_certificates(settings.cluster) is None and all(map(_is_loopback, addresses))
+    if port is None and is_direct and client.grant is None:  # Masters issue tickets only for the cluster token.
         show(*_request_ticket(addresses, located.token, wanted, timeout_s=settings.probe_timeout_s))
         return
     try:
@@ -144,7 +141,7 @@ async def _serve(
 
     source = ClientBackend(located.addresses, located.token, located.cluster_id, settings)
     try:
-        caller = Caller(WebRole[wanted.role.upper()], wanted.user)
+        caller = Caller(AccessRole[wanted.role.upper()], wanted.user)
         server, address, ticket = await serve_ui(source, caller, port=port, ticket_s=wanted.seconds)
         show(address, ticket)
         print("serving the web UI until you press Ctrl-C", file=sys.stderr)
@@ -185,8 +182,8 @@ def create(
 ) -> None:
     """Create an access token for a user or program.
 
-    Programs send the token as `Authorization: Bearer TOKEN`; users enter it in the web UI. It grants access to the web
-    UI, REST API and metrics only. Commands such as `jobrunner submit` need the cluster token.
+    It works with --token-file, in Python, in the web UI, and in REST as `Authorization: Bearer TOKEN`. With TLS, its
+    user also needs the cluster's ca.pem, in the directory of the token's file.
 
     \b
     Examples:
@@ -204,7 +201,7 @@ def create(
         generation = found.modified
     grant = Grant(
         kind=GrantKind.TOKEN,
-        role=WebRole[role.upper()],
+        role=AccessRole[role.upper()],
         user=name,
         generation=generation,
         expires_s=int(time.time()) + days * _DAY_S,

@@ -12,13 +12,14 @@ A Python program keeps that cluster for its next run: see `cluster/kept.py`.
 """
 
 import os
+import re
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache, partial
 from types import FrameType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 
@@ -56,6 +57,7 @@ _EXCLUDED = {
     "ray": ("cluster",),
     "cluster": ("masters", "workers", "slots"),
 }
+_ADDRESSES = re.compile(r"[^/]+:\d+")
 _S3_MODULES = ("jobrunner.data.storage.s3", "jobrunner.commit.object_store.committer")
 
 
@@ -64,7 +66,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 
     options: LaunchOptions  # Only those that were given. The next two fields stand for `settings` and `cluster`.
     load_settings: Callable[[], Settings]
-    connect: "Callable[[], Client] | None"  # Set to use a running cluster, which has its own settings.
+    connect: "Callable[[], AbstractContextManager[Client]] | None"  # Set to use a running cluster and its settings.
     load_job: "Callable[[], JobRequest]"
     forks_tasks: Callable[[], bool]  # Whether the tasks of an embedded cluster are forks of this process.
     handles_signals: bool = False  # SIGTERM and SIGHUP act like Ctrl-C, unless the job can go on without this process.
@@ -147,16 +149,28 @@ def expecting_run(
         yield
 
 
+def open_cluster(given: LaunchOptions) -> "AbstractContextManager[Client]":
+    """Return the client for the option `cluster`. One that the user has passed stays open. Raises SpecError."""
+    from jobrunner.client.remote.client import Client
+
+    cluster = resolve_options(LaunchOptions, select_options(LaunchOptions, given))["cluster"]
+    if not isinstance(cluster, str | os.PathLike):
+        if given.get("settings") is not None:
+            raise SpecError("settings: given together with a Client, allowed: in Client(settings=...)")
+        return nullcontext(cast(Client, cluster))
+    if isinstance(cluster, str) and _ADDRESSES.fullmatch(cluster):
+        return Client(cluster, settings=given.get("settings"))
+    return Client.from_dir(cluster, settings=given.get("settings"))
+
+
 def _python_launch(job: "JobDefinition", given: RunOptions) -> Launch:
     from jobrunner.client.submission.preparation import make_request
     from jobrunner.support.settings.loader import checked_settings
 
     check_names(RunOptions, given)
     connect = None
-    if (directory := given.get("cluster")) is not None:
-        from jobrunner.client.remote.client import Client
-
-        connect = partial(Client.from_dir, directory, settings=given.get("settings"))
+    if given.get("cluster") is not None:
+        connect = partial(open_cluster, given)
     return Launch(
         options=select_options(LaunchOptions, given),
         load_settings=partial(checked_settings, given.get("settings")),

@@ -1,5 +1,6 @@
 """The blocking client for a running cluster."""
 
+import os
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
@@ -10,7 +11,13 @@ from typing import TYPE_CHECKING, Self, Unpack
 
 import msgspec
 
-from jobrunner.client.remote.cluster_connection import ClusterConnection, MasterCalls, default_token
+from jobrunner.client.remote.cluster_connection import (
+    TOKEN_FILE,
+    ClusterConnection,
+    MasterCalls,
+    default_token,
+    with_ca_beside,
+)
 from jobrunner.client.remote.handle import JobHandle
 from jobrunner.client.remote.kv import Kv
 from jobrunner.client.remote.locks import Lock, OnDoubt, make_lock_handle
@@ -40,6 +47,7 @@ from jobrunner.protocol.cluster import (
 )
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.rpc.tokens import claims_of
 from jobrunner.protocol.run_options import SubmitOptions, check_names, takes_options
 from jobrunner.protocol.status import (
     ClusterHistory,
@@ -88,8 +96,8 @@ class Client:
     ) -> None:
         """Create a client for the masters at `addresses`, given as "host:port,host:port" or as a list.
 
-        `token` is the cluster's shared secret. By default it is read from the file named by JOBRUNNER_TOKEN_FILE, or
-        from ./.jobrunner. `settings` is a Settings object or a dict {"section.key": value}.
+        `token` is a personal token or the cluster's. By default it is read from the file named by JOBRUNNER_TOKEN_FILE,
+        or from ./.jobrunner. `settings` is a Settings object or a dict {"section.key": value}.
 
         Raises SpecError if an address or setting is invalid, or if no token is found.
         """
@@ -100,6 +108,8 @@ class Client:
             self.settings = checked_settings(settings)
         if token is None:
             token = default_token()
+            self.settings = with_ca_beside(os.environ.get(TOKEN_FILE), token, self.settings)
+        self.grant = claims_of(token)  # None with the cluster token.
         self._token = token
         self._cluster_id = cluster_id
         self.connection = ClusterConnection(
@@ -212,9 +222,9 @@ class Client:
         """Return the workers' stores of finished work, for resuming a job of this user and output. Internal."""
         from jobrunner.engine.resume.stores import WorkerStore
         from jobrunner.engine.resume.submitter.resumption import KeptWork
-        from jobrunner.protocol.rpc.tls import certificates_of
+        from jobrunner.protocol.rpc.tls import client_certificates
 
-        certificates = certificates_of(self.settings.cluster)
+        certificates = client_certificates(self.settings.cluster)
         workers = self.cluster().workers
         stores = [
             WorkerStore(one.address, self._token, certificates) for one in workers if one.state != WorkerState.LOST

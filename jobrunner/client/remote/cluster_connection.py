@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Generic, Protocol, TypeVar
 
 import msgspec
 
+from jobrunner.protocol.rpc.tokens import claims_of
 from jobrunner.support.errors import SpecError, Unavailable
-from jobrunner.support.settings.structs import LimitsSection
+from jobrunner.support.settings.structs import LimitsSection, Settings
 from jobrunner.support.system.event_loop import new_event_loop
 
 if TYPE_CHECKING:
@@ -263,6 +264,16 @@ def read_token(path: Path) -> str:
     if not token:
         raise SpecError(f"token file {path}: file is empty")
     return token
+
+
+def with_ca_beside(token_file: Path | str | None, token: str, settings: Settings) -> Settings:
+    """Return settings in which `cluster.tls_ca` defaults to the `ca.pem` beside the file of a personal token."""
+    if not token_file or claims_of(token) is None or settings.cluster.tls_ca:
+        return settings
+    path = Path(token_file).absolute().with_name("ca.pem")
+    if not path.is_file():
+        return settings
+    return msgspec.structs.replace(settings, cluster=msgspec.structs.replace(settings.cluster, tls_ca=str(path)))
 
 
 def default_token() -> str:

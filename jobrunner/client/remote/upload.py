@@ -29,6 +29,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant
 from jobrunner.protocol.rpc.transfer import BlobId
 from jobrunner.protocol.status import JobList, JobStatus
 from jobrunner.support.errors import OutputBusy, Refused, Unknown, UnknownJob
@@ -53,6 +54,7 @@ class Destination(Protocol):
     addresses: tuple[str, ...]
     connection: ClusterConnection
     settings: Settings
+    grant: Grant | None
 
     def slots(self) -> int: ...
     def kept_work(self, user: str, output: str) -> "KeptWork": ...
@@ -67,6 +69,9 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
         except UnknownJob:
             return False
 
+    if cluster.grant is not None:
+        cluster.grant.require(AccessRole.SUBMIT)  # The masters check this too, but only after the planning.
+        request = msgspec.structs.replace(request, user=request.options["user"] or cluster.grant.user)
     one_host = all(is_loopback(address.rpartition(":")[0]) for address in cluster.addresses)
     if running := _find_running(cluster, request):
         return running

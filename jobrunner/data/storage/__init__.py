@@ -4,6 +4,7 @@
     listing               input listing, using `globs` and `remote_tree`
     filesystem            opening inputs, locally or through fsspec
     read_ahead            the reader of remote files
+    temporary             the shared outputs through which clients collect results
     retries, traffic      the retry policy, the counters and the threads of all remote requests
     s3_filesystem         the file system of s3:// URLs, with the endpoint and credentials of `s3_access`
     http_files            reading from web servers

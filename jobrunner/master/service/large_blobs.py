@@ -178,11 +178,13 @@ class LargeBlobs:
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
-    async def serve(self, wire: Wire) -> None:
+    async def serve(self, wire: Wire, *, only_uploads: bool = False) -> None:
         """Answer the request on a stream. Raises OSError if the connection fails."""
         try:
             async with asyncio.timeout(STALL_S):
                 request = _parse_request(await wire.receive(_REQUEST_BYTES_MAX))
+            if only_uploads and request.action not in ("put", "replicate"):
+                raise Refused("this needs the cluster token", status=403)
             await self._answer(wire, request)
         except Refused as error:
             wire.answer(error.fields.get("status", 400), str(error).encode(errors="replace"))

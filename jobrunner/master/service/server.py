@@ -22,6 +22,7 @@ from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.raft.engine import RaftEngine
 from jobrunner.consensus.storage.store import MEMBER_FILE, LogStore
+from jobrunner.data.storage.temporary import new_temporary_url
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.config import MasterConfig, check_same_rules, consensus_info, consensus_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, encode_backup
@@ -40,6 +41,7 @@ from jobrunner.master.service.handlers import RequestDispatcher, relay_check
 from jobrunner.master.service.integrations import LockHolders, send_notifications
 from jobrunner.master.service.large_blobs import LargeBlobs
 from jobrunner.master.service.lock_handlers import begin
+from jobrunner.master.service.permissions import check_permitted
 from jobrunner.master.service.sanitizing import sanitized
 from jobrunner.master.state.commands import (
     LEVEL,
@@ -57,6 +59,7 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
 from jobrunner.master.views import jobs as views
+from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
 from jobrunner.protocol.doctor import RelayCheck
 from jobrunner.protocol.host import same_pid_space
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
@@ -66,6 +69,7 @@ from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
 from jobrunner.protocol.rpc.peers import PeerLinks
 from jobrunner.protocol.rpc.server import LazyHandler, RpcServer, WebLoader
 from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.protocol.rpc.tokens import generation_key
 from jobrunner.protocol.rpc.transfer import PATH as LARGE_BLOBS_PATH
 from jobrunner.protocol.rpc.turns import RoundRobin, TurnQuota
 from jobrunner.protocol.status import ClusterInfo, MasterInfo
@@ -80,7 +84,7 @@ from jobrunner.protocol.worker import (
     Start,
     WorkerHeartbeat,
 )
-from jobrunner.support.errors import CorruptData, JobrunnerError, NotLeader, SpecError
+from jobrunner.support.errors import CorruptData, JobrunnerError, NotLeader, SpecError, Unavailable
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import Epoch, Hash, MemberId, SessionId
 from jobrunner.support.settings.cluster_file import dump_toml
@@ -125,6 +129,7 @@ _PROBES_S = (0.0, 0.02, 0.1, 0.5)
 _LEVEL_S = 1.0  # Time between checks of the other masters' log levels.
 _OVERDUE_MS = 1_000  # However frequent heartbeats are, a shorter delay is normal on a busy host.
 _FAILING_S = 10.0  # Interval between reports of failing ticks. A second consecutive report transfers leadership.
+_STALE_S_MAX = 10.0
 _WORKERS_PER_TICK = 64
 _READS_PER_TURN = 32  # One read barrier can release a request from every worker.
 
@@ -191,6 +196,7 @@ class MasterServer:
         self._http = ClusterSession(config.cluster_token, certificates_of(config.settings.cluster))
         self._large_blobs = LargeBlobs(config, self._http, state=self._current_state, voters=self._voters)
         self._server.streams[LARGE_BLOBS_PATH] = self._large_blobs.serve
+        self._server.submit_streams[LARGE_BLOBS_PATH] = partial(self._large_blobs.serve, only_uploads=True)
         self._roster = Roster(config, self._links, self._http, on_change=self._broadcast, on_removed=self._removed)
         self._corruption = CorruptionMonitor(
             config.member,
@@ -234,6 +240,7 @@ class MasterServer:
             host_names=[split_address(config.address)[0]],
             fast_path=self._begin,
         )
+        server.generation = self.token_generation
         server.values["/blobs/"] = self._get_blob
         server.values["/member"] = self._get_member
         server.values["/backup"] = self._get_backup
@@ -572,12 +579,30 @@ class MasterServer:
 
     # --- connections -------------------------------------------------------------------------------------------------
 
+    async def token_generation(self, user: str) -> int:
+        """Return the generation of a user's tokens from this master's local state. Raises Unavailable."""
+        is_personal = bool(user)  # A cookie from the cluster token has no user, and cannot be revoked.
+        if is_personal and self.is_stale():
+            raise Unavailable(
+                "this master is out of touch with a leader and may have missed a revocation, so it accepts no "
+                "personal token: ask another master, or use the cluster token"
+            )
+        keys = self.state.service.keys
+        found = keys.read(generation_key(user), exact=True, after="", bytes_max=1024).items
+        return found[0].modified if found else 0
+
+    def is_stale(self) -> bool:
+        return self._driver.stale_s() >= _STALE_S_MAX
+
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
         if role in ("master", "bulk"):
             return PeerFrame(body)
         return self._decoder.decode(body)
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
+        if (grant := peer.peer.grant) is not None:
+            await self._server.check_valid(grant)
+            await check_permitted(grant, message, self)
         if peer.peer.role == "worker":
             if isinstance(message, RegisterWorker):
                 await self._refuse_clone(message, peer)
@@ -586,6 +611,9 @@ class MasterServer:
             self._workers[peer.peer.identity] = peer
         if isinstance(message, RelayCheck):
             return await relay_check(self, self._workers, message)
+        if isinstance(message, NewTemporaryUrl):
+            root = self.settings.output.temporary_url
+            return TemporaryUrl(root and new_temporary_url(root, self._config.cluster_id, self.wall_ms()))
         if isinstance(message, GetBlobRecord):
             return await self._large_blobs.record(message)
         return await self._requests.handle(message)

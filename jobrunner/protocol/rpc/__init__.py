@@ -9,6 +9,7 @@
 - `peers.PeerLinks` carries one-way messages between masters, over two connections per peer.
 - `transfer` streams large blobs to and from files.
 - `dialer` and `listener` open and accept connections; `wire`, `hosts`, `tls` and `address` support them.
+- `tokens` signs and verifies personal tokens.
 - `http` serves HTTP on the same port, for the workers' files and the web UI.
 
 A frame is a msgpack array of envelopes (`channel.py`). An envelope's body is one msgpack value, which the handler

@@ -39,7 +39,7 @@ from jobrunner.protocol.rpc.dialer import (
     fetch,
     jittered,
 )
-from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.protocol.rpc.transfer import BlobId, BlobRequest, download, post
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import Denied, NotLeader, Refused, Unavailable, Unknown
@@ -99,7 +99,7 @@ class MasterClient:
         self.addresses = tuple(addresses)
         self.leader_address = ""
         self.leader_epoch = 0
-        self.session = ClusterSession(cluster_token, certificates_of(settings.cluster))
+        self.session = ClusterSession(cluster_token, client_certificates(settings.cluster))
         self._connect = partial(
             connect,
             cluster_id=cluster_id,

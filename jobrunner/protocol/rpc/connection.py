@@ -31,6 +31,7 @@ from jobrunner.protocol.rpc.channel import (
     Request,
     remote_error,
 )
+from jobrunner.protocol.rpc.tokens import Grant
 from jobrunner.protocol.rpc.turns import TurnQuota
 from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.support.errors import JobrunnerError, Refused, SpecError, Unavailable, Unknown
@@ -99,6 +100,7 @@ class Peer(msgspec.Struct, frozen=True):
     name: str
     address: str
     reached_at: str = ""  # A master's advertised listen address.
+    grant: Grant | None = None  # Set for a client with a personal token.
 
     def __str__(self) -> str:
         return f"{self.name or self.role} at {self.address}"

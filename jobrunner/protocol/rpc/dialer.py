@@ -28,7 +28,7 @@ from jobrunner.protocol.rpc.channel import (
 )
 from jobrunner.protocol.rpc.connection import Connection, Peer, RejectingHandler
 from jobrunner.protocol.rpc.hosts import open_stream
-from jobrunner.protocol.rpc.tls import Certificates, certificates_of, client_context
+from jobrunner.protocol.rpc.tls import Certificates, client_certificates, client_context
 from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import Denied, JobrunnerError, Refused, Unavailable
@@ -123,7 +123,7 @@ async def connect(
 
     Raises Denied (wrong token, cluster, protocol or identity) or Unavailable (unreachable or timed out).
     """
-    session = ClusterSession(cluster_token, certificates_of(settings.cluster))
+    session = ClusterSession(cluster_token, client_certificates(settings.cluster))
     consensus = settings.cluster.consensus, settings.cluster.commit_quorum
     hello = Hello(
         protocol=PROTOCOL,
@@ -163,7 +163,10 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
         wire.send(msgspec.msgpack.encode(OpeningFrame(session.cluster_token, address, path)))
         answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningResponse)
         if answer.status == HTTPStatus.UNAUTHORIZED:
-            raise Denied(f"{address}: wrong token", address=address)
+            reason = await wire.read(min(answer.size, OPENING_BYTES_MAX))
+            raise Denied(f"{address}: {reason.decode(errors='replace')}", address=address)
+        if answer.status == HTTPStatus.TOO_EARLY:
+            raise Unavailable(f"{address} cannot verify a personal token without a leader", address=address)
         if answer.status == HTTPStatus.FORBIDDEN:
             raise Denied(f"{address}: the server rejects this host name", address=address)
     return wire, answer

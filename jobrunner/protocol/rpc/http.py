@@ -1,12 +1,13 @@
 """The HTTP side of a process's port. `server.py` imports it for the first request, because aiohttp is slow to import.
 
-The internal routes serve other cluster processes and require the cluster token. Requests that a web page may have
+The internal routes require the cluster token, unless they are `open_to` a role. Requests that a web page may have
 triggered (an `Origin` header or a foreign `Host`) are rejected even with the token.
 
 All other paths go to the HTTP front end, which does its own authorization (see `cluster/web/access/`). Without
-a front end, they require the cluster token too.
+a front end, they require the cluster token too. A caller that lacks a certificate always needs a personal token.
 """
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from http import HTTPStatus
@@ -15,10 +16,15 @@ from typing import Protocol
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant
+from jobrunner.support.errors import Denied, Unavailable
+
 http_logger = logging.getLogger(__name__)  # aiohttp's messages, mostly handler tracebacks.
 http_logger.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError)))
 
 HttpHandler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+GRANT = web.RequestKey("grant", Grant)  # Set for a request with a personal token.
 
 _SHUTDOWN_S = 0.1
 
@@ -28,10 +34,17 @@ class HttpHost(Protocol):
 
     frontend: HttpHandler | None
 
-    def is_token(self, token: str) -> bool: ...
+    def lacks_certificate(self, transport: asyncio.BaseTransport | None) -> bool: ...
+    async def identify(self, token: str, transport: asyncio.BaseTransport | None) -> Grant | None: ...
     def is_own_address(self, address: str) -> bool: ...
     def mark_authenticated(self, request: web.Request) -> None: ...
     async def read_value(self, path: str) -> tuple[HTTPStatus, bytes]: ...
+
+
+def open_to(role: AccessRole, handler: HttpHandler) -> HttpHandler:
+    """Let personal tokens with this role reach a handler."""
+    handler.__dict__["role"] = role
+    return handler
 
 
 def make_runner(server: HttpHost, routes: Iterable[web.RouteDef], value_paths: Iterable[str]) -> web.AppRunner:
@@ -39,13 +52,22 @@ def make_runner(server: HttpHost, routes: Iterable[web.RouteDef], value_paths: I
 
     @web.middleware
     async def authorize(request: web.Request, handler: HttpHandler) -> web.StreamResponse:
-        if server.frontend is not None and isinstance(request.match_info.http_exception, web.HTTPNotFound):
-            return await server.frontend(request)
+        frontend = server.frontend if isinstance(request.match_info.http_exception, web.HTTPNotFound) else None
+        if frontend is not None and not server.lacks_certificate(request.transport):
+            return await frontend(request)
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
-        if scheme != "Bearer" or not server.is_token(token):
-            refusal = web.Response(status=HTTPStatus.UNAUTHORIZED)
+        try:
+            grant = await server.identify(token if scheme == "Bearer" else "", request.transport)
+            if grant is not None and frontend is None:
+                grant.require(getattr(request.match_info.handler, "role", None))
+                request[GRANT] = grant
+        except (Denied, Unavailable) as error:
+            status = HTTPStatus.UNAUTHORIZED if isinstance(error, Denied) else HTTPStatus.SERVICE_UNAVAILABLE
+            refusal = web.Response(status=status)
             refusal.force_close()
             return refusal
+        if frontend is not None:
+            return await frontend(request)
         server.mark_authenticated(request)
         if "Origin" in request.headers:
             return web.Response(status=HTTPStatus.FORBIDDEN, text="browser requests are not allowed (Origin header)\n")

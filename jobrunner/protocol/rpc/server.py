@@ -1,7 +1,9 @@
 """The server for a process's single port: RPC, values that other processes fetch, streams, and HTTP.
 
-The first byte of a connection tells frames (`wire.py`) from HTTP (`http.py`). Frames require the cluster token, and a
+The first byte of a connection tells frames (`wire.py`) from HTTP (`http.py`). Frames require a token, and a
 web page cannot send them. `listener.py` closes connections that do not authenticate in time.
+
+A personal token opens only `submit_streams` and a client's connection, whose handler must check each request's role.
 
 Unauthenticated requests are not logged, so a port scan cannot fill the disk.
 """
@@ -11,7 +13,9 @@ import errno
 import hmac
 import logging
 import socket as sockets
-from collections.abc import Awaitable, Callable, Iterable
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
@@ -33,10 +37,11 @@ from jobrunner.protocol.rpc.channel import (
 from jobrunner.protocol.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
 from jobrunner.protocol.rpc.listener import Listener, ProtocolSniffer, clients_max
 from jobrunner.protocol.rpc.tls import certificates_of, server_context
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, claims_of
 from jobrunner.protocol.rpc.transfer import send_value
 from jobrunner.protocol.rpc.turns import TurnQuota
 from jobrunner.protocol.rpc.wire import Wire
-from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.support.errors import Denied, JobrunnerError, SpecError, Unavailable
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.clock import Clock
 
@@ -54,6 +59,7 @@ RouteLoader = Callable[[], Iterable["web.RouteDef"]]
 _WORKER_FRAMES_PER_TURN = 32  # Thousands of workers may send at once, and other masters must not wait for them.
 _LOOPBACK = frozenset(("localhost", "127.0.0.1", "::1"))
 _REFUSED_MAX = 100
+_RECHECK_S = 1.0  # A connection outlasts its personal token by at most this long.
 _HEX = frozenset("0123456789abcdef")
 
 
@@ -81,13 +87,16 @@ class RpcServer:
         self._worker_frames = TurnQuota(_WORKER_FRAMES_PER_TURN)
         self._refused: set[tuple[str, str]] = set()  # (identity, reason) pairs, to log each rejection once.
         self.address = ""
-        # The next four are to be filled before the first request.
+        # The next six are to be filled before the first request.
         self.values: dict[str, ReadValue] = {}  # By path, for `fetch` and HTTP. A name follows a path that ends in "/".
         self.streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # By path. Each takes over a connection.
+        self.submit_streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # Those for the role `submit`.
+        self.generation: Callable[[str], Awaitable[int]] | None = None  # See `tokens.py`. It may raise Unavailable.
         self.load_routes: RouteLoader = list  # Called in a thread, so it may import slow modules.
         self.frontend: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
         self._welcome = Welcome(protocol=PROTOCOL, cluster_id=cluster_id, role=role, identity=identity, name=name)
         self._cluster_token = cluster_token.encode()
+        self._signer = Signer(cluster_token)
         self._settings = settings
         self._handler = handler
         self._host_names = {*_LOOPBACK, *map(canonical_host, (settings.cluster.host, *host_names))}
@@ -130,9 +139,28 @@ class RpcServer:
             runner = await self._http
             await runner.cleanup()
 
-    def is_token(self, token: str) -> bool:
-        """Return whether `token` is the cluster token."""
-        return hmac.compare_digest(token.encode(errors="surrogateescape"), self._cluster_token)
+    def lacks_certificate(self, transport: asyncio.BaseTransport | None) -> bool:
+        """Return whether this server uses TLS, and the caller has shown no certificate of the cluster."""
+        return bool(self._settings.cluster.tls_ca) and not (transport and transport.get_extra_info("peercert"))
+
+    async def identify(self, token: str, transport: asyncio.BaseTransport | None) -> Grant | None:
+        """Return the grant of a personal token, or None for the cluster token. Raises Denied or Unavailable."""
+        if claims_of(token) is not None:
+            grant = self._signer.read(GrantKind.TOKEN, token, time.time())
+            await self.check_valid(grant)
+            return grant
+        if self.lacks_certificate(transport):
+            raise Denied("without cluster.tls_cert and cluster.tls_key, only a personal token is accepted")
+        if not hmac.compare_digest(token.encode(errors="surrogateescape"), self._cluster_token):
+            raise Denied("wrong token")
+        return None
+
+    async def check_valid(self, grant: Grant) -> None:
+        """Raise Denied if a token has expired or was revoked, and Unavailable if that is unknown."""
+        if self.generation is None:
+            raise Unavailable("this process is still starting")
+        grant.check_expiry(time.time())
+        grant.check_generation(await self.generation(grant.user))
 
     def is_own_address(self, address: str) -> bool:
         """Return whether the host of `address` is one of this server's names."""
@@ -191,16 +219,61 @@ class RpcServer:
         protocol = asyncio.StreamReaderProtocol(reader)
         arrival.hand_over(protocol)
         wire = Wire(reader, asyncio.StreamWriter(arrival.transport, protocol, reader, asyncio.get_running_loop()))
-        address = _peer_address(arrival.transport)
+        try:
+            opening = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningFrame)
+        except (BadFrame, OSError, msgspec.MsgspecError, ValueError, RecursionError):
+            wire.close()
+            return
+        try:
+            grant = await self.identify(opening.cluster_token, wire.transport)
+            if grant is not None and opening.path:
+                grant.require(AccessRole.SUBMIT if opening.path in self.submit_streams else None)
+        except (Denied, Unavailable) as error:
+            status = HTTPStatus.UNAUTHORIZED if isinstance(error, Denied) else HTTPStatus.TOO_EARLY
+            with suppress(OSError):
+                wire.answer(status, str(error).encode())
+            wire.close(linger=True)
+            return
+        if self._listener is None:  # The server is stopping.
+            wire.close()
+            return
+        self._listener.authenticated(protocol)
+        with self._ended_with(grant, wire):
+            await self._serve_caller(wire, opening, grant)
+
+    @contextmanager
+    def _ended_with(self, grant: Grant | None, wire: Wire) -> Iterator[None]:
+        """Close the connection if its personal token becomes invalid during the block."""
+
+        async def watch(grant: Grant) -> None:
+            with suppress(Denied, Unavailable):
+                while True:
+                    await asyncio.sleep(_RECHECK_S)
+                    await self.check_valid(grant)
+            wire.close()
+
+        with ExitStack() as stack:
+            if grant is not None:
+                stack.callback(asyncio.create_task(watch(grant)).cancel)
+            yield
+
+    async def _serve_caller(self, wire: Wire, opening: OpeningFrame, grant: Grant | None) -> None:
+        address = _peer_address(wire.transport)
+        streams = self.streams if grant is None else self.submit_streams
         peer = None
         try:
-            opening = await self._authenticate(wire, protocol)
-            if opening is not None and opening.path:
-                await self._serve_path(wire, opening.path)
-            elif opening is not None:
+            if not self.is_own_address(opening.address):  # Otherwise only the caller's HTTP requests would fail, later.
+                wire.answer(HTTPStatus.FORBIDDEN)
+            elif opening.path in streams:
+                wire.answer(HTTPStatus.OK)
+                await streams[opening.path](wire)
+            elif opening.path:
+                status, value = await self.read_value(opening.path)
+                await send_value(wire, status, value)
+            else:
                 wire.answer(HTTPStatus.OK)
                 async with asyncio.timeout(self._settings.limits.call_timeout_ms / 1000):
-                    peer = await self._handshake(wire, address)
+                    peer = await self._handshake(wire, address, grant)
         except (BadFrame, OSError) as error:  # The caller disconnected or is too slow, which is harmless.
             logger.debug("%s: %s", address, error)
             wire.close()  # Lingering would wait for a caller that does not read.
@@ -217,7 +290,7 @@ class RpcServer:
             handler=self._handler,
             settings=self._settings,
             clock=self._clock,
-            fast_path=self._fast_path,
+            fast_path=self._fast_path if grant is None else None,
             outbox=self.outbox,
             quota=quota,
         )
@@ -227,38 +300,13 @@ class RpcServer:
         finally:
             self.connections.discard(connection)
 
-    async def _serve_path(self, wire: Wire, path: str) -> None:
-        if path in self.streams:
-            wire.answer(HTTPStatus.OK)
-            await self.streams[path](wire)
-        else:
-            status, value = await self.read_value(path)
-            await send_value(wire, status, value)
-
-    async def _authenticate(self, wire: Wire, protocol: asyncio.Protocol) -> OpeningFrame | None:
-        """Return the first frame, or None if the caller was refused."""
-        try:
-            opening = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningFrame)
-        except (BadFrame, msgspec.MsgspecError, ValueError, RecursionError):
-            return None
-        if not self.is_token(opening.cluster_token):
-            wire.answer(HTTPStatus.UNAUTHORIZED)
-            return None
-        if self._listener is None:  # The server is stopping.
-            return None
-        self._listener.authenticated(protocol)
-        if not self.is_own_address(opening.address):  # Otherwise only the caller's HTTP requests would fail, later.
-            wire.answer(HTTPStatus.FORBIDDEN)
-            return None
-        return opening
-
-    async def _handshake(self, wire: Wire, address: str) -> Peer | None:
+    async def _handshake(self, wire: Wire, address: str, grant: Grant | None) -> Peer | None:
         try:
             hello = msgspec.msgpack.decode(await wire.receive(FRAME_BYTES_MAX), type=Hello)
         except (BadFrame, msgspec.MsgspecError, ValueError, RecursionError) as error:
             logger.warning("%s sent no handshake: %s", address, error)
             return None
-        if reason := self._refusal_reason(hello):
+        if reason := self._refusal_reason(hello, grant):
             if (hello.identity, reason) not in self._refused:  # The caller retries several times per second.
                 self._refused = {*list(self._refused)[:_REFUSED_MAX], (hello.identity, reason)}
                 text = "%s (%s) at %s was rejected: %s"
@@ -275,7 +323,12 @@ class RpcServer:
             return None
         wire.send(msgspec.msgpack.encode(self._welcome))
         return Peer(
-            role=hello.role, identity=hello.identity, name=hello.name, address=address, reached_at=hello.address
+            role=hello.role,
+            identity=hello.identity,
+            name=hello.name,
+            address=address,
+            reached_at=hello.address,
+            grant=grant,
         )
 
     def _is_full(self) -> bool:
@@ -287,9 +340,11 @@ class RpcServer:
             self._listener.warn(f"{limit} clients are connected, half of the file descriptors: rejecting new clients")
         return True
 
-    def _refusal_reason(self, hello: Hello) -> str:
+    def _refusal_reason(self, hello: Hello, grant: Grant | None) -> str:
         """Return the reason for rejecting this caller, or ""."""
         own = self._welcome
+        if grant is not None and (hello.role != "client" or hello.identity or own.role != "master"):
+            return "a personal token is only for clients of the masters; masters and workers need the cluster token"
         if hello.protocol != own.protocol:
             return f"the server uses protocol {own.protocol}, the caller uses {hello.protocol}"
         # A client configured with only addresses and the token has no cluster id. The token is proof enough.
@@ -337,7 +392,7 @@ def bind(host: str, port: int, *, shared: bool = False) -> sockets.socket:
     return sock
 
 
-def _peer_address(transport: asyncio.Transport) -> str:
+def _peer_address(transport: asyncio.BaseTransport) -> str:
     name = transport.get_extra_info("peername")
     if not name:
         return "?"

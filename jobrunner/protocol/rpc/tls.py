@@ -2,6 +2,7 @@
 
 Host names are not verified, because the CA signs only for this cluster and addresses change. The cluster token and the
 UUID identify the process. A peer with a certificate from another CA is rejected before it can send any data.
+A client without a certificate may connect, but `RpcServer` then accepts only a personal token from it.
 """
 
 from functools import lru_cache
@@ -35,13 +36,20 @@ def certificates_of(section: ClusterSection) -> Certificates | None:
     return certificates
 
 
+def client_certificates(section: ClusterSection) -> Certificates | None:
+    """Like `certificates_of`, for a process that only connects to others. It may have only the CA."""
+    if section.tls_ca and not (section.tls_cert or section.tls_key):
+        return Certificates(section.tls_ca, cert="", key="")
+    return certificates_of(section)
+
+
 @lru_cache(8)
 def server_context(certificates: Certificates) -> "ssl.SSLContext":
     """Return the TLS context for a server. Raises SpecError if a file cannot be used."""
     import ssl
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_mode = ssl.CERT_OPTIONAL
     return _load(context, certificates)
 
 
@@ -63,6 +71,8 @@ def _load(context: "ssl.SSLContext", certificates: Certificates) -> "ssl.SSLCont
         context.load_verify_locations(_check_readable(certificates.ca))
     except ssl.SSLError as error:
         raise SpecError(f"cluster.tls_ca: {certificates.ca} contains no certificates: {error.reason}") from None
+    if not certificates.cert:
+        return context
     try:
         context.load_cert_chain(_check_readable(certificates.cert), _check_readable(certificates.key))
     except ssl.SSLError as error:

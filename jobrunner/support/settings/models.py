@@ -260,6 +260,16 @@ class OutputSection(Section):
         description="with partition_by after a shuffle, the uncompressed size of a partition's rows above which it "
         "gets another file; 0: do not regroup rows, so that each task writes a file to each partition",
     )
+    temporary_url: str = Field(
+        default="",
+        pattern=r"^(/.*|\w+://[^@]+)?$",
+        description="absolute path or URL that clients share with the workers, for the results of show and collect",
+    )
+    temporary_ttl_ms: int = Field(
+        default=3_600_000,
+        ge=1_000,
+        description="time after its job at which workers delete a result that is left there",
+    )
     external_lock: str = Field(
         default="",
         description="lock service in which a job locks its output against external tools: zookeeper://host:port/path, "

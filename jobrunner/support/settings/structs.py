@@ -90,6 +90,8 @@ class OutputSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     commit: str = "auto"
     compression: Literal["none", "gzip", "zstd", "bz2", "deflate", "snappy"] = "none"
     regroup_bytes: int = 134_217_728
+    temporary_url: str = ""
+    temporary_ttl_ms: int = 3_600_000
     external_lock: str = ""
 
 
@@ -287,6 +289,8 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "output.commit": "preferred committer: auto (the store's best) or manifest (leave files in place): text",
     "output.compression": "compression of line-based output, which adds a suffix; csv and jsonl allow only gzip and zstd: one of none, gzip, zstd, bz2, deflate, snappy",
     "output.regroup_bytes": "with partition_by after a shuffle, the uncompressed size of a partition's rows above which it gets another file; 0: do not regroup rows, so that each task writes a file to each partition: an integer, at least 0 (bytes)",
+    "output.temporary_url": "absolute path or URL that clients share with the workers, for the results of show and collect: text",
+    "output.temporary_ttl_ms": "time after its job at which workers delete a result that is left there: an integer, at least 1000 (ms)",
     "output.external_lock": "lock service in which a job locks its output against external tools: zookeeper://host:port/path, etcd://... or consul://...; empty: none: text",
     "storage.config_dir": "fsspec configuration directory on every host, with options and credentials; empty: fsspec's default: text",
     "resume.bytes_max": "finished work kept for --resume on each worker, or in the user's cache; the oldest is deleted first; 0: keep none, except in a checkpoint: an integer, at least 0 (bytes)",

@@ -70,6 +70,7 @@ from jobrunner.worker.daemon.artifact_cache import ArtifactCache
 from jobrunner.worker.daemon.input_waits import InputWaits
 from jobrunner.worker.daemon.master_session import MasterSession, watch_load
 from jobrunner.worker.daemon.server import WorkerParts, WorkerTotals, make_server
+from jobrunner.worker.daemon.temporary_results import sweep_results
 from jobrunner.worker.directory import (
     AgentConfig,
     Janitor,
@@ -138,6 +139,7 @@ class Agent:
             identity=self._directory.uuid,
             blocks=self._blocks,
             finished=self._finished[0],
+            masters=lambda: self._masters,
         )
 
     # --- lifecycle ---------------------------------------------------------------------------------------------------
@@ -164,6 +166,7 @@ class Agent:
         parts = WorkerParts(
             config=config, core=self._core, masters=self._masters, server=self._server, totals=self._totals
         )
+        self._server.generation = parts.token_generation
         self._web_handler = self._server.frontend = LazyHandler(self._load_web, parts)
         self._artifacts = ArtifactCache(
             self._directory, self._masters, self._settings, config.cluster_dir, in_use=self._core.requests
@@ -203,6 +206,7 @@ class Agent:
         logger.info("worker-%d serves at %s (bound to %s), %d slots", config.name, self.address, bound, config.slots)
         self._spawn(self._keep_session())
         self._spawn(self._janitor.run())
+        self._spawn(sweep_results(self._masters, config.cluster_id, self._settings))
         self._spawn(self._tick())
         self._spawn(self._input_waits.run())
         self._spawn(watch_load(self._session, self._directory.path, config.capacity.memory_bytes))

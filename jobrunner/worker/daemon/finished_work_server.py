@@ -5,7 +5,7 @@
     GET /finished/LINEAGE/NAME[?start=0&length=N]
     POST /finished/LINEAGE/delete
 
-The agent's server has already authenticated requests with the cluster token.
+The agent's server has already authenticated the requests. A personal token reaches only the work of its user.
 """
 
 import asyncio
@@ -17,7 +17,9 @@ from aiohttp import web
 
 from jobrunner.engine.resume.records import JOURNAL, encode_records, find_task
 from jobrunner.engine.resume.retention import expire
-from jobrunner.engine.resume.stores import FILE, LINEAGE, ROUTE, DirectoryStore
+from jobrunner.engine.resume.stores import FILE, LINEAGE, ROUTE, DirectoryStore, scope_of
+from jobrunner.protocol.rpc.http import GRANT, open_to
+from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.support.settings.structs import ResumeSection
 
 _NUMBER = re.compile(r"[0-9]{1,18}")
@@ -29,9 +31,9 @@ def finished_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]:
 
     def names(request: web.Request) -> web.StreamResponse:
         if directory := request.query.get("directory"):
-            return web.json_response(store.names(_checked(directory, LINEAGE)))
+            return web.json_response(store.names(_lineage(request, directory)))
         expire(root, limits)
-        return web.json_response(store.names())
+        return web.json_response([name for name in store.names() if _is_visible(request, name)])
 
     def record(request: web.Request) -> web.StreamResponse:
         lineage = _lineage(request)
@@ -64,8 +66,15 @@ def finished_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]:
     ]
 
 
-def _lineage(request: web.Request) -> str:
-    return _checked(request.match_info["lineage"], LINEAGE)
+def _lineage(request: web.Request, given: str = "") -> str:
+    lineage = _checked(given or request.match_info["lineage"], LINEAGE)
+    if not _is_visible(request, lineage):
+        raise FileNotFoundError(lineage)
+    return lineage
+
+
+def _is_visible(request: web.Request, lineage: str) -> bool:
+    return GRANT not in request or lineage.startswith(scope_of(request[GRANT].user))
 
 
 def _checked(text: str | None, pattern: re.Pattern[str]) -> str:
@@ -89,4 +98,4 @@ def _in_thread(
         except OSError as error:
             return web.Response(status=500, text=f"{error.strerror}\n")
 
-    return respond
+    return open_to(AccessRole.SUBMIT, respond)

@@ -10,7 +10,7 @@ GET /jobs/JOB/plan, code or HASH      for `jobrunner replay`, if an attempt of t
 import asyncio
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
@@ -18,12 +18,16 @@ from aiohttp import web
 
 from jobrunner.engine.shuffle.files.blocks import PATH
 from jobrunner.engine.shuffle.map_side.block_server import blocks_handler
-from jobrunner.support.ids import STAGE_PATTERN, AttemptId, parse_job_id, parse_path
+from jobrunner.protocol.rpc.http import GRANT, open_to
+from jobrunner.protocol.rpc.tokens import AccessRole
+from jobrunner.support.ids import STAGE_PATTERN, AttemptId, JobId, parse_job_id, parse_path
 from jobrunner.worker.daemon.finished_work_server import finished_routes
 from jobrunner.worker.directory import AgentConfig
 from jobrunner.worker.logs import STREAMS, LogArchive, LogRead, is_replay_file, read_log, replay_file
 
 logger = logging.getLogger(__name__)
+
+OwnerOf = Callable[[JobId], Awaitable[str]]  # Returns a job's user, or "" if that is unknown.
 
 _BYTES_MAX = 1_048_576
 _STAGE = re.compile(STAGE_PATTERN)
@@ -31,16 +35,22 @@ _OFFSET = re.compile(r"-?[0-9]{1,18}", re.ASCII)
 
 
 def worker_routes(
-    config: AgentConfig, store: LogArchive, *, blocks: Path, finished: str, on_sent: Callable[[int], None]
+    config: AgentConfig,
+    store: LogArchive,
+    *,
+    blocks: Path,
+    finished: str,
+    on_sent: Callable[[int], None],
+    owner_of: OwnerOf,
 ) -> list[web.RouteDef]:
     """Return the routes. `on_sent` receives the size of each response with map output."""
 
     logs = partial(_serve_log, cluster_dir=config.cluster_dir, store=store)
-    replay_files = partial(_serve_replay_file, cluster_dir=config.cluster_dir)
+    replay_files = partial(_serve_replay_file, cluster_dir=config.cluster_dir, owner_of=owner_of)
     return [
         web.post(PATH, blocks_handler(blocks, on_sent)),
-        web.get("/logs/{job}/{stage}/{partition}/{attempt}", logs),
-        web.get("/jobs/{job}/{name}", replay_files),
+        web.get("/logs/{job}/{stage}/{partition}/{attempt}", open_to(AccessRole.VIEW, logs)),
+        web.get("/jobs/{job}/{name}", open_to(AccessRole.SUBMIT, replay_files)),
         *finished_routes(finished, config.settings.resume),
     ]
 
@@ -80,7 +90,7 @@ def _read_log(
     return found, "worker"
 
 
-async def _serve_replay_file(request: web.Request, cluster_dir: str) -> web.StreamResponse:
+async def _serve_replay_file(request: web.Request, cluster_dir: str, owner_of: OwnerOf) -> web.StreamResponse:
     name = request.match_info["name"]
     try:
         job = parse_job_id(request.match_info["job"])
@@ -88,4 +98,6 @@ async def _serve_replay_file(request: web.Request, cluster_dir: str) -> web.Stre
         return web.Response(status=400, text=f"{error}\n")
     if not is_replay_file(name):
         return web.Response(status=404)
+    if GRANT in request and await owner_of(job) != request[GRANT].user:  # A plan has the job's secrets.
+        return web.Response(status=403)
     return web.FileResponse(replay_file(cluster_dir, job, name))

@@ -3,17 +3,24 @@
 The agent accepts no RPC requests on its port. Instructions arrive on its outgoing connections to the masters.
 """
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.engine.runtime import ipc
+from jobrunner.protocol.client import GetJob
+from jobrunner.protocol.locks import KeyPage, ReadKeys
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.rpc.connection import RejectingHandler
 from jobrunner.protocol.rpc.server import RpcServer
+from jobrunner.protocol.rpc.tokens import generation_key
+from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapResult, OutputResult
+from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.ids import JobId
 from jobrunner.support.spec.notes import add_counts
 from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.directory import AgentConfig
@@ -55,9 +62,23 @@ class WorkerParts(msgspec.Struct, frozen=True):
     server: RpcServer
     totals: WorkerTotals
 
+    async def token_generation(self, user: str) -> int:
+        """Ask the masters for the generation of a user's tokens. Raises Unavailable."""
+        request = ReadKeys(generation_key(user), exact=True)
+        keys = await self.masters.call(request, deadline_s=self.config.settings.probe_timeout_s)
+        assert isinstance(keys, KeyPage)
+        return keys.items[0].modified if keys.items else 0
+
 
 def make_server(
-    config: AgentConfig, totals: WorkerTotals, store: LogArchive, *, identity: str, blocks: Path, finished: str
+    config: AgentConfig,
+    totals: WorkerTotals,
+    store: LogArchive,
+    *,
+    identity: str,
+    blocks: Path,
+    finished: str,
+    masters: Callable[[], MasterClient],
 ) -> RpcServer:
     """Create the agent's server without starting it."""
     server = RpcServer(
@@ -71,10 +92,18 @@ def make_server(
         host_names=[config.host, config.advertised_host or config.host],
     )
 
+    async def owner_of(job: JobId) -> str:
+        try:
+            status = await masters().call(GetJob(job), deadline_s=config.settings.probe_timeout_s)
+        except JobrunnerError:
+            return ""
+        assert isinstance(status, JobStatus)
+        return status.user
+
     def load_routes() -> list["web.RouteDef"]:
         from jobrunner.worker.daemon.http_server import worker_routes
 
-        return worker_routes(config, store, blocks=blocks, finished=finished, on_sent=totals.serve)
+        return worker_routes(config, store, blocks=blocks, finished=finished, on_sent=totals.serve, owner_of=owner_of)
 
     server.load_routes = load_routes
     return server

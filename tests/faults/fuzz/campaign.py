@@ -24,7 +24,7 @@ import msgspec
 from prometheus_client import generate_latest
 
 from jobrunner.cli.output import formatting
-from jobrunner.cluster.web.access.authorization import Caller, WebRole
+from jobrunner.cluster.web.access.authorization import Caller
 from jobrunner.cluster.web.api import rest
 from jobrunner.cluster.web.api.routes import StreamResult, TextResponse
 from jobrunner.cluster.web.monitoring import master_metrics
@@ -49,6 +49,7 @@ from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt
 from jobrunner.protocol import client, locks, worker
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.messages import AnyMessage
+from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.values import (
     Capacity,
     DenialKind,
@@ -303,7 +304,7 @@ class Campaign:
             return
         source = SimpleNamespace(call=self.master.requests.handle, settings=SETTINGS, cluster_id="c")
         with contextlib.suppress(*() if known else (JobrunnerError,)):
-            answer = await route.handler(source, parameters, Caller(WebRole.OPERATE))
+            answer = await route.handler(source, parameters, Caller(AccessRole.OPERATE))
             if isinstance(answer, TextResponse):
                 assert isinstance(answer.body, bytes) or [chunk async for chunk in answer.body]
             elif not isinstance(answer, StreamResult):

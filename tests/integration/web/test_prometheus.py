@@ -15,7 +15,7 @@ import pytest
 
 from jobrunner import Job, Sum
 from jobrunner.cluster.directory import free_ports
-from jobrunner.cluster.web.access.authorization import Grant, GrantKind, Signer, WebRole
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 
@@ -34,7 +34,7 @@ class Server:
 
     def __init__(self, cluster: LocalCluster, directory: Path) -> None:
         token = directory / "token"
-        grant = Grant(GrantKind.TOKEN, WebRole.VIEW, "prometheus", 0, int(time.time()) + 3600)
+        grant = Grant(GrantKind.TOKEN, AccessRole.VIEW, "prometheus", 0, int(time.time()) + 3600)
         token.write_text(Signer(cluster.cluster.token).sign(grant))
         authorization = f"authorization: {{credentials_file: {token}}}"
         url = f"http://{cluster.masters[1].address}/api/v1/targets"

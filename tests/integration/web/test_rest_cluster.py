@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from jobrunner import AsyncClient
-from jobrunner.cluster.web.access.authorization import Grant, GrantKind, Signer, WebRole
 from jobrunner.cluster.web.api.openapi import document
 from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.cluster.web.servers.local_server import ClientBackend
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer
 from tests.integration.web.web_cluster import WebCluster
 from tests.support.fakes.cli import invoke
 
@@ -87,8 +87,8 @@ def described(cluster: WebCluster, file: Path) -> Path:
     return file
 
 
-@pytest.mark.parametrize(("role", "phase"), [(WebRole.VIEW, "fuzzing"), (WebRole.OPERATE, "coverage")])
-def test_responses_match_openapi_document(cluster: WebCluster, role: WebRole, phase: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("role", "phase"), [(AccessRole.VIEW, "fuzzing"), (AccessRole.OPERATE, "coverage")])
+def test_responses_match_openapi_document(cluster: WebCluster, role: AccessRole, phase: str, tmp_path: Path) -> None:
     """Clients are generated from the document, so thousands of generated requests check its accuracy.
 
     Requests made with the view role must change nothing.
@@ -105,7 +105,7 @@ def test_responses_match_openapi_document(cluster: WebCluster, role: WebRole, ph
     result = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, check=False)
     print(result.stdout[-1500:])
     assert result.returncode == 0, result.stdout[-8000:] + result.stderr[-2000:]
-    if role is WebRole.VIEW:
+    if role is AccessRole.VIEW:
         assert cluster.ask(f"jobs/{cluster.jobs['running']}")[1]["state"] == "running"
         assert {worker["state"] for worker in cluster.ask("cluster")[1]["workers"]} in ({"live"}, {"suspect"})
         assert cluster.ask("locks?prefix=warehouse")[1]["locks"]

@@ -10,18 +10,18 @@ from typing import Any
 
 import pytest
 
-from jobrunner.cluster.web.access.authorization import Grant, GrantKind, Signer, WebRole, generation_key
 from jobrunner.cluster.web.api.rest import TABLE
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, generation_key
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.integration.web.web_cluster import WebCluster
 
 
-def token(cluster: WebCluster, role: WebRole, user: str = "ann") -> str:
+def token(cluster: WebCluster, role: AccessRole, user: str = "ann") -> str:
     return Signer(cluster.described.token).sign(Grant(GrantKind.TOKEN, role, user, 0, int(time.time()) + 600))
 
 
-@pytest.mark.parametrize("role", [WebRole.VIEW, WebRole.SUBMIT])
-def test_roles_are_enforced_on_every_master(cluster: WebCluster, role: WebRole) -> None:
+@pytest.mark.parametrize("role", [AccessRole.VIEW, AccessRole.SUBMIT])
+def test_roles_are_enforced_on_every_master(cluster: WebCluster, role: AccessRole) -> None:
     for route in TABLE.routes:
         path = re.sub(r"\{(\w+)\}", "0", route.path.replace("{job}", cluster.run())).lstrip("/")
         if path == "events":  # The stream never ends.
@@ -34,15 +34,15 @@ def test_roles_are_enforced_on_every_master(cluster: WebCluster, role: WebRole) 
 def test_submitter_can_kill_only_own_jobs(cluster: WebCluster) -> None:
     job = cluster.run()
     owner = cluster.ask(f"jobs/{job}")[1]["user"]
-    status, problem, _ = cluster.ask(f"jobs/{job}/kill", {}, token=token(cluster, WebRole.SUBMIT))
+    status, problem, _ = cluster.ask(f"jobs/{job}/kill", {}, token=token(cluster, AccessRole.SUBMIT))
     assert status == 403 and f"belongs to {owner}" in problem["detail"]
     assert cluster.ask(f"jobs/{job}")[1]["state"] == "running"
-    status, killed, _ = cluster.ask(f"jobs/{job}/kill", {}, master=1, token=token(cluster, WebRole.SUBMIT, owner))
+    status, killed, _ = cluster.ask(f"jobs/{job}/kill", {}, master=1, token=token(cluster, AccessRole.SUBMIT, owner))
     assert (status, killed["state"]) == (200, "killed")
 
 
-@pytest.mark.parametrize("role", [WebRole.SUBMIT, WebRole.OPERATE])
-def test_personal_token_cannot_submit_for_another_user(cluster: WebCluster, role: WebRole) -> None:
+@pytest.mark.parametrize("role", [AccessRole.SUBMIT, AccessRole.OPERATE])
+def test_personal_token_cannot_submit_for_another_user(cluster: WebCluster, role: AccessRole) -> None:
     """Otherwise a user could gain extra shares by using a new name for each job."""
     body = {"id": str(uuid.uuid4()), "target": "known_jobs:nothing", "output": "/nowhere", "user": "bob"}
     status, problem, _ = cluster.ask("jobs", body, token=token(cluster, role))
@@ -56,7 +56,7 @@ def test_secrets_reach_neither_a_command_line_nor_a_viewer(cluster: WebCluster) 
             "input": [str(source)], "output": str(cluster.directory / "revealing-out")}  # fmt: skip
     job = cluster.ask("jobs", body)[1]["id"]
     cluster.cluster.client.job(job).ended(60)
-    viewer = token(cluster, WebRole.VIEW)
+    viewer = token(cluster, AccessRole.VIEW)
     error = cluster.ask(f"jobs/{job}?fresh=true", token=viewer)[1]["error"]
     assert "*** \\x1b[7m at https://store/a?sig=***" in error["message"]
     [attempt] = [one for one in cluster.cluster.client.job(job).attempts(failed_only=True) if one.traceback]
@@ -69,7 +69,7 @@ def test_secrets_reach_neither_a_command_line_nor_a_viewer(cluster: WebCluster) 
 @pytest.mark.parametrize("kind", list(GrantKind))
 def test_event_stream_ends_when_its_token_or_cookie_is_revoked(cluster: WebCluster, kind: GrantKind) -> None:
     user = f"leaver-{kind}"
-    signed = Signer(cluster.described.token).sign(Grant(kind, WebRole.VIEW, user, 0, int(time.time()) + 600))
+    signed = Signer(cluster.described.token).sign(Grant(kind, AccessRole.VIEW, user, 0, int(time.time()) + 600))
     headers = {"Authorization": f"Bearer {signed}"}
     if kind is GrantKind.COOKIE:
         headers = {"Cookie": f"jobrunner-{cluster.described.cluster_id[:8]}={signed}"}
@@ -82,7 +82,7 @@ def test_event_stream_ends_when_its_token_or_cookie_is_revoked(cluster: WebClust
 
 
 def signed(cluster: LocalCluster, kind: GrantKind, user: str) -> str:
-    return Signer(cluster.cluster.token).sign(Grant(kind, WebRole.VIEW, user, 0, int(time.time()) + 3600))
+    return Signer(cluster.cluster.token).sign(Grant(kind, AccessRole.VIEW, user, 0, int(time.time()) + 3600))
 
 
 def test_master_without_leader_refuses_personal_credentials() -> None:

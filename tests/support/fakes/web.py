@@ -3,9 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
-from jobrunner.cluster.web.access.authorization import Authorizer, Grant, GrantKind, Signer, WebRole
+from jobrunner.cluster.web.access.authorization import Authorizer
 from jobrunner.cluster.web.api.source import LogChunk
 from jobrunner.protocol.client import AttemptInfo
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer
 from jobrunner.support.settings.structs import Settings
 from tests.support.fakes.cli import FakeMasters
 
@@ -46,7 +47,7 @@ def make_authorizer(generations: Mapping[str, int] = {}, wall: float = NOW) -> A
 
 
 def token(kind: GrantKind = GrantKind.TOKEN, secret: str = SECRET, **changes: Any) -> str:
-    given = {"role": WebRole.VIEW, "user": "grafana", "generation": 0, "expires_s": int(NOW) + 1}
+    given = {"role": AccessRole.VIEW, "user": "grafana", "generation": 0, "expires_s": int(NOW) + 1}
     return Signer(secret).sign(Grant(kind, **(given | changes)))
 
 

@@ -10,97 +10,18 @@ method or path, so a new route cannot omit one.
 """
 
 import hmac
-import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from datetime import UTC, datetime
-from enum import IntEnum, StrEnum
 from urllib.parse import urlsplit
 
 import msgspec
 from aiohttp import web
 
 from jobrunner.protocol.rpc.address import ip_of, split_address
-from jobrunner.support.errors import Denied, SpecError
-
-# An access token or a cookie:
-#
-#     jr_view_grafana_0_6947c1d0_5b1f…        kind, role, user, generation, expiry (Unix time), signature
-#
-# The signing key is derived from the cluster token, so any process can verify a token without keeping a list.
-# `jobrunner token revoke` writes a per-user key in the key-value store. That key's revision is the user's
-# generation, and tokens from any other generation are rejected.
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer
+from jobrunner.support.errors import Denied
 
 COOKIE_S = 12 * 3600
-_SIGNATURE_CHARS = 32
-_USER = re.compile(r"[A-Za-z0-9._@-]{1,64}")
-
-
-class WebRole(IntEnum):
-    """A caller's permission level. Each role includes the lower ones."""
-
-    NONE = 0  # Static files and health probes only.
-    VIEW = 1
-    SUBMIT = 2  # Submit jobs and kill own jobs.
-    OPERATE = 3
-
-
-class GrantKind(StrEnum):
-    TOKEN = "jr"
-    COOKIE = "jc"
-
-
-class Grant(msgspec.Struct, frozen=True):
-    """The claims in a signed token or cookie."""
-
-    kind: GrantKind
-    role: WebRole
-    user: str
-    generation: int
-    expires_s: int  # Unix time.
-
-
-class Signer:
-    """Signing and verification of grants."""
-
-    def __init__(self, cluster_token: str) -> None:
-        self._key = hmac.digest(cluster_token.encode(), b"jobrunner access", "sha256")
-
-    def sign(self, grant: Grant) -> str:
-        text = f"{grant.kind}_{grant.role.name.lower()}_{grant.user}_{grant.generation:x}_{grant.expires_s:x}"
-        return f"{text}_{self._signature(text)}"
-
-    def read(self, kind: GrantKind, text: str, now_s: float) -> Grant:
-        """Verify `text` and return its grant. Raises Denied if it is expired or not signed by this cluster."""
-        body, _, signature = text.rpartition("_")
-        given = signature.encode(errors="surrogateescape")
-        if not hmac.compare_digest(given, self._signature(body).encode()) or not body.startswith(f"{kind}_"):
-            raise Denied("invalid token for this cluster")
-        start, generation, expires = body.rsplit("_", 2)
-        _, role, user = start.split("_", 2)
-        grant = Grant(
-            kind=kind, role=WebRole[role.upper()], user=user, generation=int(generation, 16), expires_s=int(expires, 16)
-        )
-        if grant.expires_s <= now_s:
-            raise Denied(f"token expired on {datetime.fromtimestamp(grant.expires_s, UTC):%Y-%m-%d %H:%M} UTC")
-        return grant
-
-    def _signature(self, text: str) -> str:
-        return hmac.digest(self._key, text.encode(errors="surrogateescape"), "sha256").hex()[:_SIGNATURE_CHARS]
-
-
-def check_user(name: str) -> str:
-    """Validate and return a token's user name. Raises SpecError if it is invalid."""
-    if not _USER.fullmatch(name):
-        raise SpecError(f"name: found {name!r}, allowed: up to 64 letters, digits, and any of . _ @ -")
-    return name
-
-
-def generation_key(user: str) -> str:
-    """Return the key whose revision is the user's generation. The generation is 0 if the key is absent."""
-    return f"jobrunner/tokens-revoked/{user}"
-
-
 READS = ("GET", "HEAD")
 JSON = "application/json"
 _OWN_SITES = ("same-origin", "none")  # "none": the user typed the URL or opened a bookmark.
@@ -110,11 +31,11 @@ _BEARER = "Bearer "
 class Caller(msgspec.Struct, frozen=True):
     """A request's identity. `user` is the name in the caller's token, or "" for the cluster token."""
 
-    role: WebRole
+    role: AccessRole
     user: str = ""
 
 
-ANONYMOUS = Caller(WebRole.NONE)
+ANONYMOUS = Caller(AccessRole.NONE)
 
 
 class Authorizer:
@@ -177,12 +98,11 @@ class Authorizer:
     async def caller_of_token(self, token: str) -> Caller:
         """Return the caller identified by the cluster token or an access token. Raises Denied."""
         if hmac.compare_digest(token.encode(errors="surrogateescape"), self._cluster_token):
-            return Caller(WebRole.OPERATE)
+            return Caller(AccessRole.OPERATE)
         return await self._caller_of(self.signer.read(GrantKind.TOKEN, token, self.wall()))
 
     async def _caller_of(self, grant: Grant) -> Caller:
-        if await self.generation(grant.user) != grant.generation:
-            raise Denied(f"the tokens of {grant.user} were revoked")
+        grant.check_generation(await self.generation(grant.user))
         return Caller(grant.role, grant.user)
 
     def _is_own(self, origin: str, host: str) -> bool:

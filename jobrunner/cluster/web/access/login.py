@@ -18,17 +18,8 @@ from typing import Annotated, TypeVar
 import msgspec
 from aiohttp import web
 
-from jobrunner.cluster.web.access.authorization import (
-    ANONYMOUS,
-    COOKIE_S,
-    Authorizer,
-    Caller,
-    Grant,
-    GrantKind,
-    WebRole,
-    check_user,
-    is_secure,
-)
+from jobrunner.cluster.web.access.authorization import ANONYMOUS, COOKIE_S, Authorizer, Caller, is_secure
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, check_user
 from jobrunner.support.errors import Denied, SpecError
 
 LOGIN = "/login"
@@ -81,13 +72,13 @@ class Login:
 
     async def handle_tickets(self, request: web.Request, caller: Caller) -> web.Response:
         """Handle POST /tickets. Raises Denied or SpecError."""
-        if caller != Caller(WebRole.OPERATE):  # Anyone else could impersonate a user or outlive their token.
+        if caller != Caller(AccessRole.OPERATE):  # Anyone else could impersonate a user or outlive their token.
             raise Denied("tickets require the cluster token")
         params = await _read(request, TicketBody)
-        roles = [role.name.lower() for role in WebRole if role is not WebRole.NONE]
+        roles = [role.name.lower() for role in AccessRole if role is not AccessRole.NONE]
         if params.role not in roles:
             raise SpecError(f"role: found {params.role}, allowed: {', '.join(roles)}")
-        wanted = Caller(WebRole[params.role.upper()], check_user(params.user))
+        wanted = Caller(AccessRole[params.role.upper()], check_user(params.user))
         return _json(TicketView(self.make_ticket(wanted, params.seconds)))
 
     async def handle_login(self, request: web.Request) -> web.Response:

@@ -6,7 +6,7 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
-from jobrunner.cluster.web.access.authorization import Caller, WebRole
+from jobrunner.cluster.web.access.authorization import Caller
 from jobrunner.cluster.web.api.events import STREAMS
 from jobrunner.cluster.web.api.openapi import document
 from jobrunner.cluster.web.api.routes import NoParameters, Parameters, Route, RouteTable, StreamResult, TextResponse
@@ -32,7 +32,8 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.cluster import DrainStatus, DrainWorker
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList
 from jobrunner.protocol.messages import Ack
-from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.protocol.rpc.tls import client_certificates
+from jobrunner.protocol.rpc.tokens import AccessRole, check_owner
 from jobrunner.protocol.status import (
     ClusterHistory,
     ClusterInfo,
@@ -66,7 +67,7 @@ async def get_targets(source: ApiBackend, params: NoParameters, caller: Caller) 
     """
     info = await whole_cluster(source.call, stale=True)
     common = {"cluster": info.cluster_id[:8]}
-    if certificates_of(source.settings.cluster):
+    if client_certificates(source.settings.cluster):
         common["__scheme__"] = "https"
     groups = [TargetGroup([one.address], {**common, "master": str(one.id)}) for one in info.masters]
     groups += [
@@ -159,14 +160,6 @@ async def get_job(source: ApiBackend, params: JobPath, caller: Caller) -> JobSta
     return await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
 
 
-def check_owner(caller: Caller, owner: str) -> None:
-    """Raise Denied unless the caller may modify a job belonging to `owner`."""
-    if caller.role < WebRole.OPERATE and caller.user != owner:
-        raise Denied(
-            f"this job belongs to {owner or 'nobody'}: found user {caller.user}, needed: its user or an operator"
-        )
-
-
 class KillBody(Parameters, frozen=True):
     job: JobText
     reason: Reason = ""
@@ -178,7 +171,7 @@ async def kill_job(source: ApiBackend, params: KillBody, caller: Caller) -> JobS
     A finished job is left unchanged. Callers with the submit role can kill only their own jobs.
     """
     id = parse_job_id(params.job)
-    check_owner(caller, (await call_masters(source, GetJob(id), JobStatus)).user)
+    check_owner(caller.role, caller.user, owner=(await call_masters(source, GetJob(id), JobStatus)).user)
     reason = f"killed by {caller.user or 'an operator'}"
     if params.reason:
         reason += f": {params.reason}"
@@ -199,7 +192,7 @@ async def set_priority(source: ApiBackend, params: PriorityBody, caller: Caller)
     Callers with the submit role can change only their own jobs.
     """
     id = parse_job_id(params.job)
-    check_owner(caller, (await call_masters(source, GetJob(id), JobStatus)).user)
+    check_owner(caller.role, caller.user, owner=(await call_masters(source, GetJob(id), JobStatus)).user)
     return await call_masters(source, PrioritizeJob(id, params.priority), JobStatus)
 
 
@@ -454,8 +447,8 @@ async def get_openapi(source: ApiBackend, params: NoParameters, caller: Caller) 
 
 
 _TEXT = "text/plain"
-_SUBMIT = WebRole.SUBMIT
-_OPERATE = WebRole.OPERATE
+_SUBMIT = AccessRole.SUBMIT
+_OPERATE = AccessRole.OPERATE
 
 TABLE = RouteTable(
     (

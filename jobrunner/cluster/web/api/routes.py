@@ -10,8 +10,9 @@ from typing import Any, cast
 import msgspec
 from aiohttp import web
 
-from jobrunner.cluster.web.access.authorization import Caller, WebRole
+from jobrunner.cluster.web.access.authorization import Caller
 from jobrunner.cluster.web.api.source import ApiBackend
+from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.support.errors import SpecError
 
 API = "/api/v1"
@@ -52,7 +53,7 @@ class Route(msgspec.Struct, frozen=True):
     path: str
     handler: Handler
     media_type: str = ""  # Only for a handler that returns a TextResponse or a StreamResult.
-    role: WebRole = WebRole.VIEW
+    role: AccessRole = AccessRole.VIEW
     created: bool = False  # Creates a resource at PATH/ID: respond with 201 and `Location`.
     waits: bool = False  # Mostly waits on other processes, so it is exempt from the concurrency limit.
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 from aiohttp import web
 
-from jobrunner.cluster.web.access.authorization import AUTHORIZER, READS, Authorizer, Caller, WebRole
+from jobrunner.cluster.web.access.authorization import AUTHORIZER, READS, Authorizer, Caller
 from jobrunner.cluster.web.access.login import LOGIN, TICKETS, Login
 from jobrunner.cluster.web.static_files import StaticFile, read_static_files
 from jobrunner.protocol.host import ui_address
@@ -25,6 +25,7 @@ from jobrunner.protocol.rpc.address import join_address
 from jobrunner.protocol.rpc.http import http_logger
 from jobrunner.protocol.rpc.listener import Listener, ProtocolSniffer
 from jobrunner.protocol.rpc.server import bind
+from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.support.errors import Denied, JobrunnerError, Refused, SpecError, Unavailable, UnknownJob
 from jobrunner.support.settings.structs import WebSection
 
@@ -105,7 +106,7 @@ class HttpFrontEnd:
             caller = await authorizer.caller(request.headers, request.cookies)
         except Denied as error:
             return refuse(401, error)
-        if caller.role is WebRole.NONE:
+        if caller.role is AccessRole.NONE:
             return refuse(401, Denied("sign in, or send a token: see `jobrunner ui` and `jobrunner token create`"))
         request[AUTHORIZER] = authorizer
         for on_authenticated in self.on_authenticated:

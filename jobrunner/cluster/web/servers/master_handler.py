@@ -2,7 +2,7 @@
 
 from aiohttp import web
 
-from jobrunner.cluster.web.access.authorization import READS, Authorizer, Caller, WebRole, generation_key
+from jobrunner.cluster.web.access.authorization import READS, Authorizer, Caller
 from jobrunner.cluster.web.access.run_link import RUN_USER, run_ticket
 from jobrunner.cluster.web.api.app import App
 from jobrunner.cluster.web.api.source import LogChunk, read_log
@@ -13,11 +13,11 @@ from jobrunner.master.service.server import MasterParts
 from jobrunner.protocol.client import AttemptInfo, GetCluster
 from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.rpc.client import MasterClient
+from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.values import Message
 from jobrunner.support.errors import NotLeader, Unavailable
 
 _BEHIND_MAX = 10_000  # Maximum number of unapplied entries for a master to be ready.
-_STALE_S_MAX = 10.0
 
 
 class MasterBackend:
@@ -97,12 +97,12 @@ class MasterWebHandler:
                 roster.own_address,
                 *roster.other_addresses(),
             ],
-            generation=self._generation,
+            generation=parts.master.token_generation,
         )
         self._app = App(self._source)
         self._frontend = HttpFrontEnd(authorizer, self._handle, health=self._health)
         ticket = run_ticket(parts.config.cluster_token, parts.config.master_id)
-        self._frontend.login.accept_ticket(ticket, Caller(WebRole.VIEW, RUN_USER))
+        self._frontend.login.accept_ticket(ticket, Caller(AccessRole.VIEW, RUN_USER))
         self._frontend.on_authenticated.append(parts.server.mark_authenticated)
         self._ui_server = SharedUiServer(self._frontend, settings.web) if settings.web.listen else None
 
@@ -114,28 +114,13 @@ class MasterWebHandler:
             return await metrics_response(request, await master_metrics(self._parts, self._app.times))
         return await self._app.handle(request, caller)
 
-    async def _generation(self, user: str) -> int:
-        """Return the generation of a user's tokens from this master's local state. Raises Unavailable."""
-        is_personal = bool(user)  # A cookie from the cluster token has no user, and cannot be revoked.
-        if is_personal and self._is_stale():
-            raise Unavailable(
-                "this master is out of touch with a leader and may have missed a revocation, so it accepts no "
-                "personal token: ask another master, or use the cluster token"
-            )
-        keys = self._parts.master.state.service.keys
-        found = keys.read(generation_key(user), exact=True, after="", bytes_max=1024).items
-        return found[0].modified if found else 0
-
-    def _is_stale(self) -> bool:
-        return self._parts.driver.stale_s() >= _STALE_S_MAX
-
     def _health(self) -> list[HealthCheck]:
         status = self._parts.driver.status()
         is_voter = any(one.id == self._parts.config.member for one in status.members.voters)
         return [
             HealthCheck("event loop", ok=True, critical=True),  # Implied by handling this request.
             HealthCheck("disk", ok=not status.disk_hangs, critical=True),
-            HealthCheck("leader", ok=status.leader is not None and not self._is_stale()),
+            HealthCheck("leader", ok=status.leader is not None and not self._parts.master.is_stale()),
             HealthCheck("log", ok=status.behind <= _BEHIND_MAX),
             HealthCheck("shipped data", ok=not self._parts.master.has_backlog()),
             HealthCheck("voter", ok=is_voter),

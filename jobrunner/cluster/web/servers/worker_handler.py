@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from aiohttp import web
 from prometheus_client.core import Metric
 
-from jobrunner.cluster.web.access.authorization import READS, Authorizer, Caller, WebRole, generation_key
+from jobrunner.cluster.web.access.authorization import READS, Authorizer, Caller
 from jobrunner.cluster.web.api.submission import PATH, handle_submit
 from jobrunner.cluster.web.monitoring.metrics import METRICS, build_info, counter, gauge, metrics_response
 from jobrunner.cluster.web.servers.frontend import HealthCheck, HttpFrontEnd, refuse
-from jobrunner.protocol.locks import KeyPage, ReadKeys
+from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.worker import LossKind
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.worker.daemon.master_session import measure_load
@@ -76,7 +76,7 @@ class WorkerWebHandler:
     async def _handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         if request.path == METRICS and request.method in READS:
             return await metrics_response(request, await worker_metrics(self._parts))
-        if (request.method, request.path) == ("POST", PATH) and caller.role is WebRole.OPERATE and not caller.user:
+        if (request.method, request.path) == ("POST", PATH) and caller.role is AccessRole.OPERATE and not caller.user:
             if self._submitting.locked():
                 return web.Response(status=503, text="this worker is submitting another job")
             async with self._submitting:
@@ -100,13 +100,10 @@ class WorkerWebHandler:
         if time.monotonic() - fetched_at < _KNOWN_S:
             return known
         try:
-            request = ReadKeys(generation_key(user), exact=True)
-            keys = await self._parts.masters.call(request, deadline_s=self._parts.config.settings.probe_timeout_s)
+            known = await self._parts.token_generation(user)
         except JobrunnerError:
             return known
-        assert isinstance(keys, KeyPage)
         if len(self._generations) >= _KNOWN_MAX:
             self._generations.clear()
-        known = keys.items[0].modified if keys.items else 0
         self._generations[user] = time.monotonic(), known
         return known

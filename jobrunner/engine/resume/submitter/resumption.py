@@ -20,6 +20,7 @@ from msgspec.structs import asdict, replace
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.formats.registry import describe_format, load_format
+from jobrunner.data.storage.temporary import temporary_name
 from jobrunner.data.storage.urls import (
     canonical_url,
     is_local,
@@ -85,7 +86,8 @@ class KeptWork(msgspec.Struct, frozen=True):
 
 def scope_for(user: str, output: str, job_name: str) -> str:
     """Return the scope of a run. A result that is only printed or collected has a new directory each time."""
-    if output.startswith(os.path.join(os.path.realpath(tempfile.gettempdir()), _TEMPORARY_OUTPUT)):
+    local_prefix = os.path.join(os.path.realpath(tempfile.gettempdir()), _TEMPORARY_OUTPUT)
+    if output.startswith(local_prefix) or temporary_name(output):
         output = f"the result of {job_name} in {os.getcwd()!a}"
     return scope_of(user, output)
 

@@ -5,7 +5,8 @@ from collections.abc import Mapping
 
 import pytest
 
-from jobrunner.cluster.web.access.authorization import ANONYMOUS, Authorizer, Caller, GrantKind, WebRole, check_user
+from jobrunner.cluster.web.access.authorization import ANONYMOUS, Authorizer, Caller
+from jobrunner.protocol.rpc.tokens import AccessRole, GrantKind, check_user
 from jobrunner.support.errors import Denied, SpecError
 from tests.support.fakes.web import NOW, SECRET, bearer, make_authorizer, token
 
@@ -73,8 +74,8 @@ def test_mutating_requests_require_json(kind: str) -> None:
 
 def test_access_token_grants_its_role_and_cluster_token_grants_all() -> None:
     assert caller_of({}) == ANONYMOUS
-    assert caller_of(bearer(SECRET)) == Caller(WebRole.OPERATE)
-    for role in (WebRole.VIEW, WebRole.SUBMIT, WebRole.OPERATE):
+    assert caller_of(bearer(SECRET)) == Caller(AccessRole.OPERATE)
+    for role in (AccessRole.VIEW, AccessRole.SUBMIT, AccessRole.OPERATE):
         text = token(role=role, user="a_b.c@d-e")
         assert text.startswith(f"jr_{role.name.lower()}_a_b.c@d-e_0_")
         assert caller_of(bearer(text)) == Caller(role, "a_b.c@d-e")
@@ -103,8 +104,8 @@ def test_token_expires_and_can_be_revoked() -> None:
 def test_cookie_is_not_valid_as_token_and_stale_cookie_is_anonymous() -> None:
     """A stale cookie must lead to the sign-in page, not to an error that persists until cookies are cleared."""
     good, name = token(GrantKind.COOKIE), "jobrunner-251c504d"
-    assert caller_of({}, {name: good}).role == WebRole.VIEW
-    assert caller_of({}, {f"__Host-{name}": "old", name: good}).role == WebRole.VIEW
+    assert caller_of({}, {name: good}).role == AccessRole.VIEW
+    assert caller_of({}, {f"__Host-{name}": "old", name: good}).role == AccessRole.VIEW
     for cookies in ({name: token()}, {name: SECRET}, {"jobrunner-other": good}, {name: "x"}):
         assert caller_of({}, cookies) == ANONYMOUS
     assert caller_of({}, {name: good}, make_authorizer({"grafana": 2})) == ANONYMOUS

@@ -10,11 +10,12 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from jobrunner.cluster.web.access.authorization import COOKIE_S, Caller, GrantKind, WebRole
+from jobrunner.cluster.web.access.authorization import COOKIE_S, Caller
 from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.cluster.web.servers.frontend import HEADERS, HealthCheck, HttpFrontEnd, UiServer
 from jobrunner.cluster.web.static_files import read_static_files
 from jobrunner.protocol.host import ui_address
+from jobrunner.protocol.rpc.tokens import AccessRole, GrantKind
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import WebSection
 from tests.support.fakes.rpc import run
@@ -120,7 +121,7 @@ def test_only_cluster_token_can_create_tickets() -> None:
 
     async def main() -> None:
         async with visiting() as visitor:
-            own = bearer(token(role=WebRole.OPERATE, user="ann"))
+            own = bearer(token(role=AccessRole.OPERATE, user="ann"))
             assert (await visitor.ask("POST", "/tickets", {"role": "view", "user": "ann"}, **own))[0] == 403
             for role, status in (("none", 400), ("king", 400), ("submit", 200)):
                 answer = await visitor.ask("POST", "/tickets", {"role": role, "user": "ann"}, **bearer(SECRET))
@@ -144,7 +145,7 @@ def test_probes_name_failed_checks_and_only_critical_ones_affect_liveness() -> N
 
 def test_view_role_is_read_only() -> None:
     for route in TABLE.routes:
-        assert (route.role is WebRole.VIEW) == (route.method == "GET"), route.path
+        assert (route.role is AccessRole.VIEW) == (route.method == "GET"), route.path
 
 
 def test_web_listen_requires_tls_or_proxy(tmp_path: Path) -> None:

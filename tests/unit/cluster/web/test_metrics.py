@@ -10,7 +10,7 @@ import pytest
 from prometheus_client.openmetrics.exposition import generate_latest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
-from jobrunner.cluster.web.access.authorization import Caller, WebRole
+from jobrunner.cluster.web.access.authorization import Caller
 from jobrunner.cluster.web.api.rest import get_targets
 from jobrunner.cluster.web.api.routes import NoParameters
 from jobrunner.cluster.web.monitoring.master_metrics import master_metrics
@@ -18,6 +18,7 @@ from jobrunner.cluster.web.monitoring.metrics import _StaticCollector
 from jobrunner.consensus.core.interfaces import ConsensusStatus, ConsensusUsage, MemberList, RoleName
 from jobrunner.master.state.model import NAMES_MAX, EndedTotals
 from jobrunner.protocol.client import JobState
+from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, MasterInfo, WorkerInfo
 from jobrunner.support.errors import NotLeader
 from jobrunner.support.ids import Epoch, JobId, MemberId
@@ -134,7 +135,7 @@ def test_service_discovery_lists_all_masters_and_live_workers(tls: bool) -> None
     files = ("ca", "cert", "key") if tls else ("", "", "")
     cluster = ClusterSection(tls_ca=files[0], tls_cert=files[1], tls_key=files[2])
     source: Any = SimpleNamespace(call=call, settings=Settings(cluster=cluster))
-    answer = asyncio.run(get_targets(source, NoParameters(), Caller(WebRole.VIEW)))
+    answer = asyncio.run(get_targets(source, NoParameters(), Caller(AccessRole.VIEW)))
     assert isinstance(answer.body, bytes)
     found = json.loads(answer.body)
     common = {"cluster": "01234567"} | ({"__scheme__": "https"} if tls else {})

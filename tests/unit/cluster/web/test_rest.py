@@ -11,12 +11,13 @@ import pytest
 from aiohttp import StreamReader
 from aiohttp.test_utils import make_mocked_request
 
-from jobrunner.cluster.web.access.authorization import Caller, WebRole
+from jobrunner.cluster.web.access.authorization import Caller
 from jobrunner.cluster.web.api.app import BUSY_MAX, App
 from jobrunner.cluster.web.api.events import events_of
 from jobrunner.cluster.web.api.openapi import document
 from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.protocol.client import JobState, KillJob
+from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.status import Changes, ExternalLockStatus, JobChange
 from jobrunner.support.ids import JobId
 from tests.support.fakes.cli import JOB, FakeMasters, failed_attempt, status_of
@@ -30,7 +31,7 @@ def respond(
     source: FakeSource | None = None,
     *,
     method: str = "GET",
-    role: WebRole = WebRole.VIEW,
+    role: AccessRole = AccessRole.VIEW,
     user: str = "",
     body: bytes = b"",
 ) -> Any:
@@ -78,7 +79,7 @@ def test_errors_have_status_kind_and_detail() -> None:
         assert status == 400 and found in problem["detail"]
     assert ask("/api/v1/jobs", method="DELETE")[0] == 405
     assert ask("/api/v1/nothing")[0] == 404
-    assert ask("/api/v1/jobs", role=WebRole.NONE)[0] == 403
+    assert ask("/api/v1/jobs", role=AccessRole.NONE)[0] == 403
 
 
 def test_committed_openapi_document_matches_routes() -> None:
@@ -111,7 +112,7 @@ def test_submit_role_can_kill_only_own_jobs() -> None:
     path = f"/api/v1/jobs/{JOB}/kill"
     for user, status in (("ann", 200), ("bob", 403)):
         source = with_job()
-        assert ask(path, source, method="POST", role=WebRole.SUBMIT, user=user)[0] == status
+        assert ask(path, source, method="POST", role=AccessRole.SUBMIT, user=user)[0] == status
         assert (KillJob(JOB, f"killed by {user}") in source.masters.received) == (status == 200)
 
 
@@ -120,14 +121,14 @@ def test_kill_of_committing_job_is_rejected_only_if_lock_is_held() -> None:
     for lock, status in (("held", 409), ("waiting", 200)):
         job = msgspec.structs.replace(status_of(JobState.COMMITTING), lock=ExternalLockStatus("", "", lock, ""))
         source = FakeSource(FakeMasters(jobs={JOB: job}))
-        assert ask(f"/api/v1/jobs/{JOB}/kill", source, method="POST", role=WebRole.OPERATE)[0] == status
+        assert ask(f"/api/v1/jobs/{JOB}/kill", source, method="POST", role=AccessRole.OPERATE)[0] == status
 
 
 def test_body_is_validated_like_query() -> None:
     """A misnamed field would otherwise be silently ignored."""
     path = f"/api/v1/jobs/{JOB}/kill"
     for body, found in ((b"{", "body"), (b"[]", "body"), (b'{"why": "x"}', "why"), (b'{"job": "x"}', "job")):
-        status, problem = ask(path, with_job(), method="POST", role=WebRole.OPERATE, body=body)
+        status, problem = ask(path, with_job(), method="POST", role=AccessRole.OPERATE, body=body)
         assert status == 400 and found in problem["detail"], problem
 
 
@@ -155,7 +156,9 @@ def test_overload_asks_client_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
         app = App(source)
 
         def respond(path: str) -> "asyncio.Task[Any]":
-            return asyncio.create_task(app.handle(make_mocked_request("GET", f"/api/v1/{path}"), Caller(WebRole.VIEW)))
+            return asyncio.create_task(
+                app.handle(make_mocked_request("GET", f"/api/v1/{path}"), Caller(AccessRole.VIEW))
+            )
 
         waiting, served = [respond("cluster")], [respond("jobs") for _ in range(BUSY_MAX)]
         refused = await respond("jobs")

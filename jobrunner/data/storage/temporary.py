@@ -1,0 +1,59 @@
+"""The outputs below a cluster's `output.temporary_url`, through which clients collect results.
+
+    TEMPORARY_URL/jobrunner-result-CLUSTER-TIME-RANDOM/out
+
+Each has a parent of its own, which also holds its staging. Nothing with another name is ever deleted.
+"""
+
+import logging
+import re
+import secrets
+import shutil
+
+from jobrunner.data.storage.urls import is_local, shown_url
+
+logger = logging.getLogger(__name__)
+
+_OUTPUT = re.compile(r"/jobrunner-result-(?P<cluster>\w+)-(?P<time_ms>\d+)-[0-9a-f]{16}/out\Z")
+_CLUSTER_CHARS = 12
+
+
+def new_temporary_url(root: str, cluster_id: str, now_ms: int) -> str:
+    return f"{root.rstrip('/')}/jobrunner-result-{cluster_id[:_CLUSTER_CHARS]}-{now_ms}-{secrets.token_hex(8)}/out"
+
+
+def temporary_name(url: str) -> str:
+    """Return the part of a temporary output's URL that is the same on every host, or "" for another URL."""
+    match = _OUTPUT.search(url)
+    return match[0] if match else ""
+
+
+def list_temporary_urls(root: str, cluster_id: str, *, before_ms: int) -> list[str]:
+    """Return the cluster's temporary outputs that were named before a time. Raises OSError."""
+    from jobrunner.data.storage.listing import list_names
+
+    urls = []
+    for name in list_names(root):
+        url = f"{root.rstrip('/')}/{name}/out"
+        match = _OUTPUT.search(url)
+        if match and match["cluster"] == cluster_id[:_CLUSTER_CHARS] and int(match["time_ms"]) < before_ms:
+            urls.append(url)
+    return urls
+
+
+def delete_temporary(url: str) -> None:
+    """Delete a temporary output, if it exists. An error only leaves it to the workers' next sweep."""
+    from jobrunner.data.storage.capabilities import open_store
+
+    assert temporary_name(url), url
+    parent = url.removesuffix("/out")
+    try:
+        if is_local(url):
+            shutil.rmtree(parent)
+        else:
+            store, path = open_store(parent)
+            store.delete_many(store.list_files(path))
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        logger.info("cannot delete %s: %s", shown_url(parent), shown_url(str(error)))

@@ -1,0 +1,118 @@
+"""Personal tokens and cookies, which name a user and a role.
+
+    jr_view_grafana_0_6947c1d0_5b1f…        kind, role, user, generation, expiry (Unix time), signature
+
+The signing key is derived from the cluster token, so any process can verify a token without keeping a list.
+`jobrunner token revoke` writes a per-user key in the key-value store. That key's revision is the user's generation,
+and tokens from any other generation are rejected.
+"""
+
+import hmac
+import re
+from datetime import UTC, datetime
+from enum import IntEnum, StrEnum
+
+import msgspec
+
+from jobrunner.support.errors import Denied, SpecError
+
+_SIGNATURE_CHARS = 32
+_USER = re.compile(r"[A-Za-z0-9._@-]{1,64}")
+
+
+class AccessRole(IntEnum):
+    """A caller's permission level. Each role includes the lower ones."""
+
+    NONE = 0  # Static files and health probes only.
+    VIEW = 1
+    SUBMIT = 2  # Submit jobs and kill own jobs.
+    OPERATE = 3
+
+
+class GrantKind(StrEnum):
+    TOKEN = "jr"
+    COOKIE = "jc"
+
+
+class Grant(msgspec.Struct, frozen=True):
+    """The claims in a signed token or cookie."""
+
+    kind: GrantKind
+    role: AccessRole
+    user: str
+    generation: int
+    expires_s: int  # Unix time.
+
+    def check_expiry(self, now_s: float) -> None:
+        if self.expires_s <= now_s:
+            raise Denied(f"token expired on {datetime.fromtimestamp(self.expires_s, UTC):%Y-%m-%d %H:%M} UTC")
+
+    def check_generation(self, current: int) -> None:
+        if current != self.generation:
+            raise Denied(f"the tokens of {self.user} were revoked")
+
+    def require(self, role: AccessRole | None) -> None:
+        """Raise Denied unless this grant includes `role`. None stands for the cluster token."""
+        if role is None:
+            raise Denied(f"this needs the cluster token, not the personal token of {self.user}")
+        if self.role < role:
+            raise Denied(f"this needs the role {role.name.lower()}, but {self.user} has {self.role.name.lower()}")
+
+
+def claims_of(text: str) -> Grant | None:
+    """Return what a token claims, without verifying it, or None for other text such as the cluster token."""
+    try:
+        start, generation, expires, _ = text.rsplit("_", 3)
+        kind, role, user = start.split("_", 2)
+        return Grant(
+            kind=GrantKind(kind),
+            role=AccessRole[role.upper()],
+            user=user,
+            generation=int(generation, 16),
+            expires_s=int(expires, 16),
+        )
+    except (KeyError, ValueError):
+        return None
+
+
+class Signer:
+    """Signing and verification of grants."""
+
+    def __init__(self, cluster_token: str) -> None:
+        self._key = hmac.digest(cluster_token.encode(), b"jobrunner access", "sha256")
+
+    def sign(self, grant: Grant) -> str:
+        text = f"{grant.kind}_{grant.role.name.lower()}_{grant.user}_{grant.generation:x}_{grant.expires_s:x}"
+        return f"{text}_{self._signature(text)}"
+
+    def read(self, kind: GrantKind, text: str, now_s: float) -> Grant:
+        """Verify `text` and return its grant. Raises Denied if it is expired or not signed by this cluster."""
+        body, _, signature = text.rpartition("_")
+        given = signature.encode(errors="surrogateescape")
+        if not hmac.compare_digest(given, self._signature(body).encode()) or not body.startswith(f"{kind}_"):
+            raise Denied("invalid token for this cluster")
+        grant = claims_of(text)
+        assert grant is not None
+        grant.check_expiry(now_s)
+        return grant
+
+    def _signature(self, text: str) -> str:
+        return hmac.digest(self._key, text.encode(errors="surrogateescape"), "sha256").hex()[:_SIGNATURE_CHARS]
+
+
+def check_user(name: str) -> str:
+    """Validate and return a token's user name. Raises SpecError if it is invalid."""
+    if not _USER.fullmatch(name):
+        raise SpecError(f"name: found {name!r}, allowed: up to 64 letters, digits, and any of . _ @ -")
+    return name
+
+
+def check_owner(role: AccessRole, user: str, *, owner: str) -> None:
+    """Raise Denied unless a caller may modify a job that belongs to `owner`."""
+    if role < AccessRole.OPERATE and user != owner:
+        raise Denied(f"this job belongs to {owner or 'nobody'}: found user {user}, needed: its user or an operator")
+
+
+def generation_key(user: str) -> str:
+    """Return the key whose revision is the user's generation. The generation is 0 if the key is absent."""
+    return f"jobrunner/tokens-revoked/{user}"
