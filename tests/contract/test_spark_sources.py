@@ -73,3 +73,21 @@ def test_tables_that_spark_maintains(kind: str, tmp_path: Path) -> None:
     for name, problem in {"updated": "has changed", "restored": "was rolled back", "replaced": "replaced"}.items():
         with pytest.raises(jr.SpecError, match=f" {problem}"):
             load(name, "skip")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_spark_goes_on_with_a_table_that_jobrunner_has_compacted(kind: str, tmp_path: Path) -> None:
+    def run(*statements: str) -> None:
+        properties = PROPERTIES[kind].replace("'name'", "'none'")
+        constants = f"STATEMENTS, KIND, PROPERTIES, HOME = {({'t': statements}, kind, properties, str(tmp_path))!r}"
+        catalog = {"type": "jdbc", "uri": f"jdbc:sqlite:{tmp_path}/catalog.db", "warehouse": str(tmp_path)}
+        run_spark(TABLES_PYTHON, constants + PROGRAM, tmp_path, table_settings(catalog))
+
+    name, format, expiry = str(tmp_path / "t"), jr.Delta(), "vacuum {table}"
+    if kind == "iceberg":
+        name, format = "shop.t", jr.Iceberg(catalog={"name": "lake", "uri": f"sqlite:///{tmp_path}/catalog.db"})
+        expiry = "call lake.system.expire_snapshots('{table}', timestamp '2999-01-01 00:00:00')"
+    run(*CREATE, APPEND, INSERT, "delete from {table} where n in (1, 4)")
+    assert jr.compact(name, format).files_added == 1
+    run(expiry, "delete from {table} where n = 3", "insert into {table} select sum(n), 'wed' from {table}")
+    assert sorted(row["n"] for row in jr.open_output(name, format=format)) == [2, 5, 6, 13]
