@@ -83,11 +83,11 @@ def test_spark_goes_on_with_a_table_that_jobrunner_has_compacted(kind: str, tmp_
         catalog = {"type": "jdbc", "uri": f"jdbc:sqlite:{tmp_path}/catalog.db", "warehouse": str(tmp_path)}
         run_spark(TABLES_PYTHON, constants + PROGRAM, tmp_path, table_settings(catalog))
 
-    name, format, expiry = str(tmp_path / "t"), jr.Delta(), "vacuum {table}"
+    name, format, upkeep = str(tmp_path / "t"), jr.Delta(), "describe history {table}"
     if kind == "iceberg":
         name, format = "shop.t", jr.Iceberg(catalog={"name": "lake", "uri": f"sqlite:///{tmp_path}/catalog.db"})
-        expiry = "call lake.system.expire_snapshots('{table}', timestamp '2999-01-01 00:00:00')"
+        upkeep = "call lake.system.expire_snapshots('{table}', timestamp '2999-01-01 00:00:00')"
     run(*CREATE, APPEND, INSERT, "delete from {table} where n in (1, 4)")
     assert jr.compact(name, format).files_added == 1
-    run(expiry, "delete from {table} where n = 3", "insert into {table} select sum(n), 'wed' from {table}")
+    run(upkeep, "delete from {table} where n = 3", "insert into {table} select sum(n), 'wed' from {table}")
     assert sorted(row["n"] for row in jr.open_output(name, format=format)) == [2, 5, 6, 13]
