@@ -16,6 +16,7 @@ from pyiceberg.types import LongType
 import jobrunner as jr
 from jobrunner.cli.commands import outputs
 from jobrunner.commit.lakehouse import compaction
+from jobrunner.commit.lakehouse.loaded_files import read_loaded_files
 from jobrunner.data.formats.lakehouse import formats
 from jobrunner.data.formats.lakehouse.formats import load_snapshot
 from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, TableChange, TableSnapshot
@@ -250,6 +251,7 @@ def test_compaction_and_expiry_forget_nothing(lake: Lake, tmp_path: Path) -> Non
     for n in (1, 2):
         (tmp_path / f"{n}.json").write_text(f'{{"n": {n}}}\n{{"n": 0}}\n')
         load(f"night-{n}")
+    assert len(read_loaded_files(lake.format().address(lake.name), latest(lake)).blocks) == 1
     assert compact(lake) == (2, 1, 0)
     latest(lake).commit(JobMark("j-fenced", JobOutcome.ABORTED, uuid.uuid4()), TableChange("append", []))
     expire(lake)

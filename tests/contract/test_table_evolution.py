@@ -213,9 +213,9 @@ def test_iceberg_column_added_during_the_commit_is_noticed(tmp_path: Path, monke
     lake = Lake("iceberg", tmp_path)
     lake.write(OLD)
     job = lake.submit(schema_mode="merge").run([{"x": 4}])
-    set_schema = iceberg_catalog._set_schema
+    set_schema = iceberg_catalog._schema_updates
     monkeypatch.setattr(
-        iceberg_catalog, "_set_schema", lambda *given: (add_column(lake, "other", "long"), set_schema(*given))
+        iceberg_catalog, "_schema_updates", lambda *given: (add_column(lake, "other", "long"), set_schema(*given))[1]
     )
     with pytest.raises(CommitRefused, match="field id of the new column 'x'"):
         job.publish()

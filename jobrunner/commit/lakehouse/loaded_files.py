@@ -105,11 +105,12 @@ def encode_files(files: Iterable[InputFile], *, base: int | None, links: Mapping
     for file in files:
         written = tuple(sorted(links.get(file.url, ())))
         versions[file_key(file.url)] = FileVersion(file.bytes, file.mtime_ns, file.etag, written)
-    entries = iter(versions.items())
-    blocks = []
+    return NewFiles(blocks=tuple(_encode_blocks(iter(versions.items()))), count=len(versions), base=base)
+
+
+def _encode_blocks(entries: Iterator[tuple[str, FileVersion]]) -> Iterator[bytes]:
     while block := dict(islice(entries, _BLOCK_FILES)):
-        blocks.append(zlib.compress(msgspec.msgpack.encode(block), 1))
-    return NewFiles(blocks=tuple(blocks), count=len(versions), base=base)
+        yield zlib.compress(msgspec.msgpack.encode(block), 1)
 
 
 def _decode_blocks(blocks: Iterable[bytes]) -> Iterator[Mapping[str, FileVersion]]:
@@ -215,6 +216,8 @@ def write_segment(
             absorbed = record.read_segment(older.pop().number)
             blocks = absorbed.blocks + blocks
             files += absorbed.files
+    if files <= _BLOCK_FILES:  # One block for each small load would be slow to read.
+        blocks = list(_encode_blocks(entry for block in _decode_blocks(blocks) for entry in block.items()))
     number = generation << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS)
     data = msgspec.msgpack.encode(_Segment(number=number, files=files, blocks=blocks, older=older, tables=tables))
     open_directory(location).put(f"{LOADED}/{record_id}/{number}", hashlib.sha256(data).digest() + data)

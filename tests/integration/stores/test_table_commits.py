@@ -240,7 +240,6 @@ def test_zombie_is_refused_after_rollback(lake: Lake) -> None:
 
 @pytest.mark.parametrize("lake", ["iceberg-disk"], indirect=True)
 def test_pyiceberg_does_not_repeat_a_stale_commit(lake: Lake) -> None:
-    """This relies on a detail of pyiceberg: it retries only the snapshots that it has written itself."""
     lake.write(OLD)
     table = iceberg_catalog.IcebergCatalog(lake.format().address(lake.name))
     first = table.load()

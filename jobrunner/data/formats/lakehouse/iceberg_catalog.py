@@ -30,23 +30,14 @@ from pyiceberg.io import pyarrow as arrow_io
 from pyiceberg.partitioning import PartitionField as IcebergPartitionField
 from pyiceberg.partitioning import PartitionSpec
 from pyiceberg.schema import Schema
+from pyiceberg.table import CommitTableResponse, TableProperties, update
 from pyiceberg.table import Table as IcebergTable
-from pyiceberg.table import TableProperties, Transaction
 from pyiceberg.table.delete_file_index import DeleteFileIndex
 from pyiceberg.table.metadata import TableMetadata, new_table_metadata
 from pyiceberg.table.name_mapping import update_mapping
 from pyiceberg.table.refs import MAIN_BRANCH, SnapshotRefType
 from pyiceberg.table.snapshots import Operation
 from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
-from pyiceberg.table.update import (
-    AddSchemaUpdate,
-    AddSnapshotUpdate,
-    AssertCurrentSchemaId,
-    AssertLastAssignedFieldId,
-    AssertRefSnapshotId,
-    SetCurrentSchemaUpdate,
-    SetSnapshotRefUpdate,
-)
 from pyiceberg.table.update.schema import TABLE_ROOT_ID
 from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
 from pyiceberg.typedef import Record
@@ -252,29 +243,28 @@ class IcebergCatalog(LakehouseTable):
         transaction = self._read(
             lambda: self._catalog.create_table_transaction(name, schema, _location_of(location), spec)
         )
-        created = _arrow_schema(transaction.table_metadata.schema())
+        created = with_only_ids(transaction.table_metadata.schema().as_arrow())
         if reason := mismatch(list(layout.schema), list(created)):
             raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")
         transaction.set_properties({_DROPS_METADATA: "true"} | transaction.table_metadata.properties)
-        return self.commit(transaction, mark, change, removed={})
+        version, updates = _snapshot_updates(transaction.table_metadata, mark, change, removed={})
+        self._write(transaction._apply(updates).commit_transaction)
+        return version
 
-    def commit(self, transaction: Transaction, mark: JobMark, change: TableChange, *, removed: ListedFiles) -> int:
-        """Commit one snapshot and the mark. pyiceberg does not retry, because it has not written the snapshot."""
-        metadata = transaction.table_metadata
-        operation = Operation.APPEND
-        if removed:
-            operation = Operation.OVERWRITE if change.changes_rows else Operation.REPLACE
-        summary = {_JOB: mark.job, _OUTCOME: mark.outcome.value, _TRANSACTION: str(mark.transaction)}
-        added = list(_data_files(metadata, change.added))
-        new = IcebergSnapshotWriter(metadata, mark.transaction, added=added, removed=removed).write(operation, summary)
-        head = SetSnapshotRefUpdate(snapshot_id=new.snapshot_id, ref_name=MAIN_BRANCH, type=SnapshotRefType.BRANCH)  # type: ignore[call-arg]
-        parent = AssertRefSnapshotId(snapshot_id=new.parent_snapshot_id, ref=MAIN_BRANCH)  # type: ignore[call-arg]
-        transaction._apply((AddSnapshotUpdate(snapshot=new), head), (parent,))
-        versions = {VERSION_PREFIX + name: str(version) for name, version in change.versions.items()}
-        transaction.set_properties({_MARK + mark.job: mark.outcome.value, **versions})
-        table = self._write(transaction.commit_transaction)
-        _drop_old_metadata(metadata, table)
-        return new.snapshot_id
+    def commit(self, table: IcebergTable, mark: JobMark, change: TableChange, *, removed: ListedFiles) -> int:
+        """Send one request. A `Transaction` would retry, and copy all of the metadata at every step."""
+        metadata = table.metadata
+        updates: tuple[update.TableUpdate, ...] = ()
+        requirements: tuple[update.TableRequirement, ...] = ()
+        if change.new_layout is not None:
+            updates, requirements = _schema_updates(metadata, change.new_layout.schema)
+            metadata = update.update_table_metadata(metadata, updates)
+        parent = update.AssertRefSnapshotId(snapshot_id=metadata.current_snapshot_id, ref=MAIN_BRANCH)  # type: ignore[call-arg]
+        requirements += (parent, update.AssertTableUUID(uuid=metadata.table_uuid))
+        version, added = _snapshot_updates(metadata, mark, change, removed=removed)
+        response = self._write(lambda: table.catalog.commit_table(table, requirements, updates + added))
+        _drop_old_metadata(metadata, response)
+        return version
 
     def state_after(self, error: Exception) -> TransactionState:
         if self.address.catalog_file:
@@ -284,9 +274,25 @@ class IcebergCatalog(LakehouseTable):
         return TransactionState.OPEN
 
 
-def _drop_old_metadata(before: TableMetadata, table: IcebergTable) -> None:
+def _snapshot_updates(
+    metadata: TableMetadata, mark: JobMark, change: TableChange, *, removed: ListedFiles
+) -> tuple[int, tuple[update.TableUpdate, ...]]:
+    """Write a snapshot's manifests. Return its id, and the updates that commit it together with the mark."""
+    operation = Operation.APPEND
+    if removed:
+        operation = Operation.OVERWRITE if change.changes_rows else Operation.REPLACE
+    summary = {_JOB: mark.job, _OUTCOME: mark.outcome.value, _TRANSACTION: str(mark.transaction)}
+    added = list(_data_files(metadata, change.added))
+    new = IcebergSnapshotWriter(metadata, mark.transaction, added=added, removed=removed).write(operation, summary)
+    head = update.SetSnapshotRefUpdate(snapshot_id=new.snapshot_id, ref_name=MAIN_BRANCH, type=SnapshotRefType.BRANCH)  # type: ignore[call-arg]
+    versions = {VERSION_PREFIX + name: str(version) for name, version in change.versions.items()}
+    marks = update.SetPropertiesUpdate(updates={_MARK + mark.job: mark.outcome.value, **versions})
+    return new.snapshot_id, (update.AddSnapshotUpdate(snapshot=new), head, marks)
+
+
+def _drop_old_metadata(before: TableMetadata, table: CommitTableResponse) -> None:
     """Delete the metadata files that a commit has dropped from the table's log, if the table asks for that."""
-    if table.properties.get(_DROPS_METADATA, "").lower() != "true":
+    if table.metadata.properties.get(_DROPS_METADATA, "").lower() != "true":
         return
     kept = {table.metadata_location, *(entry.metadata_file for entry in table.metadata.metadata_log)}
     for path in {entry.metadata_file for entry in before.metadata_log} - kept:
@@ -419,10 +425,7 @@ class _IcebergSnapshot(TableSnapshot):
 
     def _scan_file(self, file: manifest.DataFile, deletes: set[manifest.DataFile], schema: Schema) -> ScanFile:
         if file.file_format != manifest.FileFormat.PARQUET or file.key_metadata:
-            if file.key_metadata:
-                kind = "encrypted"
-            else:
-                kind = file.file_format.name
+            kind = "encrypted" if file.key_metadata else file.file_format.name
             raise SpecError(f"{self._address} has the {kind} file {file.file_path}; jobrunner reads only plain Parquet")
         # Files that were imported from Hive lack their partition columns.
         columns = {field.field_id: field.name for field in schema.fields}
@@ -472,7 +475,7 @@ class _IcebergSnapshot(TableSnapshot):
         if mode in REMOVING and len(table.specs()) > 1:
             self._check_earlier_partitionings(mode)
         return TableLayout(
-            encoded_schema=encode_schema(_arrow_schema(table.schema())),
+            encoded_schema=encode_schema(with_only_ids(table.schema().as_arrow())),
             partition=tuple(partition),
             table_id=self.table_id,
             last_field_id=table.metadata.last_column_id,
@@ -556,10 +559,7 @@ class _IcebergSnapshot(TableSnapshot):
             for listed, entries in self._data_manifests.items():
                 if files := unwanted.intersection(entry.data_file for entry in entries):
                     removed[listed] = files
-        transaction = self._table.transaction()
-        if change.new_layout is not None:
-            _set_schema(transaction, change.new_layout.schema)
-        return self._owner.commit(transaction, mark, change, removed=removed)
+        return self._owner.commit(self._table, mark, change, removed=removed)
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
         summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]
@@ -586,9 +586,8 @@ def _referenced_columns(metadata: TableMetadata) -> Iterator[str]:
             yield column.name
 
 
-def _set_schema(transaction: Transaction, fields: pa.Schema) -> None:
-    """Stage a schema with the field ids that the data files have. pyiceberg's `update_schema` would choose its own."""
-    metadata = transaction.table_metadata
+def _schema_updates(metadata: TableMetadata, fields: pa.Schema) -> update.UpdatesAndRequirements:
+    """Set a schema with the field ids that the data files have. pyiceberg's `update_schema` would choose its own."""
     old = metadata.schema()
     documented = {field_id(field): field.metadata for _, field in walk(list(old.as_arrow()))}
 
@@ -598,13 +597,12 @@ def _set_schema(transaction: Transaction, fields: pa.Schema) -> None:
     converted = arrow_io.pyarrow_to_schema(pa.schema([rebuild(field, with_comment) for field in fields]))
     schema_id = 1 + max(schema.schema_id for schema in metadata.schemas)
     schema = Schema(*converted.fields, schema_id=schema_id, identifier_field_ids=old.identifier_field_ids)
-    updates = (AddSchemaUpdate(schema=schema), SetCurrentSchemaUpdate())
+    updates: list[update.TableUpdate] = [update.AddSchemaUpdate(schema=schema), update.SetCurrentSchemaUpdate()]
     # A writer that changes only the schema adds no snapshot, so the requirement of the new snapshot would miss it.
     requirements = (
-        AssertCurrentSchemaId(current_schema_id=old.schema_id),  # type: ignore[call-arg]
-        AssertLastAssignedFieldId(last_assigned_field_id=metadata.last_column_id),  # type: ignore[call-arg]
+        update.AssertCurrentSchemaId(current_schema_id=old.schema_id),  # type: ignore[call-arg]
+        update.AssertLastAssignedFieldId(last_assigned_field_id=metadata.last_column_id),  # type: ignore[call-arg]
     )
-    transaction._apply(updates, requirements)
     if (mapping := metadata.name_mapping()) is not None:  # Imported files have no field ids.
         members = {int(field_id(field) or 0): children(field.type) for _, field in walk(list(fields))}
         members[TABLE_ROOT_ID] = list(fields)
@@ -612,8 +610,9 @@ def _set_schema(transaction: Transaction, fields: pa.Schema) -> None:
         for parent, own in members.items():
             numbers = [int(field_id(field) or 0) for field in own if field_id(field) not in documented]
             added[parent] = list(map(schema.find_field, numbers))
-        extended = update_mapping(mapping, updates={}, adds=added)
-        transaction.set_properties({TableProperties.DEFAULT_NAME_MAPPING: extended.model_dump_json()})
+        extended = update_mapping(mapping, updates={}, adds=added).model_dump_json()
+        updates.append(update.SetPropertiesUpdate(updates={TableProperties.DEFAULT_NAME_MAPPING: extended}))
+    return tuple(updates), requirements
 
 
 def _data_files(metadata: TableMetadata, files: Sequence[DataFile]) -> Iterator[manifest.DataFile]:
@@ -656,10 +655,6 @@ def _partition_key(file: manifest.DataFile) -> Record:
 
 def _partition_record(file: DataFile) -> Record:
     return Record(*(date_to_days(value) if isinstance(value, date) else value for value in file.partition))
-
-
-def _arrow_schema(schema: Schema) -> pa.Schema:
-    return with_only_ids(schema.as_arrow())
 
 
 def _stored_value(value: object) -> object:
