@@ -125,7 +125,11 @@ def _job_overrides(
         ),
     ] = None,
     requirements: Annotated[
-        str | None, typer.Option("--requirements", metavar="FILE", help="Requirements file to install on the workers.")
+        str | None, typer.Option("--requirements", metavar="FILE", help="uv.lock, pylock.toml or requirements.txt.")
+    ] = None,
+    check_versions: Annotated[
+        bool | None,
+        typer.Option("--check-versions/--no-check-versions", help="Fail if workers have other package versions."),
     ] = None,
     depends_on: Annotated[
         list[str] | None,

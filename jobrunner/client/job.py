@@ -181,7 +181,8 @@ class Job(JobDefinition):
     files:         Files to ship with the job. Tasks open "data/stop.txt" as "stop.txt"; "PATH#NAME" sets another name.
                    Relative paths are resolved against the current directory or the job file's directory.
     archives:      Like `files`, but each is extracted into a directory named after the archive.
-    requirements:  Path of a requirements.txt, or a list of its lines. Each worker installs the packages once.
+    requirements:  Path of a uv.lock, pylock.toml or requirements.txt, or a list of lines. Workers install them once.
+    check_versions: Fail if a worker has another version of a package that the job imports. If false, only warn.
     depends_on:    Files, directories, globs or URLs that the functions read through native code or other programs. A
                    run with `resume` reuses no task after one of them has changed. They are not shipped.
     cpus, memory:  Resource request of each map and reduce task, such as 4 and "8GiB" (or a byte count). Defaults to one
@@ -216,6 +217,7 @@ class Job(JobDefinition):
     files: Sequence[str | PathLike[str]] = ()
     archives: Sequence[str | PathLike[str]] = ()
     requirements: str | PathLike[str] | Sequence[str] = ()
+    check_versions: bool = True
     depends_on: Sequence[str | PathLike[str]] = ()
     on_error: BadRecordPolicy = "fail"
     retries: int = 0
@@ -258,6 +260,7 @@ class Job(JobDefinition):
             files=self.files,
             archives=self.archives,
             requirements=self.requirements,
+            check_versions=self.check_versions,
             depends_on=self.depends_on,
             module=self._module,
         )

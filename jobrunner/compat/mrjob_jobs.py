@@ -188,8 +188,7 @@ class _StepTranslator:
             files.add("py_files", path)
         taken = files.top_names
         code = compile(script.source, script.path, "exec", dont_inherit=True)
-        modules, _ = find_modules([], nested_code(code), [])
-        for module in modules:
+        for module in find_modules([], nested_code(code), []).local:
             name = module.name.replace(".", "/")
             if module.search is None:
                 name += ".py"

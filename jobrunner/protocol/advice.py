@@ -12,6 +12,7 @@ import msgspec
 
 from jobrunner.protocol.status import Advice, FunctionSeconds, JobStatus, StageStatus, TaskResources
 from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.support.spec.notes import INSTALL_PHASE
 
 LONG_MS = 5_000  # A shorter job, task or pause is not worth advice.
 _SHOWN_MAX = 3
@@ -64,12 +65,22 @@ def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice,
         findings = [found for rule in rules if (found := rule(status, timeline)) and found[0] >= _WEIGHT_MIN]
         findings.sort(key=lambda found: -found[0])
     advice = [one for _, one in findings]
-    if slowest := _slowest_function(status):
+    if slowest := _installation(status) or _slowest_function(status):
         advice.insert(0, slowest)
     return tuple(advice[:_SHOWN_MAX])
 
 
 # --- functions -------------------------------------------------------------------------------------------------------
+
+
+def _installation(status: JobStatus) -> Advice | None:
+    """Return advice if installing took longer than any function."""
+    install = status.phases.get(TaskKind.MAP, {}).get(INSTALL_PHASE)
+    functions_s = [one.seconds + one.setup_seconds for stage in status.stages for one in stage.functions]
+    if install is None or install.seconds < max([_FUNCTION_S_MIN, *functions_s]):
+        return None
+    finding = f"Installing the requirements took {install.seconds:.1f} s."
+    return Advice(kind="installation", finding=finding, remedy="Workers keep them for later jobs.")
 
 
 def _slowest_function(status: JobStatus) -> Advice | None:

@@ -377,8 +377,9 @@ class TaskOptions(TypedDict, total=False):
     files: Annotated[Sequence[str | PathLike[str]], Option(_OF_JOB, "Files to ship, which tasks open by name.", ())]
     archives: Annotated[Sequence[str | PathLike[str]], Option(_OF_JOB, "Archives to ship and unpack.", ())]
     requirements: Annotated[
-        str | PathLike[str] | Sequence[str], Option(_OF_JOB, "A requirements file, or a list of its lines.", ())
+        str | PathLike[str] | Sequence[str], Option(_OF_JOB, "A lock or requirements file, or a list of lines.", ())
     ]
+    check_versions: Annotated[bool, Option(_OF_JOB, "Fail if workers have other versions of imported packages.", True)]
     depends_on: Annotated[
         Sequence[str | PathLike[str]], Option(_OF_JOB, "Files or URLs whose change makes `resume` rerun all tasks.", ())
     ]

@@ -202,8 +202,9 @@ class Advice(Value, frozen=True):
     """
 
     kind: Literal[
-        "slow_function", "skew", "slow_fetch", "idle_slots", "tiny_tasks", "slow_worker", "repeated_work", "pause"
-    ]
+        "slow_function", "skew", "slow_fetch", "idle_slots", "tiny_tasks", "slow_worker", "repeated_work", "pause",
+        "installation",
+    ]  # fmt: skip
     finding: str
     remedy: str
     command: str | None = None

@@ -32,7 +32,7 @@ from jobrunner.support.spec.file_counts import (
     too_many_bad_records,
     too_many_failures,
 )
-from jobrunner.support.spec.notes import AttemptNotes, CallCounts, FunctionTime, StoreTraffic, add_counts
+from jobrunner.support.spec.notes import INSTALL_PHASE, AttemptNotes, CallCounts, FunctionTime, StoreTraffic, add_counts
 
 LEDGER_BYTES_MAX = 64 << 20
 _PLACE = struct.Struct("<II")  # The start and end of a ledger entry.
@@ -191,6 +191,9 @@ class JobTally(msgspec.Struct, array_like=True):
         names = self._count_names() + stage.count_names()
         if not is_rerun:
             stage.add_first_run(report.notes)
+            if install_us := report.notes.install_us:  # Workers install in parallel, before the first stage.
+                first_us = next(iter(self.stages.values())).phase_us
+                first_us[INSTALL_PHASE] = max(install_us, first_us.get(INSTALL_PHASE, 0))
         elif earlier := self.ledger.read(report.attempt):
             self._add_counts(stage, earlier, sign=-1)
         else:

@@ -53,7 +53,7 @@ class HeldAttempt(Value, frozen=True, omit_defaults=True):
     running: bool  # False if it is waiting for a slot, or has ended and its report is unacknowledged.
     waits: bool = False  # It waits for map output, or is queued behind attempts of its stage that do.
     run_ms: Natural = 0  # Run time so far, without waits for map output. 0 if it is waiting or has ended.
-    store_delay: str = ""  # Why its requests to a store are being repeated, if they are.
+    delay: str = ""  # What holds it up, as a wait reason: a store or an installation.
 
 
 class WorkerHeartbeat(Message, frozen=True):

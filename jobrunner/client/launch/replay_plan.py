@@ -67,7 +67,7 @@ def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | Non
     before = open_code(code)
     snapshot = snapshot_of(job)
     bundle = open_code(pack_job(job, snapshot=snapshot))
-    code = pack_code(replace(bundle, files=before.files, requirements=before.requirements))
+    code = pack_code(replace(bundle, files=before.files, requirements=before.requirements, packages=None, versions={}))
     if plan.resume is not None:
         resume = replace(plan.resume, run=new_id())
         plan = JobCodeFingerprints(job, snapshot, code).added_to(plan, resume, history)

@@ -100,7 +100,7 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
 def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
     """Implement `Job.run`."""
     urls = [source.urls for source in job.graph.sources]
-    with expecting_run({**given, "requirements": job.graph.requirements}, urls=urls):
+    with expecting_run(given, urls=urls):
         return _result(run_job(_python_launch(job, given), _notebook_progress))
 
 
@@ -132,8 +132,7 @@ def expecting_run(
 
     `urls` are its other inputs and outputs, as the user gave them. They are only a hint for what to import early.
     """
-    has_requirements = bool(given.get("requirements"))  # They cannot replace a library that is already imported.
-    if not has_requirements and any("s3://" in str(url) for url in (given.get("input"), given.get("output"), *urls)):
+    if any("s3://" in str(url) for url in (given.get("input"), given.get("output"), *urls)):
         preload = [*preload, *_S3_MODULES]
     with ExitStack() as stack:
         if not any(given.get(name) for name in _EXCLUDED):
@@ -142,8 +141,6 @@ def expecting_run(
 
             with exclusive():  # The workers inherit the working directory.
                 keeper.stop_if_stale()
-                if has_requirements and "botocore" in sys.modules:  # The kept cluster may have it too.
-                    keeper.stop()
                 if not keeper.has_cluster:
                     stack.enter_context(head_start(forks_tasks=False, preload=preload, inheritance=Inheritance.read()))
         yield

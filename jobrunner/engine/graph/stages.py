@@ -180,6 +180,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     files: Sequence[str | PathLike[str]] = ()
     archives: Sequence[str | PathLike[str]] = ()
     requirements: str | PathLike[str] | Sequence[str] = ()
+    check_versions: bool = True
     depends_on: Sequence[str | PathLike[str]] = ()
     module: str = ""  # The module that defines the job. Workers import it first.
     recipe: str = ""  # The calls that make up a dataset. Unlike its stages, they do not depend on the input.

@@ -134,6 +134,7 @@ def build_plan(
         split_limits=tuple(split_limits.items()),
         stages=stages,
         sources=tuple(sources),
+        has_requirements=bool(graph.requirements),
         brings_files=bool(graph.files or graph.archives or graph.requirements or large_blobs or graph.keeps_processes),
         large_blobs=large_blobs,
         given_reducers=request.options["reducers"],

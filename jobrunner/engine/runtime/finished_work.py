@@ -35,6 +35,7 @@ from jobrunner.engine.resume.stores import WORKER, WorkStore, checkpoint_store, 
 from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.inputs import TaskStorage
+from jobrunner.engine.shipping.distributions import installed_distributions
 from jobrunner.engine.shuffle.files.blocks import ROWS_VERSION, adopt_block, block_file
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput
 from jobrunner.protocol.values import OutputFile
@@ -53,7 +54,6 @@ _VARIABLE = "environment variable "
 _HASH_SEED = "the hash seed (PYTHONHASHSEED)"
 _READS_MAX = 100  # A task that asks for more parameters depends on all of them.
 _NAMING_TASKS_MAX = 100  # In a larger stage, reasons name no file, because the masters keep every distinct reason.
-_DISTRIBUTION = re.compile(r"(.+?)-(.+)\.(?:dist|egg)-info")
 _PART_NUMBER = re.compile(r"part-\d+(?=[^/]*$)")
 
 
@@ -530,10 +530,7 @@ def environment_of(variables: tuple[str, ...]) -> Environment:
     values = {"the version of Python": sys.version.partition(" ")[0], "package jobrunner": jobrunner.__version__}
     values[_HASH_SEED] = digest(hash("jobrunner"))  # A random seed has no number, but it has an effect.
     values["the format of the shuffle"] = str(ROWS_VERSION)
-    for directory in sys.path:
-        with contextlib.suppress(OSError):
-            for name in sorted(name for name in os.listdir(directory or ".") if name.endswith("-info")):
-                if found := _DISTRIBUTION.fullmatch(name):
-                    values.setdefault(f"package {found[1].lower()}", found[2])
+    for name, distribution in installed_distributions().items():
+        values.setdefault(f"package {name}", distribution.version)
     values |= {_VARIABLE + name: digest(os.environb.get(os.fsencode(name))) for name in variables}
     return Environment(digest(values), values)

@@ -6,7 +6,7 @@ of their frame, so frames and descriptors arrive in the same order.
     agent ──► fork server:  AgentHello, StartForkServer, ImportModules, ForkSlot, KillChild, WarnChild
     agent ──► slot:         ImportModules (spare slots only), CallsGranted, InputLocated, InputMoved
                             and, on a separate socket, ExecuteAttempt
-    agent ◄── fork server:  ModulesImported, ImportFailed, ChildForked, ChildExited
+    agent ◄── fork server:  InstallationBegun, ModulesImported, ImportFailed, ChildForked, ChildExited
     agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, StoreDelayed, InputStalled, InputWanted,
                             CallsWanted, AttemptFinished
 
@@ -65,6 +65,7 @@ class ImportModules(IpcMessage, frozen=True):
     code: str  # Path of the code bundle.
     plan: str  # Path of the plan.
     import_timeout_ms: int
+    has_requirements: bool = False  # Only for a fork server.
 
 
 class ForkSlot(IpcMessage, frozen=True):
@@ -77,6 +78,7 @@ class ForkSlot(IpcMessage, frozen=True):
     code: str = ""
     waits: bool = False
     warm_up_directory: str = ""  # If set, a spare slot warms up using this directory.
+    has_requirements: bool = False  # Of `code`.
 
 
 class KillChild(IpcMessage, frozen=True):
@@ -92,6 +94,10 @@ class WarnChild(IpcMessage, frozen=True):
 
 
 # --- fork server to agent --------------------------------------------------------------------------------------------
+
+
+class InstallationBegun(IpcMessage, frozen=True):
+    """The import must wait for the installation of the job's requirements."""
 
 
 class ModulesImported(IpcMessage, frozen=True):
@@ -238,7 +244,7 @@ class AttemptFinished(IpcMessage, frozen=True):
 
 ToForkServer = AgentHello | StartForkServer | ImportModules | ForkSlot | KillChild | WarnChild
 ForkServerRequest = StartForkServer | ForkSlot | ImportModules
-FromForkServer = ModulesImported | ImportFailed | ChildForked | ChildExited
+FromForkServer = InstallationBegun | ModulesImported | ImportFailed | ChildForked | ChildExited
 AttemptEvent = ProgressMade | StoreDelayed | InputStalled | InputWanted | CallsWanted | AttemptFinished
 SlotResponse = CallsGranted | InputLocated | InputMoved
 FromSlot = AttemptEvent | ModulesImported | ImportFailed

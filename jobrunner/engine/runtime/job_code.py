@@ -29,12 +29,14 @@ from jobrunner.engine.runtime.map_task import run_map
 from jobrunner.engine.runtime.reduce_task import run_reduce
 from jobrunner.engine.runtime.user_code import coroutines_awaited
 from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, open_code
-from jobrunner.engine.shipping.loading.importing import import_warnings, importing, serve_modules
+from jobrunner.engine.shipping.distributions import installed_distributions, own_requirements
+from jobrunner.engine.shipping.loading.importing import import_warnings, importing, serve_modules, warn
 from jobrunner.engine.shipping.loading.process_reuse import may_leave_state
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapResult, OutputResult
+from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.plan_values import files_among
 from jobrunner.support.system import portability
 
@@ -125,7 +127,7 @@ class JobCode(msgspec.Struct, frozen=True):
 
 
 def load_code(code_file: str, plan_file: str) -> JobCode:
-    """Import the job's modules into this process, propagating any error they raise."""
+    """Import the job's modules into this process, which has its requirements. Their errors propagate."""
     plan = load_plan(plan_file)  # Read first: the agent deletes it when the job ends, but jobs can share code.
     with open(code_file, "rb") as file:
         bundle = open_code(file.read())
@@ -133,11 +135,13 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     if bundle.python != here:
         raise RuntimeError(f"the job was submitted with Python {bundle.python}, this worker runs {here}")
     worker_directory = os.path.dirname(os.path.dirname(code_file))
-    if bundle.requirements is not None:
-        from jobrunner.engine.shipping.loading.environment import enter_environment  # Lazy: rarely needed.
-
-        enter_environment(bundle.requirements, worker_directory)
     sys.path[:0] = [path for path in bundle.sys_path if path not in sys.path]
+    if bundle.packages:
+        from jobrunner.engine.shipping.loading.side_files import enter_packages
+
+        enter_packages(bundle.packages, code_file)
+    if bundle.versions:
+        _check_versions(bundle)
     serve_modules(bundle)
     _check_installed(bundle.installed)
     if bundle.files:
@@ -251,3 +255,22 @@ def _check_installed(names: Sequence[str]) -> None:
     missing = [name for name in names if name not in sys.modules and find_spec(name) is None]
     if missing:
         raise ModuleNotFoundError(f"No module named {' and '.join(map(repr, missing))}", name=missing[0])
+
+
+def _check_versions(bundle: Bundle) -> None:
+    """Raise Fatal, or warn, if this worker has other versions than the submitter. Suffixes such as +cpu are ignored."""
+    installed = installed_distributions()
+    refused = []
+    for name, submitted in bundle.versions.items():
+        if name not in installed or installed[name].version.partition("+")[0] == submitted.partition("+")[0]:
+            continue
+        difference = f"the job was submitted with {name} {submitted}, but a worker has {installed[name].version}"
+        if bundle.check_versions and all(own.name != name for own in own_requirements()):
+            refused.append(difference)
+        else:
+            warn(difference)
+    if refused:
+        raise Fatal(
+            f"{'; '.join(refused)}: pin your versions with requirements= (--requirements uv.lock), install them on the "
+            "workers, or accept the difference with check_versions=False (--no-check-versions)"
+        )

@@ -58,6 +58,11 @@ class Replay(msgspec.Struct):
         """
         output = msgspec.structs.replace(plan.output, url=str(self.home / "output"), commit="directory")
         plan = msgspec.structs.replace(plan, output=output)
+        if plan.has_requirements:
+            from jobrunner.engine.shipping.loading.environment import enter_environment
+
+            conflict = "the job has other versions of jobrunner's dependencies; to use them, replay in its environment"
+            enter_environment(self.code_file, on_install=lambda: None, on_conflict=lambda: self.log(conflict))
         code = JobCode(plan, self.plan_file, load_code(self.code_file, self.plan_file).functions)
         if stage.final:
             committer = committer_for(plan)

@@ -51,10 +51,22 @@ class SideFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Requirements(msgspec.Struct, frozen=True):
-    """Python dependencies in requirements.txt format. `packages` holds the files that the text references."""
+    """Python dependencies as a file for uv. `packages` holds the files that the text references."""
 
     text: str
     packages: list[SideFile] = []
+    file_name: str = "requirements.txt"
+
+
+class PackageFiles(msgspec.Struct, frozen=True):
+    """The content of a job's local packages. All paths, including the names of `files`, are the submitter's."""
+
+    roots: dict[str, str]  # The real path of each package, by each path that leads to it.
+    importable: dict[str, str]  # The directory that contains each top-level package.
+    files: list[SideFile]
+    modified_ns: dict[str, int]
+    left_out: list[str]
+    metadata: dict[str, str]  # For importlib.metadata, by the name of the `.dist-info`.
 
 
 class Bundle(msgspec.Struct, frozen=True):
@@ -69,6 +81,9 @@ class Bundle(msgspec.Struct, frozen=True):
     requirements: Requirements | None = None
     installed: list[str] = []  # Imported top-level modules that must be installed on the worker.
     reuse_processes: bool = False
+    packages: PackageFiles | None = None
+    versions: dict[str, str] = {}  # Of the distributions that the job imports, unless it pins them.
+    check_versions: bool = True
 
     def load(self) -> JobFunctions:
         """Unpickle the functions. This imports user code and propagates any exception from it.

@@ -20,12 +20,12 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any, needs_extra_resources
 from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.protocol.secret_masking import sanitize
-from jobrunner.protocol.status import STORE_DELAY, ExternalLockStatus, JobAhead, JobStatus
+from jobrunner.protocol.status import ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 from jobrunner.support.ids import SessionId, StageName
 from jobrunner.support.system.clock import rfc3339
 
-IMPORTS = "its workers: they import its modules, fetch its files or install its requirements"
+IMPORTS = "its workers: they import its modules or fetch its files"
 NO_QUORUM = "a quorum of the masters: there is no leader"
 _SCANNED_MAX = 100  # Attempts scanned per job to determine whether any is running.
 _MESSAGE_CHARS_MAX = 200
@@ -61,8 +61,8 @@ def wait_reason(
         return WaitReason("a worker: all are draining", since_ms)
     if (needed := access.unmet_requirement(state, job)) is not None:
         return _access_reason(state, job, needed, since_ms)
-    if workers and (delay := _store_delay(job, workers)):
-        return WaitReason(STORE_DELAY + delay)
+    if workers and (delay := _delay(job, workers)):
+        return WaitReason(delay)
     due = commit_task_due(job.phase)
     if job.lacks_lock and (due in NEEDS_LOCK or (due is None and job.all_sealed())):
         return _lock_reason(state, job)
@@ -181,12 +181,12 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
     return bool(held) and all(one is not None and not one.running for one in held)
 
 
-def _store_delay(job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
+def _delay(job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
     running = (one for stage in job.all_stages() for one in stage.running.values())
     for attempt in islice(running, _SCANNED_MAX):
         held = workers[attempt.session].held.get(attempt.token) if attempt.session in workers else None
-        if held is not None and held.store_delay:
-            return sanitize(held.store_delay[:_MESSAGE_CHARS_MAX])
+        if held is not None and held.delay:
+            return sanitize(held.delay[:_MESSAGE_CHARS_MAX])
     return ""
 
 

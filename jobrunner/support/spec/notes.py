@@ -12,6 +12,7 @@ import msgspec
 TEXT_CHARS_MAX = 200  # Of a warning about an import, and of the reason for a rerun or a failed call.
 FUNCTIONS_MAX = 32  # The user's functions whose time an attempt reports.
 FUNCTION_CHARS_MAX = 100
+INSTALL_PHASE = "install"
 _COUNT_MAX = 1 << 62  # Whatever workers report, a sum must fit in a snapshot.
 
 
@@ -81,6 +82,7 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
 
     phase_us: dict[str, int] = {}  # See engine/shuffle/timing.py.
     phase_bytes: dict[str, int] = {}
+    install_us: int = 0  # How long its worker took to install the job's requirements.
     functions: tuple[FunctionTime, ...] = ()
     warnings: tuple[str, ...] = ()  # For the submitter.
     params_read: dict[str, bool] = {}  # For each parameter of the job, whether the attempt has read it.

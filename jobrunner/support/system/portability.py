@@ -95,6 +95,12 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
     return pid
 
 
+def restart_process(main: Callable[[], None]) -> None:
+    """Replace this process with a fresh interpreter that has its sys.path, and runs `main` as in `start_process`."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Unlike a handler, this lasts until `main` sets its own.
+    os.execve(sys.executable, _python_command(main), environment_with_hash_seed())
+
+
 def can_fork() -> bool:
     """Return whether a fork of this process is safe. It would never get the locks that other threads hold.
 

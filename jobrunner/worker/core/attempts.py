@@ -344,10 +344,10 @@ class AttemptTable:
     # --- queries -----------------------------------------------------------------------------------------------------
 
     def delayed(self, token: Token, reason: str, *, seconds: float) -> None:
-        """Record that a store holds up the attempt. That is no lack of progress, since retries have their own limit."""
+        """Record what holds up the attempt. That is no lack of progress, since the wait has its own limit."""
         attempt = self._attempts.get(token)
         if attempt is not None:
-            attempt.store_delay = reason
+            attempt.delay = reason
             attempt.delayed_until = max(attempt.delayed_until, (self._now or 0.0) + seconds)
             attempt.progress_at = attempt.delayed_until
 

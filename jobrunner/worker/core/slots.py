@@ -50,7 +50,7 @@ class LocalAttempt(msgspec.Struct):
     timeout_s: float = 0.0
     started_at: float = 0.0
     progress_at: float = 0.0
-    store_delay: str = ""
+    delay: str = ""
     delayed_until: float = 0.0
     waiting_since: float | None = None  # Set while it waits for input, and then for its slot.
     is_woken: bool = False  # It waits only for its slot.
@@ -78,7 +78,7 @@ class LocalAttempt(msgspec.Struct):
             running=self.phase in (AttemptPhase.RUNNING, AttemptPhase.ENDED),
             waits=waits,
             run_ms=run_ms,
-            store_delay=self.store_delay if now < self.delayed_until else "",
+            delay=self.delay if now < self.delayed_until else "",
         )
 
 

@@ -36,7 +36,7 @@ from jobrunner.protocol.rpc.server import LazyHandler, WebLoader
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.protocol.rpc.transfer import BlobId
 from jobrunner.protocol.secret_masking import mask_values, sanitize, secret_values
-from jobrunner.protocol.status import JobStatus
+from jobrunner.protocol.status import STORE_DELAY, JobStatus
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     RESERVE_TIMEOUT_S,
@@ -45,6 +45,7 @@ from jobrunner.protocol.worker import (
     CallsReserved,
     Instruct,
     LossKind,
+    MapResult,
     OutputResult,
     RegisterWorker,
     ReserveCalls,
@@ -125,6 +126,7 @@ class Agent:
         self._was_terminated = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._scratch: dict[int, str] = {}  # Scratch directory of each slot that has run an attempt.
+        self._importing: dict[Token, SlotOwner] = {}
         self._preparing: dict[Token, asyncio.Task[None]] = {}
         self._has_replay_blobs: set[JobId] = set()  # Unfinished jobs whose large blobs are kept for replay.
         self._memory = MemoryWatch()
@@ -292,6 +294,9 @@ class Agent:
             self._pool.read_messages()
             self.perform(self._core.tick(time.monotonic()))
             self._watch_memory()
+            for token, owner in self._importing.items():
+                if self._pool.is_installing(owner):
+                    self._core.delayed(token, "its workers: they install its requirements", seconds=2 * _TICK_S)
             for owner in self._owners.take_unused(time.monotonic(), self._busy_owners):
                 self._end_slots(owner)
             await asyncio.sleep(_TICK_S)
@@ -495,8 +500,13 @@ class Agent:
             os.path.join(self.config.cluster_dir, "jobs", job, "logs", "import", f"worker-{self.config.name}"),
             bytes_max=plan.attempt.log_bytes_max,
         )
-        request = ipc.ImportModules(code, blob_file(self._directory, start.plan), plan.attempt.import_timeout_ms)
-        await self._pool.import_modules(owner, request, log, tiny=is_tiny(plan))
+        plan_file = blob_file(self._directory, start.plan)
+        request = ipc.ImportModules(code, plan_file, plan.attempt.import_timeout_ms, plan.has_requirements)
+        self._importing[start.token] = owner
+        try:
+            await self._pool.import_modules(owner, request, log, tiny=is_tiny(plan))
+        finally:
+            self._importing.pop(start.token, None)
 
     def _busy_owners(self) -> set[SlotOwner]:
         """Return the owners with unfinished attempts."""
@@ -558,7 +568,7 @@ class Agent:
             self._core.progress(message.token)
             return
         if isinstance(message, ipc.StoreDelayed):
-            self._core.delayed(message.token, message.reason, seconds=message.seconds)
+            self._core.delayed(message.token, STORE_DELAY + message.reason, seconds=message.seconds)
             return
         if isinstance(message, ipc.InputStalled | ipc.InputWanted):
             self._on_input_missing(slot, message)
@@ -572,6 +582,9 @@ class Agent:
             ended = msgspec.structs.replace(ended, tail=self._pool.tail(slot))
             self._log_traceback(slot, ended)
             self._keep_for_replay(start)
+        elif isinstance(ended, MapResult | OutputResult) and (install_us := self._pool.install_us(ended.attempt.job)):
+            notes = msgspec.structs.replace(ended.notes, install_us=install_us)
+            ended = msgspec.structs.replace(ended, notes=notes)
         self.perform(self._core.ended(ended, message.run_us, spent=message.spent))
 
     def _on_input_missing(self, slot: int, wanted: ipc.InputStalled | ipc.InputWanted) -> None:

@@ -341,6 +341,10 @@ def _job_server_main(fds: list[int], agent_pid: int) -> None:
     agent_fd, out, err = fds
     sock = socket.socket(fileno=agent_fd)
     take_stdio(out, err)
+    _serve_job(sock, agent_pid)
+
+
+def _serve_job(sock: socket.socket, agent_pid: int, *received: ipc.ToForkServer) -> None:
     processes.begin_child([sock.fileno()])
     portability.adopt_orphans()
     open_stdio()
@@ -349,17 +353,37 @@ def _job_server_main(fds: list[int], agent_pid: int) -> None:
     def handle(server: ForkServer, request: ipc.ForkServerRequest) -> None:
         nonlocal code
         if isinstance(request, ipc.ImportModules):
-            code = _import_job(server.agent, request)
+            code = _import_job(server.agent, request, again=partial(_serve_job, sock, agent_pid, request))
             server.keep_helpers()
             return
         assert isinstance(request, ipc.ForkSlot), request
         slot_fds = server.agent.take_fds(4)
         server.fork(request.child, lambda: _slot_main(request, slot_fds, code), slot_fds, leaves_orphans=True)
 
-    ForkServer(ipc.MessageSocket(sock, ipc.ToForkServer), handle).serve(agent_pid)
+    agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
+    agent.waiting += received
+    ForkServer(agent, handle).serve(agent_pid)
 
 
-def _import_job(agent: ipc.MessageSocket[Any], request: ipc.ImportModules) -> "JobCode | None":
+def _enter_environment(code_file: str, *, again: Callable[[], None], on_install: Callable[[], None]) -> None:
+    """Use the job's requirements. If they replace a preloaded library, run `again` in a fresh interpreter instead."""
+    from jobrunner.engine.shipping.loading.environment import enter_environment
+
+    main = partial(processes.run_child, partial(_restarted_main, again))
+    enter_environment(code_file, on_install=on_install, on_conflict=partial(portability.restart_process, main))
+
+
+def _restarted_main(main: Callable[[], None]) -> None:
+    processes.keep_freed_memory()
+    with gc_paused():
+        _import_numpy()
+        _import_modules()
+    main()
+
+
+def _import_job(
+    agent: ipc.MessageSocket[Any], request: ipc.ImportModules, again: Callable[[], None] | None = None
+) -> "JobCode | None":
     """Import a job's modules and report the result. Return None if the import failed."""
     from jobrunner.engine.runtime.job_code import load_code
     from jobrunner.engine.runtime.user_code import describe_failure
@@ -367,8 +391,11 @@ def _import_job(agent: ipc.MessageSocket[Any], request: ipc.ImportModules) -> "J
 
     result: ipc.ModulesImported | ipc.ImportFailed
     code = None
-    _limit_time(request.import_timeout_ms / 1000)
     try:
+        if request.has_requirements:
+            assert again is not None
+            _enter_environment(request.code, again=again, on_install=partial(agent.send, ipc.InstallationBegun()))
+        _limit_time(request.import_timeout_ms / 1000)
         code = load_code(request.code, request.plan)
         result = ipc.ModulesImported(portability.thread_count(), code.open_files, opened_files.observer.reads)
     except BaseException as error:
@@ -419,7 +446,14 @@ def _slot_main(request: ipc.ForkSlot, fds: list[int], code: "JobCode | None" = N
     sock, attempts = _begin_slot(fds)
     if fresh:
         open_stdio()
+    if request.has_requirements:
+        again = partial(_restarted_slot_main, request, sock, attempts)
+        _enter_environment(request.code, again=again, on_install=lambda: None)
     SlotProcess(sock, attempts, code=code, code_file=request.code).serve()
+
+
+def _restarted_slot_main(request: ipc.ForkSlot, sock: socket.socket, attempts: socket.socket) -> None:
+    _slot_main(request, [sock.detach(), 1, 2, attempts.detach()], fresh=True)
 
 
 def _begin_slot(fds: list[int]) -> tuple[socket.socket, socket.socket]:

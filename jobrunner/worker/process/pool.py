@@ -14,6 +14,7 @@ import logging
 import os
 import signal
 import socket
+import time
 from enum import Enum
 from typing import Protocol
 
@@ -102,6 +103,8 @@ class _LoadedCode(msgspec.Struct, eq=False):
     own_slot: _SlotChild | None = None
     fork_server: _ForkServerChild | None = None
     reads: ReadSet = ReadSet()  # Of the first import.
+    installing_since: float | None = None
+    install_us: int = 0  # Includes the first import, which compiles the new packages.
 
 
 class Pool:
@@ -142,7 +145,7 @@ class Pool:
         if loaded is None:
             loaded = self._loaded[owner] = _LoadedCode(owner, request, log, asyncio.get_running_loop().create_future())
             loaded.imported.add_done_callback(_ignore_failure)
-            if tiny and not self._one_job:
+            if tiny and not self._one_job and not request.has_requirements:
                 self._import_in_slot(loaded)
             else:
                 self._import_in_fork_server(loaded, lambda: log)
@@ -172,6 +175,14 @@ class Pool:
     def has_imported(self, owner: SlotOwner) -> bool:
         loaded = self._loaded.get(owner)
         return loaded is not None and loaded.imported.done() and loaded.imported.exception() is None
+
+    def is_installing(self, owner: SlotOwner) -> bool:
+        loaded = self._loaded.get(owner)
+        return loaded is not None and loaded.installing_since is not None and not loaded.imported.done()
+
+    def install_us(self, owner: SlotOwner) -> int:
+        loaded = self._loaded.get(owner)
+        return loaded.install_us if loaded else 0
 
     def is_import_stale(self, owner: SlotOwner) -> bool:
         """Return whether the owner's modules may remember the old content of a file that their import has read."""
@@ -226,6 +237,9 @@ class Pool:
             self._on_child_message(message)
             return
         assert server.job is not None
+        if isinstance(message, ipc.InstallationBegun):
+            server.job.installing_since = time.monotonic()
+            return
         server.state = ForkServerState.UNUSABLE
         if isinstance(message, ipc.ModulesImported):
             if message.threads <= 1 and not message.open_files and portability.CAN_FORK_USER_CODE:
@@ -243,6 +257,8 @@ class Pool:
             self._fail_import(job, ImportFailure(result.cause, result.message, result.traceback))
         elif not job.imported.done():
             job.reads = result.reads
+            if job.installing_since is not None:
+                job.install_us = int((time.monotonic() - job.installing_since) * 1_000_000)
             job.imported.set_result(None)
 
     def _fail_import(self, job: _LoadedCode, failure: ImportFailure) -> None:
@@ -280,6 +296,7 @@ class Pool:
         code: str = "",
         waits: bool = False,
         warm_up_directory: str = "",
+        has_requirements: bool = False,
     ) -> _SlotChild:
         self._child_last += 1
         ours, output, fds = _make_pipes()
@@ -294,7 +311,8 @@ class Pool:
         slot = self._children[self._child_last] = _SlotChild(
             child=self._child_last, owner=owner, link=link, output=output, attempts=attempts
         )
-        owner.send(ipc.ForkSlot(slot.child, code, waits, warm_up_directory), [*fds, attempts.other_end()])
+        request = ipc.ForkSlot(slot.child, code, waits, warm_up_directory, has_requirements)
+        owner.send(request, [*fds, attempts.other_end()])
         return slot
 
     # --- slots -------------------------------------------------------------------------------------------------------
@@ -312,7 +330,9 @@ class Pool:
             slot = self._fork_slot(loaded.fork_server.link)
         else:
             self._import_in_fork_server(loaded, loaded.log.tail_only)  # For later slots.
-            slot = self._fork_slot(self._base, code=loaded.request.code)
+            slot = self._fork_slot(
+                self._base, code=loaded.request.code, has_requirements=loaded.request.has_requirements
+            )
         slot.number = number
         self._slots[number] = slot
         if not slot.owner.open:

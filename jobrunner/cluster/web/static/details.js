@@ -49,7 +49,7 @@ export function timeline(data, at, put) {
   const note = view ? html`<a href=${href({ ...at, from: "", to: "" })}>Reset zoom</a>` : "drag to zoom, click an attempt to open it";
   return section("Timeline", html`
     <job-timeline role="img" aria-label="Attempts by worker and time. The table below has the same data."
-      .data=${{ all: tasks, submitted: Date.parse(job.submitted_at), view, onzoom, onopen: opener(data), marked: markedOf(data) }}></job-timeline>
+      .data=${{ all: tasks, submitted: Date.parse(job.submitted_at), installMs: 1000 * (job.phases.map?.install?.seconds ?? 0), view, onzoom, onopen: opener(data), marked: markedOf(data) }}></job-timeline>
     <details @toggle=${(event) => put({ listed: event.target.open })}><summary>As a table</summary>
       ${data.listed ? longest(data) : nothing}</details>`, note);
 }
@@ -112,7 +112,7 @@ export function functions({ job }) {
   return rows.length ? section("Time by function", html`<div class="named">${bars(rows)}</div>`, "winning attempts") : nothing;
 }
 
-const PHASES = ["read", "map", "combine", "sort", "write", "merge", "fetch", "reduce", "sync"]; // In execution order.
+const PHASES = ["install", "read", "map", "combine", "sort", "write", "merge", "fetch", "reduce", "sync"]; // In execution order.
 
 export function phases({ job }) {
   const rows = Object.entries(job.phases).flatMap(([kind, found]) => Object.entries(found)

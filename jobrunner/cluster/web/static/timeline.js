@@ -48,7 +48,7 @@ class JobTimeline extends HTMLElement {
   // all: from collect(). submitted: Unix ms. marked: a worker, or undefined. view: [from, to] in seconds, or null. onzoom, onopen: callbacks.
   set data(data) {
     const first = !this.given;
-    const same = !first && data.all === this.given.all && data.marked === this.given.marked && String(data.view) === String(this.given.view);
+    const same = !first && data.all === this.given.all && data.marked === this.given.marked && data.installMs === this.given.installMs && String(data.view) === String(this.given.view);
     this.given = data;
     if (this.isConnected && !same) whenReady(this.#redraw);
   }
@@ -147,7 +147,7 @@ class JobTimeline extends HTMLElement {
       series: [{}, { paths: () => null, points: { show: false } }],
       axes: [{ values: (_, splits) => splits.map((second) => timeOfDay(second, splits)) }, { splits: () => shown.map(([place]) => place), values: () => shown.map(([, name]) => name), grid: { show: false } }],
       padding: [0, RIGHT_PX, 0, 0],
-      hooks: { drawAxes: [(plot) => (dense ? this.#drawDensity(plot, from, to) : this.#drawBars(plot))],
+      hooks: { drawAxes: [(plot) => this.#drawInstallation(plot), (plot) => (dense ? this.#drawDensity(plot, from, to) : this.#drawBars(plot))],
                setCursor: [(plot) => this.#point(plot)] },
     }), [range, [0, 0]], this);
     plot.over.addEventListener("click", () => { if (this.hit !== undefined && !plot.select.width) this.given.onopen(this.hit); });
@@ -167,6 +167,24 @@ class JobTimeline extends HTMLElement {
       this.#zoom(min + by, max + by);
     } else return;
     event.preventDefault();
+  }
+
+  // A band before the first attempt, as long as the slowest worker's installation.
+  #drawInstallation(plot) {
+    const { all, submitted, installMs } = this.given;
+    if (!installMs) return;
+    const { ctx, bbox } = plot;
+    const first = all.began.subarray(0, all.count).reduce((one, other) => Math.min(one, other));
+    const began = Math.max(0, first - installMs);
+    const place = (ms) => Math.min(bbox.left + bbox.width, Math.max(bbox.left, plot.valToPos((submitted + ms) / 1000, "x", true)));
+    const [left, right] = [place(began), place(began + installMs)];
+    ctx.save();
+    ctx.fillStyle = this.colours.tint;
+    ctx.fillRect(left, bbox.top, right - left, bbox.height);
+    Object.assign(ctx, { fillStyle: this.colours.soft, textAlign: "center", textBaseline: "middle" });
+    const label = "installing requirements";
+    if (ctx.measureText(label).width < right - left) ctx.fillText(label, (left + right) / 2, bbox.top + bbox.height / 2);
+    ctx.restore();
   }
 
   #drawBars({ ctx, bbox, scales }) {

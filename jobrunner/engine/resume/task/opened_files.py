@@ -31,7 +31,7 @@ import msgspec
 from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.storage.traffic import REQUEST_THREAD
 from jobrunner.engine.shipping.loading import audit
-from jobrunner.engine.shipping.loading.importing import OWN_DIRECTORY, is_installed
+from jobrunner.engine.shipping.loading.importing import OWN_DIRECTORY, is_installed, package_copy
 from jobrunner.support.system import portability
 
 FILES_MAX = 1_000  # Each record lists its files, so their number must be limited.
@@ -86,6 +86,7 @@ def file_version(path: str) -> str:
 
     That is a hash for a small file, and the size and modification time for a large one.
     """
+    path = package_copy.path_of(path)
     with contextlib.suppress(OSError, ValueError):
         status = os.stat(path)
         if stat.S_ISDIR(status.st_mode):
@@ -172,7 +173,7 @@ class ReadObserver:
         self._opens_input = opens_input
         self._remembered |= self._last_input
         self._last_input = set()
-        for path in filter(os.path.isfile, named):
+        for path in filter(os.path.isfile, map(package_copy.path_of, named)):
             self._note_read(path)
         self._idle_thread = None
         try:
@@ -335,6 +336,8 @@ class ReadObserver:
     def _identify(self, path: str, absolute: str) -> _OpenedFile | None:
         """Return a file's path and version, or None if it does not count."""
         real = os.path.realpath(path)
+        if package_copy.roots and real.startswith(package_copy.directory):  # Each run has another copy.
+            return _OpenedFile(real.removeprefix(package_copy.directory), real, file_version(real), is_input=False)
         if self._is_exempt(real):
             return None
         is_input = real in self._input()

@@ -1,61 +1,69 @@
 """Virtual environments for job requirements. Jobs with the same requirements share an environment.
 
     ~/.cache/jobrunner/environments/<hash>/         the environment; the file `ready` is written last
-    ~/.cache/jobrunner/environments/<hash>.lock     exclusive lock during creation, shared lock while in use
+    ~/.cache/jobrunner/environments/<hash>.lock     shared lock while in use, exclusive lock for eviction
+    ~/.cache/jobrunner/environments/<hash>.install  exclusive lock during creation
 
-The environment is layered over the worker's own packages. Packages that jobrunner has already loaded are pinned.
+uv installs the packages. They take precedence over the worker's own, which provide the rest, including jobrunner.
 """
 
 import contextlib
 import fcntl
 import hashlib
-import importlib.util
+import importlib
 import os
 import shutil
-import signal
 import site
 import subprocess
 import sys
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
+from uv import find_uv_bin
 
-import jobrunner
-from jobrunner.engine.shipping.bundle import Requirements
-from jobrunner.support.errors import TaskError
+from jobrunner.engine.shipping.bundle import Requirements, open_code
+from jobrunner.engine.shipping.distributions import installed_distributions, versions_of
+from jobrunner.support.errors import SpecError, TaskError
+from jobrunner.support.extras import DEPENDENCIES
 from jobrunner.support.system.files import make_directories, user_cache
 from jobrunner.support.system.ownership import other_writers
 
 _KEPT = 10  # Maximum number of cached environments. The least recently used is evicted first.
 _INSTALL_S = 1800.0
-_FAILED_S = 60.0  # For this long after a failed installation, attempts fail immediately instead of reinstalling.
-_LINES_MAX = 8  # Maximum lines of pip's error output in a message.
+_LINES_MAX = 12  # Maximum lines of uv's error output in a message.
+ARROW_FOR_NUMPY_1 = "pyarrow>=17,<26"  # Later versions need numpy 2, but do not declare it.
 
 
-def enter_environment(requirements: Requirements, worker_directory: str) -> None:
-    """Make the required packages importable in this process. Raises TaskError with pip's error on failure."""
+def enter_environment(code_file: str, *, on_install: Callable[[], None], on_conflict: Callable[[], None]) -> None:
+    """Make a job's requirements importable in this process. Raises SpecError with uv's error on failure.
+
+    `on_install` is called before waiting for an installation. `on_conflict` is called if this process has already
+    imported other versions. It should start the process anew, with the current sys.path.
+    """
+    requirements = open_code(Path(code_file).read_bytes()).requirements
+    assert requirements is not None
     name = hashlib.sha256(msgspec.msgpack.encode([requirements, sys.version, sys.prefix])).hexdigest()[:32]
-    home = _home(worker_directory)
-    directory = home / name
-    with _import_timer_paused():
-        lock = os.open(f"{directory}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            fcntl.flock(lock, fcntl.LOCK_SH)  # Held until this process exits, to prevent eviction.
+    directory = _home(os.path.dirname(os.path.dirname(code_file))) / name
+    in_use = os.open(f"{directory}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    fcntl.flock(in_use, fcntl.LOCK_SH)  # Held until this process exits.
+    if not (directory / "ready").exists():
+        on_install()
+        with open(f"{directory}.install", "w") as installing:
+            fcntl.flock(installing, fcntl.LOCK_EX)
             if not (directory / "ready").exists():
-                fcntl.flock(lock, fcntl.LOCK_EX)
-                if not (directory / "ready").exists():
-                    _create(directory, requirements)
-                    _prune(home)
-                fcntl.flock(lock, fcntl.LOCK_SH)
-            os.utime(directory / "ready")
-        except BaseException:
-            os.close(lock)
-            raise
+                _prune(directory.parent)
+                _create(directory, requirements, locks=[in_use, installing.fileno()])
+    os.utime(directory)
+    provided = {entry.partition(".")[0] for entry in os.listdir(_packages(directory))}
+    loaded = versions_of(provided & sys.modules.keys())
     before = list(sys.path)
     site.addsitedir(str(_packages(directory)))
     sys.path[:] = [path for path in sys.path if path not in before] + before
+    installed = installed_distributions()
+    if any(installed[name].version != version for name, version in loaded.items()):
+        on_conflict()
+    sys.executable = str(directory / "bin" / "python")
     os.environ["VIRTUAL_ENV"] = str(directory)
     os.environ["PATH"] = f"{directory / 'bin'}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
     importlib.invalidate_caches()
@@ -79,95 +87,55 @@ def _packages(directory: Path) -> Path:
     return directory / "lib" / f"python{sys.version_info.major}.{sys.version_info.minor}" / "site-packages"
 
 
-def _create(directory: Path, requirements: Requirements) -> None:
-    failure = directory / "failure"
-    if failure.exists() and time.time() - failure.stat().st_mtime < _FAILED_S:
-        raise TaskError(failure.read_text())
+def _create(directory: Path, requirements: Requirements, *, locks: Sequence[int]) -> None:
     shutil.rmtree(directory, ignore_errors=True)
     print(f"installing the job's requirements into {directory}", flush=True)
-    _run([sys.executable, "-P", "-m", "venv", "--without-pip", str(directory)], directory.parent)
-    own = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
-    (_packages(directory) / "worker.pth").write_text("\n".join(own))  # Lets pip see the worker's packages.
+    run_uv(["venv", "--quiet", "--no-project", "--python", sys.executable, str(directory)], directory.parent, locks)
     for package in requirements.packages:
         (directory / package.name).write_bytes(package.data)
-    (directory / "requirements.txt").write_text(requirements.text)
-    own_version = _declare_jobrunner(_packages(directory), own)
-    loaded = sorted({*_loaded_packages(), f"jobrunner=={own_version}"})
-    (directory / "loaded.txt").write_text("\n".join(loaded))
-    python = str(directory / "bin" / "python")
-    if importlib.util.find_spec("pip") is None:
-        _run([python, "-P", "-m", "ensurepip"], directory)
-    try:
-        _run([python, "-P", "-m", "pip", "install", "-r", "requirements.txt", "-c", "loaded.txt"], directory)
-    except TaskError as error:
-        text = f"{error} (jobrunner has loaded {', '.join(loaded)}: these versions cannot be changed)"
-        failure.write_text(text)
-        raise TaskError(text) from None
+    (directory / requirements.file_name).write_text(requirements.text, "utf-8")
+    install = ["pip", "install", "--python", str(directory)]
+    options = ["--preview-features=pylock"]
+    if requirements.file_name == "requirements.txt":
+        (directory / "supported.txt").write_text("\n".join(DEPENDENCIES))
+        (directory / "excluded.txt").write_text("jobrunner")  # On PyPI, that is an unrelated project.
+        options = ["--constraints=supported.txt", "--excludes=excluded.txt"]
+    run_uv([*install, *options, "--requirements", requirements.file_name], directory, locks)
+    if any(_packages(directory).glob("numpy-1.*")):
+        run_uv([*install, "--no-deps", ARROW_FOR_NUMPY_1], directory, locks)
+    own = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
+    (_packages(directory) / "worker.pth").write_text("\n".join(own))  # For interpreters that tasks start.
     (directory / "ready").touch()
 
 
-def _declare_jobrunner(packages: Path, paths: list[str]) -> str:
-    """Make sure that pip finds jobrunner installed, and return the version that it finds.
-
-    If a requirement depended on jobrunner, pip would otherwise download the unrelated project of that name.
-    """
-    from importlib.metadata import distributions
-
-    for installed in distributions(name="jobrunner", path=paths):
-        return installed.version
-    version = jobrunner.__version__  # This worker runs from a directory on PYTHONPATH.
-    record = packages / f"jobrunner-{version}.dist-info"
-    record.mkdir()
-    (record / "METADATA").write_text(f"Metadata-Version: 2.1\nName: jobrunner\nVersion: {version}\n")
-    return version
-
-
-def _run(argv: list[str], directory: Path) -> None:
-    """Run a command, sending its output to the import log. Raises TaskError if it fails."""
-    environment = {**os.environ, "PIP_DISABLE_PIP_VERSION_CHECK": "1", "PIP_NO_INPUT": "1"}
+def run_uv(arguments: Sequence[str], directory: Path, locks: Sequence[int] = ()) -> str:
+    """Run uv and return its output. It inherits `locks`, because it may outlive this process. Raises SpecError."""
+    command = [find_uv_bin(), "--color=never", *arguments]
     try:
         done = subprocess.run(
-            argv, cwd=directory, env=environment, stderr=subprocess.PIPE, text=True, timeout=_INSTALL_S, check=False
+            command, cwd=directory, pass_fds=locks, capture_output=True, text=True, timeout=_INSTALL_S, check=False
         )
     except subprocess.TimeoutExpired:
-        raise TaskError(f"requirements: installation timed out after {_INSTALL_S:g} s") from None
-    print(done.stderr, file=sys.stderr)
+        raise SpecError(f"requirements: uv timed out after {_INSTALL_S:g} s") from None
     if done.returncode:
-        errors = [line for line in done.stderr.splitlines() if line.startswith("ERROR")] or done.stderr.splitlines()
-        raise TaskError("requirements: this worker cannot install them: " + " ".join(errors[-_LINES_MAX:]))
-
-
-def _loaded_packages() -> list[str]:
-    """Return pip constraints that pin every package with a loaded module."""
-    from importlib.metadata import packages_distributions, version
-
-    names = {name for top, names in packages_distributions().items() if _is_loaded(top) for name in names}
-    return [f"{name}=={version(name)}" for name in sorted(names - {"jobrunner"})]
-
-
-def _is_loaded(top: str) -> bool:
-    return top in sys.modules and top != "_distutils_hack"  # Part of setuptools, loaded at interpreter startup.
+        raise SpecError("requirements: uv failed: " + " ".join(map(str.strip, done.stderr.splitlines()[-_LINES_MAX:])))
+    print(done.stderr, end="", file=sys.stderr)
+    return done.stdout
 
 
 def _prune(home: Path) -> None:
-    """Evict the least recently used environments, skipping those in use."""
-    ready = sorted(home.glob("*/ready"), key=lambda file: file.stat().st_mtime, reverse=True)
-    for file in ready[_KEPT:]:
-        lock = os.open(f"{file.parent}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    """Evict the least recently used environments, complete or not, skipping those in use."""
+    used_at = {}
+    for directory in filter(Path.is_dir, home.iterdir()):
+        with contextlib.suppress(FileNotFoundError):  # Another worker has just evicted it.
+            used_at[directory] = directory.stat().st_mtime
+    for directory in sorted(used_at, key=used_at.__getitem__)[:-_KEPT]:
+        lock = os.open(f"{directory}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            shutil.rmtree(file.parent, ignore_errors=True)
+            (directory / "ready").unlink(missing_ok=True)
+            shutil.rmtree(directory, ignore_errors=True)
         except BlockingIOError:
             pass
         finally:
             os.close(lock)
-
-
-@contextlib.contextmanager
-def _import_timer_paused() -> Iterator[None]:
-    """Pause the worker.import_timeout_ms timer, which does not apply to downloads."""
-    left, _ = signal.setitimer(signal.ITIMER_REAL, 0)
-    try:
-        yield
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, left)

@@ -1,7 +1,7 @@
 """Import of a job's modules on a worker, from the submitted source and guarded against side effects.
 
-Each module keeps its client-side file name, so tracebacks refer to that file, and a module can find adjacent files when
-it runs on the same machine. Tracebacks and pdb show the submitted source even if the file has since changed.
+Tracebacks and pdb show the submitter's file names and the submitted source, even if the file has since changed.
+`__file__` is also the submitter's, unless the job has a copy of the module's package.
 
 The top level runs unchanged, and `restore.py` then supplies the submitter's values. A statement that raises, for
 example because it needs the submitter's files or command line, fails the job with the advice to use the main guard.
@@ -17,7 +17,7 @@ import threading
 import traceback
 from collections.abc import Iterator, Sequence
 from functools import cache
-from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from types import CodeType, ModuleType
 from typing import Any
@@ -128,6 +128,23 @@ _WARNINGS_MAX = 3
 import_warnings: set[str] = set()
 
 
+class PackageCopy:
+    """The place of the job's packages on this worker: the submitter's paths, below `directory`."""
+
+    def __init__(self) -> None:
+        self.directory = ""
+        self.roots: dict[str, str] = {}  # As in PackageFiles.
+
+    def path_of(self, submitted: str) -> str:
+        for root, real in self.roots.items():
+            if submitted == root or submitted.startswith(root + os.sep):
+                return self.directory + real + submitted.removeprefix(root)
+        return submitted
+
+
+package_copy = PackageCopy()
+
+
 def serve_modules(bundle: Bundle) -> None:
     """Install an import hook that loads modules from the bundle."""
     for module in bundle.modules:
@@ -135,7 +152,7 @@ def serve_modules(bundle: Bundle) -> None:
             _show_lines(module.file, module.source)
     for file, text in bundle.texts.items():
         _show_lines(file, text.encode())
-    sys.meta_path.insert(0, _BundleFinder({module.name: module for module in bundle.modules}))
+    sys.meta_path.insert(0, _BundleFinder(bundle))
 
 
 def _show_lines(file: str, source: bytes) -> None:
@@ -148,29 +165,34 @@ def _show_lines(file: str, source: bytes) -> None:
 
 
 class _BundleFinder:
-    def __init__(self, modules: dict[str, ModuleSource]) -> None:
-        self._modules = modules
+    def __init__(self, bundle: Bundle) -> None:
+        self._modules = {module.name: module for module in bundle.modules}
+        self._packages = bundle.packages.importable if bundle.packages else {}
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         module = self._modules.get(name)
         if module is None:
+            if name in self._packages:
+                return PathFinder.find_spec(name, [package_copy.directory + self._packages[name]])
             return None
+        search = module.search and [package_copy.path_of(directory) for directory in module.search]
         if not module.file:
+            if search and search != module.search:  # importlib.resources needs a real namespace package.
+                return PathFinder.find_spec(name, [os.path.dirname(directory) for directory in search])
             spec = ModuleSpec(name, None, is_package=True)
-            spec.submodule_search_locations = module.search
+            spec.submodule_search_locations = search
             return spec
-        return spec_from_file_location(
-            name, module.file, loader=_BundleLoader(module), submodule_search_locations=module.search
-        )
+        loader = _BundleLoader(module)
+        return spec_from_file_location(name, loader.path, loader=loader, submodule_search_locations=search)
 
 
 class _BundleLoader(SourceFileLoader):
     """A loader for a module's submitted source. Package data files are read from disk."""
 
     def __init__(self, module: ModuleSource) -> None:
-        super().__init__(module.name, module.file)
+        super().__init__(module.name, package_copy.path_of(module.file))
         self._module = module
 
     def get_data(self, path: str) -> bytes:
@@ -178,16 +200,16 @@ class _BundleLoader(SourceFileLoader):
             return self._module.source
         return super().get_data(path)
 
-    def path_stats(self, path: str) -> dict[str, float]:
-        raise OSError("cached bytecode may not match the submitted source")
+    def get_code(self, fullname: str) -> CodeType:
+        return compile(self._module.source, self._module.file, "exec", dont_inherit=True)
 
     def exec_module(self, module: ModuleType) -> None:
         if not self._module.was_imported:
             with importing_in_task(module):  # `restore` adopts the RNGs that were reachable at submission.
                 super().exec_module(module)
             return
-        tree = parse_module(self._module.source, self.path)
-        code = compile(tree, self.path, "exec", dont_inherit=True)
+        tree = parse_module(self._module.source, self._module.file)
+        code = compile(tree, self._module.file, "exec", dont_inherit=True)
         may_change_files = any(map(_may_change_files, tree.body))
         try:
             with files_protected() if may_change_files else contextlib.nullcontext():

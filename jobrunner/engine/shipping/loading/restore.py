@@ -10,9 +10,11 @@ import builtins
 import contextlib
 import importlib
 import io
+import os
 import pickle
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -22,7 +24,7 @@ from jobrunner.engine.functions.pickling import register_classes
 from jobrunner.engine.functions.random_numbers import adopt_generators
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, CachedFunction
 from jobrunner.engine.shipping.loading.fingerprint import MISSING, Fingerprinter, look_up
-from jobrunner.engine.shipping.loading.importing import warn
+from jobrunner.engine.shipping.loading.importing import package_copy, warn
 from jobrunner.engine.shipping.loading.process_settings import apply_settings, apply_variables
 from jobrunner.support.errors import Fatal
 
@@ -175,7 +177,10 @@ class _Restorer(Fingerprinter):
             return self._modules[key]
         if kind == "class":
             return self._class(key)
-        return self._values[key]
+        if kind == "value":
+            return self._values[key]
+        path = package_copy.path_of(os.fsdecode(key))
+        return path if kind == "str" else Path(path)
 
     def _owner(self, place: Place) -> ModuleType | type:
         owner, _ = place
@@ -273,5 +278,5 @@ def _empty_module(module: SavedModule) -> ModuleType:
     made = sys.modules[module.name] = ModuleType(module.name)
     vars(made).update(__package__=module.package, __builtins__=builtins)
     if module.file is not None:
-        made.__file__ = module.file
+        made.__file__ = package_copy.path_of(module.file)
     return made

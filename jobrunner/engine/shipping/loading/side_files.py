@@ -2,26 +2,32 @@
 
     blobs/<code hash>             the code bundle
     blobs/<code hash>.files/      side files, extracted archives, and symlinks into the previous working directory
+    blobs/<code hash>.packages/   the job's local packages, and symlinks to what surrounds them on this host
 
-As in Hadoop, this becomes the working directory of the job's processes, so `open("stop.txt")` works, even in native
+As in Hadoop, `.files` is the working directory of the job's processes, so `open("stop.txt")` works, even in native
 libraries. The symlinks keep other relative paths working.
 """
 
 import contextlib
 import os
 import shutil
+import sys
 import tarfile
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import islice
+from pathlib import Path
 
 from jobrunner.data.storage.blobs import read_stored
 from jobrunner.data.storage.filesystem import read_head
 from jobrunner.engine.functions.context import set_files
-from jobrunner.engine.shipping.bundle import SideFile
+from jobrunner.engine.shipping.bundle import PackageFiles, SideFile
+from jobrunner.engine.shipping.loading.importing import package_copy
 from jobrunner.support.system.files import make_directories
 
 _LINKS_MAX = 10_000
+_LINKED_LEVELS = 4  # From a package in `libs/NAME/src` up to its workspace.
 
 
 def enter_files(files: Sequence[SideFile], code_file: str) -> None:
@@ -30,16 +36,48 @@ def enter_files(files: Sequence[SideFile], code_file: str) -> None:
     Raises OSError, or tarfile.TarError or shutil.ReadError for a corrupt archive.
     """
     directory = f"{code_file}.files"
+    _extract(directory, partial(_write_files, files))
+    _change_to(directory, files)
+
+
+def enter_packages(packages: PackageFiles, code_file: str) -> None:
+    """Extract the packages next to `code_file` if necessary, and make the job's modules use that copy."""
+    package_copy.directory = os.path.realpath(f"{code_file}.packages")
+    package_copy.roots = packages.roots
+    _extract(package_copy.directory, partial(_write_packages, packages))
+    sys.path.insert(0, os.path.join(package_copy.directory, ".metadata"))
+
+
+def _write_packages(packages: PackageFiles, directory: str) -> None:
+    def place(path: str) -> str:
+        make_directories(os.path.dirname(directory + path), levels=path.count("/") - 1)
+        return directory + path
+
+    for file in packages.files:
+        path = place(file.name)
+        _write(file, path)
+        os.utime(path, ns=(0, packages.modified_ns[file.name]))  # `resume` compares large files by their times.
+    for name, text in packages.metadata.items():
+        Path(place(f"/.metadata/{name}/METADATA")).write_text(text, "utf-8")
+    for path in packages.left_out:  # On another host the link dangles, so a loop over the directory cannot miss it.
+        with contextlib.suppress(FileExistsError):
+            os.symlink(path, place(path))
+    for root in set(packages.roots.values()):
+        for parent in map(str, Path(root).parents[:_LINKED_LEVELS]):
+            if package_copy.path_of(parent) == parent and not os.path.islink(directory + parent):
+                _link_all(directory + parent, source=parent)
+
+
+def _extract(directory: str, write: Callable[[str], None]) -> None:
     if not os.path.isdir(directory):
-        made = tempfile.mkdtemp(prefix=f"{os.path.basename(directory)}-", dir=os.path.dirname(code_file))
+        made = tempfile.mkdtemp(prefix=f"{os.path.basename(directory)}-", dir=os.path.dirname(directory))
         try:
-            _write_files(files, made)
+            write(made)
             os.rename(made, directory)
         except BaseException as error:
             shutil.rmtree(made, ignore_errors=True)
             if not (isinstance(error, OSError) and os.path.isdir(directory)):  # Another process won the race.
                 raise
-    _change_to(directory, files)
 
 
 @contextlib.contextmanager
@@ -73,8 +111,7 @@ def _write_files(files: Sequence[SideFile], directory: str) -> None:
             _unpack(file, path)
             continue
         _write(file, path)
-        os.chmod(path, 0o555 if file.executable else 0o444)  # Read-only, because all tasks share it.
-    _link_all(directory)
+    _link_all(directory, source=os.curdir)
 
 
 def _write(file: SideFile, path: str) -> None:
@@ -83,6 +120,7 @@ def _write(file: SideFile, path: str) -> None:
             written.writelines(read_stored(file.data))
         else:
             written.write(file.data)
+    os.chmod(path, 0o555 if file.executable else 0o444)  # Read-only, because all tasks share it.
 
 
 def _unpack(archive: SideFile, path: str) -> None:
@@ -102,9 +140,9 @@ def _unpack(archive: SideFile, path: str) -> None:
         os.chmod(directory, 0o700)  # Only root could empty a read-only directory.
 
 
-def _link_all(directory: str) -> None:
-    """Symlink each entry of the working directory into `directory`, skipping names that already exist."""
-    with contextlib.suppress(FileNotFoundError, PermissionError), os.scandir(os.getcwd()) as entries:
+def _link_all(directory: str, *, source: str) -> None:
+    """Symlink each entry of `source` into `directory`, skipping names that already exist."""
+    with contextlib.suppress(FileNotFoundError, PermissionError), os.scandir(os.path.abspath(source)) as entries:
         for entry in islice(entries, _LINKS_MAX):
             with contextlib.suppress(FileExistsError):
                 os.symlink(entry.path, os.path.join(directory, entry.name))

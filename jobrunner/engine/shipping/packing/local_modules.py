@@ -17,7 +17,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from itertools import accumulate
 from opcode import opmap
 from types import CodeType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import jobrunner
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, ModuleSource
@@ -41,9 +41,13 @@ def add_job_file(path: str) -> None:
     _job_files.add(path)
 
 
-def find_modules(
-    names: Iterable[str], codes: Iterable[CodeType], optional: Iterable[str]
-) -> tuple[list[ModuleSource], list[str]]:
+class FoundModules(NamedTuple):
+    local: list[ModuleSource]
+    required: list[str]  # Installed top-level modules that tasks would miss only once they run.
+    imported: set[str]  # All names in import statements that are not local.
+
+
+def find_modules(names: Iterable[str], codes: Iterable[CodeType], optional: Iterable[str]) -> FoundModules:
     """Return the local modules that these modules and functions depend on, and the names of installed dependencies.
 
     Packages imported only by the `optional` modules, such as the submitting script, are not required on workers.
@@ -52,7 +56,7 @@ def find_modules(
     search = _ModuleSearch()
     for name in names:
         search.need(name)
-    search.scan(codes, package="")
+    search.scan(codes, package="", is_required=True)
     search.finish()
     installed = set(search.installed)
     for name in optional:
@@ -61,7 +65,8 @@ def find_modules(
         else:
             search.need(name)
     modules = search.finish()
-    return modules, sorted(name for name in installed if _is_installed_here(name))
+    imported = {name for name in search.imported if _is_installed_here(name.partition(".")[0])}
+    return FoundModules(modules, sorted(filter(_is_installed_here, installed)), imported)
 
 
 def is_local_module(name: str) -> bool:
@@ -106,6 +111,7 @@ class _ModuleSearch:
         self._specs: dict[str, ModuleSpec | None] = {}
         self._dynamic = False
         self.installed: set[str] = set()
+        self.imported: set[str] = set()
 
     def need(self, name: str) -> None:
         """Add the module `name` and its parent packages, if they are local."""
@@ -135,7 +141,7 @@ class _ModuleSearch:
             self.need(main.__package__)
         self.scan(_compiled(source, file), package=main.__package__ or "")
 
-    def scan(self, codes: Iterable[CodeType], *, package: str) -> None:
+    def scan(self, codes: Iterable[CodeType], *, package: str, is_required: bool = False) -> None:
         """Add the modules that `codes` import, resolving relative imports against `package`."""
         for code in codes:
             if not self._dynamic and not _DYNAMIC.isdisjoint(code.co_names):
@@ -147,7 +153,9 @@ class _ModuleSearch:
                 if self._spec(name) is not None:
                     for member in members:  # A member may be a module.
                         self.need(f"{name}.{member}")
-                elif _GUARDS.isdisjoint(code.co_names):
+                    continue
+                self.imported |= {name, *(f"{name}.{member}" for member in members)}
+                if is_required and _GUARDS.isdisjoint(code.co_names):
                     self.installed.add(name.partition(".")[0])
 
     def finish(self) -> list[ModuleSource]:
@@ -173,7 +181,8 @@ class _ModuleSearch:
             self._found[name] = ModuleSource(
                 name=name, file=spec.origin, source=source, search=search, was_imported=name in sys.modules
             )
-            self.scan(_compiled(source, spec.origin), package=package)
+            # Of an imported module, the caller knows which functions tasks can reach.
+            self.scan(_compiled(source, spec.origin), package=package, is_required=name not in sys.modules)
         return [self._found[name] for name in sorted(self._found)]
 
     def _spec(self, name: str) -> ModuleSpec | None:

@@ -10,6 +10,7 @@ import linecache
 import os
 import sys
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from types import CodeType
 from typing import Any
 
@@ -23,14 +24,15 @@ from jobrunner.engine.shipping.bundle import (
     Bundle,
     JobFunctions,
     ModuleSource,
-    Requirements,
-    SideFile,
     pack_code,
     pickle_code,
 )
+from jobrunner.engine.shipping.distributions import versions_of
 from jobrunner.engine.shipping.loading.importing import is_installed
 from jobrunner.engine.shipping.packing.isolation import refuse_leftover_state
 from jobrunner.engine.shipping.packing.local_modules import find_modules, import_root
+from jobrunner.engine.shipping.packing.package_files import read_packages
+from jobrunner.engine.shipping.packing.side_files import read_side_files
 from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
 from jobrunner.engine.shipping.packing.table_writes import refuse_table_writes
 from jobrunner.support.errors import SpecError
@@ -62,11 +64,23 @@ def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: BlobSpools, *, b
     if not job.keeps_processes:  # Such a job declares that its output does not depend on what earlier tasks leave.
         refuse_leftover_state(snapshot)
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
-    modules, installed = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
+    found = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
+    modules = found.local
     refuse_table_writes([module for module in modules if _is_run(module, snapshot)], imported)
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
-    files = _side_files(job, spools, bytes_max // _FILES_SHARE)
-    requirements = _requirements(job)
+    files = read_side_files(job, spools, bytes_max=bytes_max // _FILES_SHARE) if job.files or job.archives else []
+    versions = versions_of(found.imported | snapshot.installed_modules())
+    requirements = None
+    projects: list[Path] = []
+    if job.requirements:
+        from jobrunner.engine.shipping.packing.requirements import RequirementsReader  # Lazy: slow to import.
+
+        reader = RequirementsReader()
+        requirements = reader.read(job)
+        projects = reader.directories
+        versions = {name: version for name, version in versions.items() if name not in reader.pins}
+    packages = read_packages(modules, projects, spools)
+    snapshot.package_roots = tuple(packages.roots) if packages else ()
     texts = _function_sources(snapshot.codes, modules)
     bundle = Bundle(
         pickled=b"",
@@ -76,7 +90,10 @@ def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: BlobSpools, *, b
         texts=texts,
         files=files,
         requirements=requirements,
-        installed=installed,
+        installed=found.required,
+        packages=packages,
+        versions=versions,
+        check_versions=job.check_versions,
         reuse_processes=job.keeps_processes,
     )
     sizes = {module.name: len(module.source) for module in modules}
@@ -105,22 +122,6 @@ def _is_run(module: ModuleSource, snapshot: JobSnapshot) -> bool:
     """Return False for a module that starts empty on workers, because its top level submits the job."""
     saved = snapshot.modules.get(module.name)
     return saved is None or saved.is_importable
-
-
-def _side_files(job: JobGraph, spools: BlobSpools, bytes_max: int) -> list[SideFile]:
-    if not (job.files or job.archives):
-        return []
-    from jobrunner.engine.shipping.packing.side_files import read_side_files
-
-    return read_side_files(job, spools, bytes_max=bytes_max)
-
-
-def _requirements(job: JobGraph) -> Requirements | None:
-    if not job.requirements:
-        return None
-    from jobrunner.engine.shipping.packing.side_files import read_requirements
-
-    return read_requirements(job)
 
 
 def _function_sources(codes: Iterable[CodeType], modules: list[ModuleSource]) -> dict[str, str]:

@@ -1,9 +1,8 @@
-"""Loading of the files that ship with a job: `Job.files`, `Job.archives` and `Job.requirements`."""
+"""Loading of the files that ship with a job: `Job.files` and `Job.archives`."""
 
 import inspect
 import os
-import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import accumulate
 from pathlib import Path
@@ -13,29 +12,26 @@ import msgspec
 from jobrunner.data.storage.blobs import CHUNK_BYTES, BlobSpools
 from jobrunner.data.storage.filesystem import raise_unless_absent
 from jobrunner.engine.graph.stages import JobGraph
-from jobrunner.engine.shipping.bundle import Requirements, SideFile
+from jobrunner.engine.shipping.bundle import SideFile
 from jobrunner.support.errors import SpecError
-from jobrunner.support.extras import NOT_ON_PYPI, is_jobrunner
 
 _PACKAGE = Path(os.path.abspath(__file__)).parents[3]
 _ARCHIVES = (".zip", ".jar", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")
-_NESTED = re.compile(r"(?:-r|--requirement)[ =]*(.+)")
-_LOCAL = re.compile(r"(?:file://)?([^:]+\.(?:whl|tar\.gz|zip))(\[.*\])?")  # A built package with optional extras.
-_DEPTH_MAX = 20
 
 
-class _FoundFile(msgspec.Struct, frozen=True):
+class FoundFile(msgspec.Struct, frozen=True):
     key: str  # The argument of Job that names it.
     path: str
     size: int
 
 
 def read_side_files(job: JobGraph, spools: BlobSpools, *, bytes_max: int) -> list[SideFile]:
-    """Read the job's files and archives, each under the name that tasks use to open it. Raises SpecError.
+    """Read the job's files and archives, each under the name that tasks use to open it. Raises SpecError."""
+    return load_files(_find_files(job), spools, "<files>", bytes_max=bytes_max)
 
-    The smallest ones, up to `bytes_max` in total, are returned with their content. The others are streamed to a blob.
-    """
-    found = _find_files(job)
+
+def load_files(found: dict[str, FoundFile], spools: BlobSpools, blob: str, *, bytes_max: int) -> list[SideFile]:
+    """Return the smallest files, up to `bytes_max` in total, with their content, and stream the others to a blob."""
     by_size = sorted(found, key=lambda name: found[name].size)
     totals = accumulate(found[name].size for name in by_size)
     large = sorted(name for name, total in zip(by_size, totals, strict=True) if total > bytes_max)
@@ -43,7 +39,7 @@ def read_side_files(job: JobGraph, spools: BlobSpools, *, bytes_max: int) -> lis
     if large:
         largest = found[by_size[-1]]
         spools.check_room(f"{largest.key}: {largest.path}", sum(found[name].size for name in large))
-        spool = spools.create("<files>")
+        spool = spools.create(blob)
         offsets = {name: spool.append(_chunks(found[name])) for name in large}
         spool.finish()
         references = {name: spool.reference(offsets[name]) for name in large}
@@ -59,10 +55,10 @@ def read_side_files(job: JobGraph, spools: BlobSpools, *, bytes_max: int) -> lis
     ]
 
 
-def _find_files(job: JobGraph) -> dict[str, _FoundFile]:
+def _find_files(job: JobGraph) -> dict[str, FoundFile]:
     """Return the job's files and archives by their names in tasks."""
     home = directory_of(job)
-    found: dict[str, _FoundFile] = {}
+    found: dict[str, FoundFile] = {}
     for key, paths in (("files", job.files), ("archives", job.archives)):
         for given in [os.fspath(path) for path in paths]:
             top, top_name = _split(key, given, home)
@@ -72,11 +68,11 @@ def _find_files(job: JobGraph) -> dict[str, _FoundFile]:
                 if name in found:
                     raise SpecError(f"{key}: found two named {name!r}, allowed: one; rename one with PATH#NAME")
                 with _read_errors(key, path):
-                    found[name] = _FoundFile(key, path, os.path.getsize(path))
+                    found[name] = FoundFile(key, path, os.path.getsize(path))
     return found
 
 
-def _chunks(file: _FoundFile) -> Iterator[bytes]:
+def _chunks(file: FoundFile) -> Iterator[bytes]:
     with _read_errors(file.key, file.path), open(file.path, "rb") as opened:
         yield from iter(lambda: opened.read(CHUNK_BYTES), b"")
 
@@ -133,51 +129,3 @@ def directory_of(job: JobGraph) -> str | None:
         if os.path.isfile(file) and not Path(file).is_relative_to(_PACKAGE):
             return os.path.dirname(file)
     return None
-
-
-def read_requirements(job: JobGraph) -> Requirements:
-    """Read `Job.requirements`, following `-r` includes.
-
-    Local package files ship with the job. Raises SpecError for a missing file, or for a source directory, which workers
-    cannot access.
-    """
-    packages: dict[str, SideFile] = {}
-    if isinstance(job.requirements, str | os.PathLike):
-        lines = _lines_of(Path(job.requirements), packages, _DEPTH_MAX)
-    else:
-        lines = _resolved(job.requirements, Path.cwd(), packages, _DEPTH_MAX)
-    return Requirements("\n".join(lines), list(packages.values()))
-
-
-def _lines_of(file: Path, packages: dict[str, SideFile], depth: int) -> Iterator[str]:
-    try:
-        text = file.read_text("utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        raise SpecError(f"requirements: {file} cannot be read: {getattr(error, 'strerror', None) or error}") from error
-    if not depth:
-        raise SpecError(f"requirements: {file} is nested in more than {_DEPTH_MAX} levels of -r includes")
-    yield from _resolved(text.replace("\\\n", " ").splitlines(), file.parent, packages, depth)
-
-
-def _resolved(lines: Sequence[str], home: Path, packages: dict[str, SideFile], depth: int) -> Iterator[str]:
-    """Yield the requirement lines for workers, and add local package files to `packages`."""
-    for line in lines:
-        line = re.sub(r"(^|\s+)#.*", "", line).strip()
-        if nested := _NESTED.fullmatch(line):
-            yield from _lines_of(home / nested[1], packages, depth - 1)
-        elif local := _LOCAL.fullmatch(line):
-            file = next((file for file in (Path(local[1]), home / local[1]) if file.is_file()), None)
-            if file is None:
-                raise SpecError(f"requirements: found {line!r}, but there is no such file")
-            packages[file.name] = SideFile(file.name, file.read_bytes())
-            yield f"./{file.name}{local[2] or ''}"
-        elif line.startswith(("-e", "--editable", ".", "/")):
-            raise SpecError(
-                f"requirements: found {line!r}, allowed: package names, URLs and built packages (pip wheel); "
-                "modules that the job imports from source directories are shipped automatically"
-            )
-        elif is_jobrunner(line):  # Workers already have it.
-            if "[" in line:
-                raise SpecError(f"requirements: found {line!r}, allowed: the libraries of those extras; {NOT_ON_PYPI}")
-        elif line:
-            yield line

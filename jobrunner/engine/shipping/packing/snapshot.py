@@ -20,6 +20,7 @@ import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum, EnumType
 from functools import lru_cache
+from pathlib import PosixPath
 from types import (
     CellType,
     CodeType,
@@ -114,6 +115,7 @@ class JobSnapshot(Fingerprinter):
         self.used: set[str] = set()  # Modules reachable from the roots, which may exclude `home`.
         self.roots = roots
         self.home = home
+        self.package_roots: tuple[str, ...] = ()  # Paths into these are pickled as paths into a worker's copy.
         self._reading: ReachedValue | None = None
         self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()
@@ -139,6 +141,10 @@ class JobSnapshot(Fingerprinter):
         if module not in self._own:
             self._own[module] = module in sys.modules and (module == "__main__" or is_local_module(module or ""))
         return self._own[module]
+
+    def installed_modules(self) -> set[str]:
+        """Return the installed modules that the roots can reach, or whose functions or classes they can."""
+        return {name for name, is_own in self._own.items() if name and name in sys.modules and not is_own}
 
     # --- reachability ------------------------------------------------------------------------------------------------
 
@@ -475,9 +481,14 @@ class _SnapshotPickler(CodePickler):
         super().__init__(file)
         self._snapshot = snapshot
         self._earlier = earlier
+        self._roots = snapshot.package_roots
+        self._source_files = {code.co_filename for code in snapshot.codes}
 
-    def persistent_id(self, value: Any) -> tuple[str, int | str] | None:
+    def persistent_id(self, value: Any) -> tuple[str, int | str | bytes] | None:
         kind = type(value)
+        is_in_package = self._roots and kind in (str, PosixPath) and str(value).startswith(self._roots)
+        if is_in_package and value not in self._source_files:  # Tracebacks keep the submitter's file names.
+            return kind.__name__, os.fsencode(value)
         if kind in ATOMS and not is_large_atom(value):
             return None
         if id(value) in self._snapshot.class_numbers:

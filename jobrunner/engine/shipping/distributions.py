@@ -1,0 +1,88 @@
+"""The distributions that are installed in this process, by the names of their metadata directories.
+
+`importlib.metadata.packages_distributions` would add up to a second to every submission.
+"""
+
+import contextlib
+import os
+import re
+import sys
+from collections.abc import Collection, Iterable, Iterator
+from functools import cache
+from itertools import accumulate
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from jobrunner.support.extras import DEPENDENCIES
+
+if TYPE_CHECKING:
+    from packaging.requirements import Requirement
+
+_METADATA = re.compile(r"([^-]+)-([^-]+).*\.(?:dist|egg)-info")
+
+
+class Distribution(NamedTuple):
+    version: str
+    metadata: str  # The path of its `.dist-info`.
+
+    def read(self, name: str) -> str:
+        """Return a file of the metadata, or "" if it is missing."""
+        with contextlib.suppress(OSError):
+            return Path(self.metadata, name).read_text("utf-8", errors="replace")
+        return ""
+
+
+def normalized(name: str) -> str:
+    return re.sub(r"[-_.]+", "-", name).lower()
+
+
+def installed_distributions() -> dict[str, Distribution]:
+    """Return the first distribution of each name on sys.path."""
+    found: dict[str, Distribution] = {}
+    for directory in sys.path:
+        with contextlib.suppress(OSError):
+            for entry in sorted(entry for entry in os.listdir(directory or ".") if entry.endswith("-info")):
+                if match := _METADATA.fullmatch(entry):
+                    found.setdefault(normalized(match[1]), Distribution(match[2], os.path.join(directory, entry)))
+    return found
+
+
+def versions_of(modules: Iterable[str]) -> dict[str, str]:
+    """Return the versions of the distributions that provide these modules."""
+    ignored = {*sys.stdlib_module_names, "jobrunner"}
+    modules = [module for module in modules if module.partition(".")[0] not in ignored]
+    installed = installed_distributions() if modules else {}
+    names = set()
+    for module in modules:
+        prefixes = list(accumulate(module.split("."), "{}.{}".format))
+        namesakes = installed.keys() & map(normalized, prefixes)
+        names |= namesakes or {name for name, one in installed.items() if not _modules_of(one).isdisjoint(prefixes)}
+    return {name: installed[name].version for name in sorted(names)}
+
+
+@cache
+def _modules_of(distribution: Distribution) -> set[str]:
+    """Return its top-level modules and packages, and those in a namespace such as `google.cloud`."""
+    paths = re.findall(r"\n(\w+(?:/\w+){0,3})\.(?:py|[\w.-]*so),", "\n" + distribution.read("RECORD"))
+    modules = {path.removesuffix("/__init__").replace("/", ".") for path in paths}
+    return modules or set(distribution.read("top_level.txt").split())
+
+
+def own_requirements(more: Iterable[str] = (), *, replaced: Collection[str] = ()) -> Iterator["Requirement"]:
+    """Yield jobrunner's requirements and `more`, and recursively those of the installed packages not `replaced`."""
+    from importlib.metadata import PackageNotFoundError, requires
+
+    from packaging.requirements import Requirement
+
+    seen = set(replaced)
+    lines = [*DEPENDENCIES, *more]
+    for line in lines:  # The list grows.
+        requirement = Requirement(line)
+        requirement.name = normalized(requirement.name)
+        if requirement.marker and not requirement.marker.evaluate({"extra": ""}):
+            continue
+        yield requirement
+        if requirement.name not in seen:
+            seen.add(requirement.name)
+            with contextlib.suppress(PackageNotFoundError):
+                lines += requires(requirement.name) or ()

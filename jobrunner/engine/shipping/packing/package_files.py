@@ -1,0 +1,120 @@
+"""The files of a job's local packages. A package that has only modules needs no more than `local_modules` finds."""
+
+import logging
+import os
+import re
+from collections.abc import Iterator, Sequence
+from importlib.util import find_spec
+from itertools import accumulate, islice
+from pathlib import Path
+from urllib.parse import unquote
+
+import msgspec
+
+from jobrunner.data.storage.blobs import BlobSpools
+from jobrunner.engine.shipping.bundle import ModuleSource, PackageFiles
+from jobrunner.engine.shipping.distributions import installed_distributions
+from jobrunner.engine.shipping.loading.importing import is_installed
+from jobrunner.engine.shipping.packing.side_files import FoundFile, load_files
+from jobrunner.support.errors import SpecError
+
+logger = logging.getLogger(__name__)
+
+_FILE_BYTES_MAX = 10 << 20
+_TOTAL_BYTES_MAX = 100 << 20
+_FILES_MAX = 10_000
+_NAMED_MAX = 10
+_HIDDEN = re.compile(r"\..*|__pycache__|.*\.(env|key|token)")
+_SKIP = ".jobrunner-skip"
+_MARKERS = (_SKIP, "pyvenv.cfg", "cluster.toml", "_SUCCESS")  # A directory with one of these is not package data.
+_USES_FILES = re.compile(rb"__file__|importlib|pkgutil|__import__")
+
+
+def read_packages(modules: Sequence[ModuleSource], projects: Sequence[Path], spools: BlobSpools) -> PackageFiles | None:
+    """Read the packages of `modules`, and those installed from the directories `projects`. Raises SpecError."""
+    roots = {root for module in modules if (root := _package_of(module)) and not (root / _SKIP).exists()}
+    if not roots and not projects:
+        return None
+    installed, metadata = _installed_projects(projects, roots)
+    roots |= installed
+    paths = sorted({path for root in roots for path in islice(_walk(root.resolve()), _FILES_MAX + 1)})
+    if len(paths) > _FILES_MAX:
+        names = ", ".join(sorted(map(str, roots)))
+        raise SpecError(f"found over {_FILES_MAX} files to ship in {names}: to omit a directory, create {_SKIP} in it")
+    has_data = any(path.suffix not in (".py", ".pyi", ".typed") for path in paths)
+    if not (has_data or installed or any(_USES_FILES.search(module.source) for module in modules)):
+        return None
+    found = _small_files(paths)
+    return PackageFiles(
+        roots={str(spelling): str(root.resolve()) for root in sorted(roots) for spelling in (root, root.resolve())},
+        importable={root.stem: str(root.resolve().parent) for root in sorted(roots) if _is_importable(root)},
+        files=load_files(found, spools, "<packages>", bytes_max=-1),
+        modified_ns={path: os.stat(path).st_mtime_ns for path in found},
+        left_out=[str(path) for path in paths if str(path) not in found],
+        metadata=metadata,
+    )
+
+
+def _package_of(module: ModuleSource) -> Path | None:
+    """Return the outermost package around a module or script."""
+    if not module.file or is_installed(module.file) or not os.path.isfile(module.file):
+        return None
+    root = None
+    for level, directory in enumerate(Path(os.path.abspath(module.file)).parents):
+        is_namespace = level < module.name.count(".")
+        if (directory / "__init__.py").exists() or (is_namespace and _USES_FILES.search(module.source)):
+            root = directory
+        elif not is_namespace:
+            break
+    return root
+
+
+def _is_importable(root: Path) -> bool:
+    spec = find_spec(root.stem) if root.stem.isidentifier() else None
+    return spec is not None and str(root) in (spec.submodule_search_locations or [spec.origin])
+
+
+def _installed_projects(projects: Sequence[Path], roots: set[Path]) -> tuple[set[Path], dict[str, str]]:
+    """Return the installed copies of the packages of `projects`, and the metadata of all projects that ship."""
+    copies = set()
+    metadata = {}
+    for name, distribution in installed_distributions().items():
+        origin = msgspec.json.decode(distribution.read("direct_url.json") or "{}")
+        if name == "jobrunner" or "dir_info" not in origin:
+            continue
+        project = Path(unquote(origin["url"].removeprefix("file://"))).resolve()
+        if project in projects and not origin["dir_info"].get("editable"):
+            tops = re.findall(r"^(?!__pycache__)(\w+(?:\.py)?)[/,]", distribution.read("RECORD"), re.MULTILINE)
+            copies |= {Path(distribution.metadata).with_name(top) for top in tops}
+        elif not any(root.resolve().is_relative_to(project) for root in roots):
+            continue
+        metadata[os.path.basename(distribution.metadata)] = distribution.read("METADATA")
+    return copies, metadata
+
+
+def _walk(path: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
+    """Yield the files that are not hidden, and the directories that are left out. Links are followed."""
+    real = Path(os.path.realpath(path))
+    if _HIDDEN.fullmatch(path.name) or _HIDDEN.fullmatch(real.name):
+        return
+    is_loop = any(directory.is_relative_to(real) for directory in above)
+    is_open = path.is_dir() and os.access(path, os.R_OK | os.X_OK)
+    if is_loop or not is_open or any((path / marker).exists() for marker in _MARKERS):
+        yield path
+        return
+    for child in path.iterdir():
+        yield from _walk(child, (*above, real))
+
+
+def _small_files(paths: Sequence[Path]) -> dict[str, FoundFile]:
+    """Return the files that fit the limits, by path, and warn about the others."""
+    files = [FoundFile("package data", str(path), path.stat().st_size) for path in paths if path.is_file()]
+    files.sort(key=lambda file: file.size)
+    totals = accumulate(file.size for file in files)
+    fitting = sum(total <= _TOTAL_BYTES_MAX for total in totals)
+    small = {file.path: file for file in files[:fitting] if file.size <= _FILE_BYTES_MAX}
+    if large := [file.path for file in files if file.path not in small]:
+        limits = f"{_FILE_BYTES_MAX >> 20} MiB each and {_TOTAL_BYTES_MAX >> 20} MiB in total"
+        names = ", ".join(large[-_NAMED_MAX:])
+        logger.warning("package files ship up to %s, which leaves out %d: %s; use files=", limits, len(large), names)
+    return small

@@ -1,0 +1,138 @@
+"""`Job.requirements` in the form in which workers give them to uv.
+
+uv.lock ──uv export──► pylock.toml ──┬─► without jobrunner and source directories, with local wheels attached
+                  requirements.txt ──┘
+"""
+
+import contextlib
+import os
+import re
+import tomllib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from urllib.parse import unquote
+
+import tomli_w
+from packaging.requirements import InvalidRequirement, Requirement
+
+from jobrunner.engine.graph.stages import JobGraph
+from jobrunner.engine.shipping.bundle import Requirements, SideFile
+from jobrunner.engine.shipping.distributions import normalized, own_requirements
+from jobrunner.engine.shipping.loading.environment import ARROW_FOR_NUMPY_1, run_uv
+from jobrunner.support.errors import SpecError
+from jobrunner.support.extras import NOT_ON_PYPI, REQUIREMENTS, is_jobrunner
+
+_NESTED = re.compile(r"(?:-r|--requirement)[ =]*(.+)")
+_LOCAL = re.compile(
+    r"(?:(?:-e|--editable)[ =]*)?(?:\S+ *@ *(?=file:))?(?:file://)?"
+    r"(?P<path>[./].*?|[^:]+\.(?:whl|tar\.gz|zip))(?P<rest>(?:\[.*\])?(?:\s*;.*|\s+--hash.*)?)"
+)
+_DEPTH_MAX = 20
+
+
+class RequirementsReader:
+    """Reads a job's requirements, and notes their exact `pins` and the source `directories` that they name."""
+
+    def __init__(self) -> None:
+        self.pins: dict[str, str] = {}
+        self.directories: list[Path] = []
+        self._packages: dict[str, SideFile] = {}
+
+    def read(self, job: JobGraph) -> Requirements:
+        """Raises SpecError for a file that cannot be read, and for a version that jobrunner does not support."""
+        name = "requirements.txt"
+        if not isinstance(job.requirements, str | os.PathLike):
+            text = "\n".join(self._lines(job.requirements, Path.cwd(), _DEPTH_MAX))
+        elif (file := Path(job.requirements).absolute()).name == "uv.lock" or file.suffix == ".toml":
+            name = "pylock.toml"
+            try:
+                text = self._lock(file)
+            except (tomllib.TOMLDecodeError, KeyError, TypeError):
+                raise SpecError(f"requirements: {file} is not a valid uv.lock or pylock.toml") from None
+        else:
+            text = "\n".join(self._lines([f"-r {file}"], file.parent, _DEPTH_MAX))
+        self._check_pins(job)
+        return Requirements(text, list(self._packages.values()), name)
+
+    def _lock(self, file: Path) -> str:
+        text = _read_text(file)
+        if file.name == "uv.lock":
+            text = run_uv(["export", "--quiet", "--frozen", "--all-packages", "--format=pylock.toml"], file.parent)
+        lock = tomllib.loads(text)
+        kept = []
+        for package in lock["packages"]:
+            if "directory" in package:
+                self.directories.append((file.parent / package["directory"]["path"]).resolve())
+            elif package["name"] != "jobrunner":
+                kept.append(package)
+                for source in (package.get("archive", {}), package.get("sdist", {}), *package.get("wheels", ())):
+                    if "path" in source:
+                        source["path"] = self._attach(file.parent / source["path"])
+                if "version" in package:
+                    self._note_pin(f"{package['name']}=={package['version']};{package.get('marker', '')}".rstrip(";"))
+        return tomli_w.dumps(lock | {"packages": kept})
+
+    def _lines(self, lines: Sequence[str], home: Path, depth: int) -> Iterator[str]:
+        if not depth:
+            raise SpecError(f"requirements: found more than {_DEPTH_MAX} levels of -r includes in {home}")
+        for line in lines:
+            line = re.sub(r"(^|\s+)#.*", "", line).strip()
+            if nested := _NESTED.fullmatch(line):
+                file = home / nested[1]
+                yield from self._lines(_read_text(file).replace("\\\n", " ").splitlines(), file.parent, depth - 1)
+            elif local := _LOCAL.fullmatch(line):
+                path = Path(unquote(local["path"]))
+                if not path.exists():
+                    path = home / path
+                if path.is_dir():
+                    self.directories.append(path.resolve())
+                elif not path.name.startswith("jobrunner-"):
+                    yield self._attach(path) + local["rest"]
+            elif is_jobrunner(line.partition("@")[0]):  # Workers already have it.
+                if "[" in line:
+                    allowed = f"the libraries of those extras; {NOT_ON_PYPI}"
+                    raise SpecError(f"requirements: found {line!r}, allowed: {allowed}")
+            elif line:
+                self._note_pin(line.partition("--hash")[0])
+                yield line
+
+    def _attach(self, file: Path) -> str:
+        """Ship a built package, and return its path on workers."""
+        if not file.is_file():
+            raise SpecError(f"requirements: found {file}, but there is no such file")
+        self._packages[file.name] = SideFile(file.name, file.read_bytes())
+        if wheel := re.fullmatch(r"([^-]+)-([^-]+)-.*\.whl", file.name):
+            self._note_pin(f"{wheel[1]}=={wheel[2]}")
+        return f"./{file.name}"
+
+    def _note_pin(self, line: str) -> None:
+        with contextlib.suppress(InvalidRequirement, KeyError):  # Options, and markers for a lock's groups, are uv's.
+            requirement = Requirement(line)
+            if not requirement.marker or requirement.marker.evaluate():
+                for one in requirement.specifier:
+                    if one.operator in ("==", "===") and "*" not in one.version:
+                        self.pins[normalized(requirement.name)] = one.version
+
+    def _check_pins(self, job: JobGraph) -> None:
+        formats = [*(source.format.underlying for source in job.sources), *job.outputs.values()]
+        extras = [format.required_extra.name for format in formats if format.required_extra]
+        needed = [line for extra in extras for line in REQUIREMENTS[extra]]
+        condition = ""
+        if self.pins.get("numpy", "").startswith("1."):
+            needed.append(ARROW_FOR_NUMPY_1)
+            condition = " with numpy 1"
+        for supported in own_requirements(needed, replaced=self.pins):
+            version = self.pins.get(supported.name)
+            if version and not supported.specifier.contains(version, prereleases=True):
+                wanted = f"{supported.name}{supported.specifier}"
+                raise SpecError(
+                    f"requirements: found {supported.name} {version}, but jobrunner needs {wanted} for this job"
+                    f"{condition}: change that pin, as with `uv add '{wanted}'`"
+                )
+
+
+def _read_text(file: Path) -> str:
+    try:
+        return file.read_text("utf-8")
+    except (OSError, UnicodeDecodeError) as error:
+        raise SpecError(f"requirements: {file} cannot be read: {getattr(error, 'strerror', None) or error}") from error
