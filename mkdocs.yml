@@ -51,6 +51,7 @@ nav:
   - Home: index.md
   - tutorial.md
   - pipeline.md
+  - project.md
   - Recipes:
       - recipes/index.md
       - recipes/daily-partitions.md

@@ -12,6 +12,7 @@ MODULES = {
     "mrjob": "benchmarks.jobs.mrjob_script",
     "tiny": "benchmarks.jobs.tiny",
     "second-query": "benchmarks.jobs.second_query",
+    "lock-file": "benchmarks.jobs.lock_file",
     "tpch": "benchmarks.tables.tpch.sides",
     "h2o": "benchmarks.tables.h2o",
     "json": "benchmarks.tables.json_lines",

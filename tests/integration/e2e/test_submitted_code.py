@@ -1,17 +1,20 @@
 """Workers run the submitted code without access to the directory that it came from."""
 
 import shutil
+import socket
 import subprocess
 import sys
-import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import cloudpickle
 import pytest
 
 from jobrunner import JobHandle
+from jobrunner.engine.shipping.loading.environment import run_uv
 from jobrunner.testing import LocalCluster
 from tests.support.clusters.crash_cluster import LONG_LEASES
+from tests.support.wheels import write_wheel
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +40,7 @@ class Project:
 
     def write(self, name: str, text: str) -> None:
         path = self.directory / name
-        path.parent.mkdir(exist_ok=True)
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
 
     def run(self, job: str, *words: str) -> list[str]:
@@ -96,21 +99,73 @@ def test_files_and_archives_are_available_to_tasks(project: Project) -> None:
     assert lines == ["1\tthethe", "2\tannann", "3\t11", "4\ttrue"]
 
 
-def test_requirements_are_installed_once_per_worker(project: Project) -> None:
-    """Uses a local package file, so no package index is needed."""
-    project.write("dist/.keep", "")
-    with zipfile.ZipFile(project.directory / "dist" / "greeting-1.0-py3-none-any.whl", "w") as wheel:
-        wheel.writestr("greeting.py", "HELLO = 'hello'")
-        wheel.writestr("greeting-1.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: greeting\nVersion: 1.0\n")
-        wheel.writestr("greeting-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
-        wheel.writestr("greeting-1.0.dist-info/RECORD", "")
-    project.write("requirements.txt", "./dist/greeting-1.0-py3-none-any.whl  # ours\nnumpy>=1\n")
-    job = (
-        "from jobrunner import Job\n"
-        "def words(line):\n    import greeting, numpy\n    yield greeting.HELLO, numpy.int64(2) + 1 == 3\n"
-        "job = Job(map=words)\n"
-    )
-    assert project.run(job, "--requirements", "requirements.txt") == ["hello\ttrue"]
+PYPROJECT = """
+[project]
+name = "etl"
+version = "1"
+requires-python = ">=3.11"
+dependencies = ["common", "cloudpickle"]
+[tool.uv]
+package = true
+workspace.members = ["common"]
+sources.common.workspace = true
+sources.cloudpickle.path = "cloudpickle-3.99-py3-none-any.whl"
+"""
+WORKSPACE_JOB = """
+import threading
+from importlib.resources import files
+import cloudpickle, common, etl
+from jobrunner import Job
+
+if {has_thread}:  # Slots must then import the modules themselves.
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+
+def words(line):
+    yield cloudpickle.MARK, etl.TAX.read_text() + open(etl.NAME).read() + (files("common.sql") / "a.sql").read_text()
+
+job = Job(map=words)
+"""
+
+
+@pytest.mark.parametrize("lock", ["uv.lock", pytest.param("pylock.toml", marks=pytest.mark.extended), "export.txt"])
+def test_workspace_runs_with_its_lock_and_data(project: Project, lock: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lock replaces a library that the worker has already imported."""
+    sources = {f"cloudpickle/{file.name}": file.read_text() for file in Path(cloudpickle.__file__).parent.glob("*.py")}
+    sources["cloudpickle/__init__.py"] += f"MARK = {lock!r}"
+    write_wheel(project.directory, "cloudpickle", "3.99", sources)
+    project.write("pyproject.toml", PYPROJECT)
+    project.write("src/etl/__init__.py", "import pathlib\nTAX = pathlib.Path(__file__).parent / 'tax'\nNAME = str(TAX)")
+    project.write("src/etl/tax", "t")
+    project.write("common/pyproject.toml", '[project]\nname = "common"\nversion = "1"')
+    for name in ("__init__.py", "sql/__init__.py", "sql/a.sql"):
+        project.write(f"common/common/{name}", "1")
+    command = ["lock"] if lock == "uv.lock" else ["export", "--output-file", lock]
+    run_uv([*command, "--offline", "--python", sys.executable], project.directory)
+    monkeypatch.setenv("PYTHONPATH", "src:common")
+    job = project.submit(WORKSPACE_JOB.format(has_thread=lock == "export.txt"), "--requirements", lock)
+    assert list(job.wait(240).results()) == [f"{lock}\ttt1"]
+    assert "install" in job.status().phases["map"]
+
+
+def test_status_shows_installation_and_kill_ends_it(project: Project) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as index:
+        index.settimeout(120)
+        project.write("slow.txt", f"--index-url http://127.0.0.1:{index.getsockname()[1]}\nslow")
+        job = project.submit("from jobrunner import Job\njob = Job(map=str.split)", "--requirements", "slow.txt")
+        connection, _ = index.accept()
+        assert any("install" in (status.waiting_for or "") for status in job.watch(120))
+        job.kill()
+        with connection:
+            while connection.recv(4096):
+                pass
+
+
+def test_other_version_fails_the_job(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    project.write("libs/pluggy.py", "def split(line): pass")
+    project.write("libs/pluggy-99.dist-info/RECORD", "")
+    monkeypatch.setenv("PYTHONPATH", "libs")
+    error = project.submit("import jobrunner, pluggy\njob = jobrunner.Job(map=pluggy.split)").ended(60).error
+    assert error is not None and "pluggy 99" in error.message
 
 
 def test_missing_package_is_reported_before_first_task(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,8 @@
 """Runs a documentation page: every block in order, in one shell and one Python namespace, as in a fresh clone.
 
 - A command must succeed, unless its comment says that it fails or exits with a non-zero status.
-- A Python block that starts with `# NAME.py` is also saved as that file. A `test_NAME.py` is only saved.
+- A Python block that starts with `# NAME.py` is also saved as that file. A `test_NAME.py` is only saved,
+  as is a `DIRECTORY/NAME.py`.
 - The lines of a `text` block must appear in the output of the preceding commands and Python blocks; `...` matches
   any text. Text after `(Pdb)` is sent to the commands' stdin.
 """
@@ -30,6 +31,7 @@ SERVER_PAGES.append(ROOT / "docs/pipeline.md")
 
 INSTALL = "python3 -m venv .venv && .venv/bin/pip install --quiet ."
 REPLACED = {INSTALL: f"ln -s {sys.prefix} .venv"}  # tests/integration/e2e/test_docs.py runs it unmodified once.
+REPLACED['"$CLONE"'] = f"--editable {ROOT}"  # A build would leave files in this tree.
 NOT_RUN = {  # Command prefixes and reasons. tests/unit/test_documentation.py checks their files and options.
     "python3 -m venv .venv-test": "the test command itself",
     "pip install '.[": "the tests' own environment has these extras",
@@ -131,9 +133,9 @@ def read(page: Path, directory: Path, replaced: dict[str, str] | None = None) ->
 
 def run_python(text: str, name: str, names: dict[str, Any]) -> None:
     """Run a block in the page's namespace, with support for top-level `await`."""
-    if saved := re.match(r"# (\w+\.py)\n", text):
+    if saved := re.match(r"# ([\w/]+\.py)\n", text):
         Path(saved[1]).write_text(text)
-        if saved[1].startswith("test_"):
+        if saved[1].startswith("test_") or "/" in saved[1]:
             return
     result = eval(compile(text, name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
     if inspect.iscoroutine(result):

@@ -123,3 +123,10 @@ def test_slowest_function_is_named_first(slowest: FunctionSeconds, remedy: str) 
     assert texts(status, None).startswith("The slowest function is lookup, in map: 3.0 s, 75% of all task time.")
     assert remedy in texts(status, None)
     assert [advice.kind for advice in advise(status, IDLE)] == ["slow_function", "idle_slots"]
+
+
+@pytest.mark.parametrize(("install_s", "kind"), [(21, "installation"), (1, "slow_function")])
+def test_function_is_not_blamed_for_the_installation(install_s: float, kind: str) -> None:
+    status = job(replace(MAP, functions=(FunctionSeconds("map", "f", 3.0),)))
+    status.phases["map"]["install"] = PhaseTotals(install_s, None)
+    assert [advice.kind for advice in advise(status)] == [kind]

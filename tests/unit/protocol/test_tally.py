@@ -132,3 +132,10 @@ def test_rerun_beyond_the_ledger_gives_a_warning(monkeypatch: pytest.MonkeyPatch
     tally.add(report(counters={"n": 2}), is_rerun=True)
     (warning,) = tally.notes.warnings
     assert tally.counters == {"n": 1} and "too many counters" in warning
+
+
+def test_installation_counts_once() -> None:
+    tally = JobTally()
+    for stage, seconds in (("a", 2), ("a", 2), ("b", 3)):
+        tally.add(report(stage, install_us=seconds * 1_000_000))
+    assert tally.phases({"a": TaskKind.MAP, "b": TaskKind.REDUCE}) == {"map": {"install": PhaseTotals(3, None)}}

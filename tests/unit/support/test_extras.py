@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.support.errors import SpecError
-from jobrunner.support.extras import REQUIREMENTS, Extra, is_jobrunner
+from jobrunner.support.extras import DEPENDENCIES, REQUIREMENTS, Extra, is_jobrunner
 
 ROOT = Path(__file__).parents[3]
 
@@ -46,7 +46,7 @@ def test_nothing_installs_jobrunner_by_name() -> None:
     )
     files = [file for pattern in patterns for file in ROOT.glob(pattern)]
     found = {file.name for file in files if by_name.search(file.read_text())}
-    assert found == {"environment.py"}  # Its constraint keeps pip from replacing the installed one.
+    assert not found
 
 
 def test_requirement_is_recognized_by_name_only() -> None:
@@ -54,3 +54,8 @@ def test_requirement_is_recognized_by_name_only() -> None:
     assert not any(
         map(is_jobrunner, ["jobrunner-formats", "jobrunner @ https://host/jobrunner.whl", "./jobrunner.whl"])
     )
+
+
+def test_supported_ranges_are_those_of_the_project() -> None:
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    assert list(DEPENDENCIES) == [line.partition(";")[0] for line in declared]

@@ -10,11 +10,18 @@ import pytest
 
 from jobrunner import Job
 from jobrunner.cluster.ray.placement import check_section
+from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.bundle import Requirements
 from jobrunner.engine.shipping.loading import environment
-from jobrunner.engine.shipping.packing.side_files import read_requirements
+from jobrunner.engine.shipping.packing.pickling import pack_job
+from jobrunner.engine.shipping.packing.requirements import RequirementsReader
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import RaySection
+from tests.support.wheels import write_wheel
+
+
+def read_requirements(job: JobGraph) -> Requirements:
+    return RequirementsReader().read(job)
 
 
 def test_requirements_files_are_inlined_with_local_packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,8 +41,12 @@ def test_requirements_files_are_inlined_with_local_packages(tmp_path: Path, monk
     ("lines", "line"),
     [
         ("none.txt", r"none\.txt cannot be read: No such file"),
-        (["-e ."], r"found '-e \.', allowed: .* built packages"),
-        (["./x.whl"], r"found '\./x\.whl'"),
+        (["msgspec==0.18.0 --hash=x"], r"msgspec 0.18.0, .* msgspec>=0.23"),
+        (["Typing_Extensions==3.7"], "typing-extensions>="),
+        (["numpy==1.26.4", "pyarrow==27.0.0"], "<26"),
+        ("pylock.toml", "pyarrow>=17"),
+        ("pyproject.toml", "not a valid uv.lock"),
+        (["./x.whl"], r"x\.whl"),
         (["jobrunner[s3]"], "the libraries of those extras"),
         (["-r loop.txt"], "levels of -r includes"),
     ],
@@ -46,38 +57,52 @@ def test_requirements_that_cannot_be_installed_are_rejected(
     """They are rejected before submission."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "loop.txt").write_text("-r loop.txt")
+    (tmp_path / "pyproject.toml").write_text("[project]")
+    (tmp_path / "pylock.toml").write_text('[[packages]]\nname = "pyarrow"\nversion = "16.0"')
     with pytest.raises(SpecError, match=line):
         read_requirements(Job(map=str.split, requirements=lines).graph)
 
 
-def test_jobrunner_is_never_installed_by_name(tmp_path: Path) -> None:
-    """Neither as a requirement, nor as a requirement's dependency on a worker that runs from PYTHONPATH."""
+def test_jobrunner_is_never_installed_by_name() -> None:
     assert read_requirements(Job(map=str.split, requirements=["jobrunner>=0", "a"]).graph).text == "a"
-    version = environment._declare_jobrunner(tmp_path, [])
-    assert [one.version for one in distributions(name="jobrunner", path=[str(tmp_path)])] == [version]
     with pytest.raises(SpecError, match="unrelated project"):
         check_section(RaySection(runtime_env='{"pip": {"packages": ["a", "jobrunner[ray]"]}}'))
 
 
-def test_environment_is_created_once_and_shared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An exclusive lock would block other processes for as long as its holder runs."""
-    made = []
+def test_export_loses_only_projects_and_jobrunner(tmp_path: Path) -> None:
+    kept = ["numpy==1.0 ; python_version < '3'", "A_b==2 ; python_version >= '3'", "c==1.*"]
+    dropped = ["-e .", f"file://{tmp_path} ; os_name == 'posix'", "jobrunner @ git+https://host/x", "./jobrunner-1.whl"]
+    reader = RequirementsReader()
+    assert reader.read(Job(map=str.split, requirements=dropped + kept).graph).text.splitlines() == kept
+    assert reader.pins == {"a-b": "2"}
 
-    def make(directory: Path, requirements: Requirements) -> None:
-        made.append(requirements.text)
-        packages = directory / "lib" / f"python{sys.version_info.major}.{sys.version_info.minor}" / "site-packages"
-        packages.mkdir(parents=True)
-        (directory / "ready").touch()
 
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setenv("PATH", os.environ["PATH"])
-    monkeypatch.setenv("VIRTUAL_ENV", "")
+def test_only_complete_environment_is_shared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A waiting worker holds the shared lock throughout, which must not block the one that installs."""
+    monkeypatch.setattr(os, "environ", {**os.environ, "XDG_CACHE_HOME": str(tmp_path)})
     monkeypatch.setattr(sys, "path", list(sys.path))
-    monkeypatch.setattr(environment, "_create", make)
-    for text in ("a", "a", "b"):
-        environment.enter_environment(Requirements(text), "")
-    assert made == ["a", "b"]
-    assert str(tmp_path) in sys.path[0]
+    monkeypatch.setattr(sys, "executable", sys.executable)
+    wheel = write_wheel(tmp_path, "greeting", "1.0", {"greeting.py": ""}, requires="jobrunner")
+    code = tmp_path / "code"
+    code.write_bytes(pack_job(Job(map=str.split, requirements=[str(wheel)]).graph))
+    installations = []
+
+    def enter() -> None:
+        environment.enter_environment(str(code), on_install=lambda: installations.append(1), on_conflict=pytest.fail)
+
+    def interrupted(directory: Path, *_: object, **__: object) -> None:
+        environment._packages(directory).mkdir(parents=True)
+        (environment._packages(directory) / "half.py").touch()
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patch.setattr(environment, "_create", interrupted)
+        enter()
+    enter()
+    enter()
+    assert len(installations) == 2
+    assert not Path(sys.path[0], "half.py").exists()
+    assert [one.name for one in distributions(path=sys.path[:1])] == ["greeting"]
 
 
 def test_oldest_environments_are_evicted_unless_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,7 +110,7 @@ def test_oldest_environments_are_evicted_unless_in_use(tmp_path: Path, monkeypat
     for used_at, name in enumerate(("busy", "old", "new")):
         (tmp_path / name).mkdir()
         (tmp_path / name / "ready").touch()
-        os.utime(tmp_path / name / "ready", (used_at, used_at))
+        os.utime(tmp_path / name, (used_at, used_at))
     with open(tmp_path / "busy.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_SH)
         environment._prune(tmp_path)

@@ -7,13 +7,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from jobrunner.cli.target import load_target
+from jobrunner.engine.runtime import job_code
 from jobrunner.engine.shipping.bundle import Bundle, open_code
 from jobrunner.engine.shipping.loading.importing import serve_modules
-from jobrunner.engine.shipping.packing import local_modules
+from jobrunner.engine.shipping.packing import local_modules, package_files
 from jobrunner.engine.shipping.packing.pickling import pack_job
-from jobrunner.support.errors import SpecError
+from jobrunner.support.errors import Fatal, SpecError
 
 
 @pytest.fixture(autouse=True)
@@ -201,3 +203,40 @@ def test_cached_function_of_installed_module_is_pickled_by_reference() -> None:
 
     step = found.load().stages["map"]
     assert step.map("") is _compile_pattern
+
+
+def write_files(files: dict[str, str]) -> None:
+    for name, text in files.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+def test_hidden_and_large_files_stay_behind(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setattr(package_files, "_FILE_BYTES_MAX", 5)
+    shipped = ["etl/__init__.py", "etl/sql/a.sql"]
+    others = ["etl/.env", "etl/prod.env", "etl/.git/config", "etl/out/_SUCCESS", "etl/out/part", "beside.txt"]
+    write_files(dict.fromkeys(shipped + others, "") | {"etl/model.bin": "123456"})
+    Path("etl/settings").symlink_to(".env")
+    Path("etl/up").symlink_to("..")
+    packages = bundle_of("import etl\ndef work(line): yield etl").packages
+    assert packages is not None
+    assert sorted(file.name for file in packages.files) == [str(Path(name).absolute()) for name in shipped]
+    assert "model.bin" in caplog.text
+
+
+def test_versions_are_recorded_and_compared(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, distribution in (("plots", "Py_Plots-2.0+cpu"), ("acme/tax", "taxes-3"), ("acme/other", "unused-1")):
+        write_files({f"libs/{module}.py": "", f"libs/{distribution}.dist-info/RECORD": f"{module}.py,,"})
+    sys.path.append(str(Path("libs").absolute()))
+    bundle = bundle_of("def work(line): from acme import tax\ndef main(): import plots")
+    assert bundle.versions == {"py-plots": "2.0+cpu", "taxes": "3"}
+    assert bundle.installed == ["acme"]
+    warnings: list[str] = []
+    monkeypatch.setattr(job_code, "warn", warnings.append)
+    job_code._check_versions(replace(bundle, versions={"py-plots": "2.0", "absent": "1"}))
+    assert not warnings
+    job_code._check_versions(replace(bundle, versions={"numpy": "0.1"}))
+    job_code._check_versions(replace(bundle, versions={"taxes": "4"}, check_versions=False))
+    assert len(warnings) == 2
+    with pytest.raises(Fatal, match=r"taxes 4, .* 3"):
+        job_code._check_versions(replace(bundle, versions={"taxes": "4"}))
