@@ -65,20 +65,19 @@ class ImportModules(IpcMessage, frozen=True):
     code: str  # Path of the code bundle.
     plan: str  # Path of the plan.
     import_timeout_ms: int
-    has_requirements: bool = False  # Only for a fork server.
+    has_requirements: bool = False  # Never for a spare slot.
 
 
 class ForkSlot(IpcMessage, frozen=True):
     """Fork a slot. Descriptors: its socket, stdout, stderr and its attempt socket.
 
-    A slot forked from the base fork server imports `code` on its first attempt, or waits for ImportModules.
+    A slot forked from the base fork server loads `imports` on its first attempt, or waits for ImportModules.
     """
 
     child: int
-    code: str = ""
+    imports: ImportModules | None = None
     waits: bool = False
     warm_up_directory: str = ""  # If set, a spare slot warms up using this directory.
-    has_requirements: bool = False  # Of `code`.
 
 
 class KillChild(IpcMessage, frozen=True):

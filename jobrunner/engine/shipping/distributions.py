@@ -26,7 +26,6 @@ class Distribution(NamedTuple):
     metadata: str  # The path of its `.dist-info`.
 
     def read(self, name: str) -> str:
-        """Return a file of the metadata, or "" if it is missing."""
         with contextlib.suppress(OSError):
             return Path(self.metadata, name).read_text("utf-8", errors="replace")
         return ""
@@ -56,16 +55,17 @@ def versions_of(modules: Iterable[str]) -> dict[str, str]:
     for module in modules:
         prefixes = list(accumulate(module.split("."), "{}.{}".format))
         namesakes = installed.keys() & map(normalized, prefixes)
-        names |= namesakes or {name for name, one in installed.items() if not _modules_of(one).isdisjoint(prefixes)}
+        names |= namesakes or {name for name, one in installed.items() if _modules_of(one, prefixes[0]) & {*prefixes}}
     return {name: installed[name].version for name in sorted(names)}
 
 
 @cache
-def _modules_of(distribution: Distribution) -> set[str]:
-    """Return its top-level modules and packages, and those in a namespace such as `google.cloud`."""
-    paths = re.findall(r"\n(\w+(?:/\w+){0,3})\.(?:py|[\w.-]*so),", "\n" + distribution.read("RECORD"))
-    modules = {path.removesuffix("/__init__").replace("/", ".") for path in paths}
-    return modules or set(distribution.read("top_level.txt").split())
+def _modules_of(distribution: Distribution, top: str) -> set[str]:
+    """Return its modules and packages under `top`, which may be a shared namespace such as `google`."""
+    paths = re.findall(rf"\n({re.escape(top)}(?:/\w+)*)\.(?:py|[\w.-]*so),", "\n" + distribution.read("RECORD"))
+    if distribution.metadata.endswith(".egg-info"):
+        paths = distribution.read("top_level.txt").split()
+    return {path.removesuffix("/__init__").replace("/", ".") for path in paths}
 
 
 def own_requirements(more: Iterable[str] = (), *, replaced: Collection[str] = ()) -> Iterator["Requirement"]:

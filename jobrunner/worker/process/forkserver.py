@@ -331,7 +331,7 @@ def _fork_from_base(server: ForkServer, request: ipc.ForkServerRequest, agent_pi
             main = partial(_waiting_slot_main, request)
         else:
             main = partial(_slot_main, request, fresh=True)
-        server.fork(request.child, lambda: main(fds), fds, leaves_orphans=bool(request.code))
+        server.fork(request.child, lambda: main(fds), fds, leaves_orphans=bool(request.imports))
 
 
 # --- a job's fork server ----------------------------------------------------------------------------------------------
@@ -446,10 +446,10 @@ def _slot_main(request: ipc.ForkSlot, fds: list[int], code: "JobCode | None" = N
     sock, attempts = _begin_slot(fds)
     if fresh:
         open_stdio()
-    if request.has_requirements:
+    if request.imports and request.imports.has_requirements:
         again = partial(_restarted_slot_main, request, sock, attempts)
-        _enter_environment(request.code, again=again, on_install=lambda: None)
-    SlotProcess(sock, attempts, code=code, code_file=request.code).serve()
+        _enter_environment(request.imports.code, again=again, on_install=lambda: None)
+    SlotProcess(sock, attempts, code=code, code_file=request.imports.code if request.imports else "").serve()
 
 
 def _restarted_slot_main(request: ipc.ForkSlot, sock: socket.socket, attempts: socket.socket) -> None:

@@ -293,10 +293,9 @@ class Pool:
         self,
         owner: ChildLink[ipc.FromForkServer],
         *,
-        code: str = "",
+        imports: ipc.ImportModules | None = None,
         waits: bool = False,
         warm_up_directory: str = "",
-        has_requirements: bool = False,
     ) -> _SlotChild:
         self._child_last += 1
         ours, output, fds = _make_pipes()
@@ -311,8 +310,7 @@ class Pool:
         slot = self._children[self._child_last] = _SlotChild(
             child=self._child_last, owner=owner, link=link, output=output, attempts=attempts
         )
-        request = ipc.ForkSlot(slot.child, code, waits, warm_up_directory, has_requirements)
-        owner.send(request, [*fds, attempts.other_end()])
+        owner.send(ipc.ForkSlot(slot.child, imports, waits, warm_up_directory), [*fds, attempts.other_end()])
         return slot
 
     # --- slots -------------------------------------------------------------------------------------------------------
@@ -330,9 +328,7 @@ class Pool:
             slot = self._fork_slot(loaded.fork_server.link)
         else:
             self._import_in_fork_server(loaded, loaded.log.tail_only)  # For later slots.
-            slot = self._fork_slot(
-                self._base, code=loaded.request.code, has_requirements=loaded.request.has_requirements
-            )
+            slot = self._fork_slot(self._base, imports=loaded.request)
         slot.number = number
         self._slots[number] = slot
         if not slot.owner.open:

@@ -10,7 +10,7 @@ from pathlib import Path
 import cloudpickle
 import pytest
 
-from jobrunner import JobHandle
+from jobrunner import JobHandle, open_output
 from jobrunner.engine.shipping.loading.environment import run_uv
 from jobrunner.testing import LocalCluster
 from tests.support.clusters.crash_cluster import LONG_LEASES
@@ -145,6 +145,16 @@ def test_workspace_runs_with_its_lock_and_data(project: Project, lock: str, monk
     job = project.submit(WORKSPACE_JOB.format(has_thread=lock == "export.txt"), "--requirements", lock)
     assert list(job.wait(240).results()) == [f"{lock}\ttt1"]
     assert "install" in job.status().phases["map"]
+
+
+@pytest.mark.extended
+def test_path_of_input_inside_a_package_is_kept(project: Project) -> None:
+    project.write("etl/in.txt", "a")
+    project.write("etl/__init__.py", "import pathlib\nINPUT = str(pathlib.Path(__file__).with_name('in.txt'))")
+    project.write("job.py", "import etl, jobrunner\njob = jobrunner.Job(map=lambda line: [(line, etl.INPUT)])")
+    command = [sys.executable, "-m", "jobrunner", "run", "job.py", "etl/in.txt", "--output", "out"]
+    subprocess.run([*command, "--dir", str(project.cluster.directory)], cwd=project.directory, check=True)
+    assert list(open_output(project.directory / "out")) == [("a", str(project.directory / "etl/in.txt"))]
 
 
 def test_status_shows_installation_and_kill_ends_it(project: Project) -> None:

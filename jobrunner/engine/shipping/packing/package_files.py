@@ -71,7 +71,7 @@ def _package_of(module: ModuleSource) -> Path | None:
 
 def _is_importable(root: Path) -> bool:
     spec = find_spec(root.stem) if root.stem.isidentifier() else None
-    return spec is not None and str(root) in (spec.submodule_search_locations or [spec.origin])
+    return spec is not None and str(root) in (spec.submodule_search_locations or [str(spec.origin)])
 
 
 def _installed_projects(projects: Sequence[Path], roots: set[Path]) -> tuple[set[Path], dict[str, str]]:

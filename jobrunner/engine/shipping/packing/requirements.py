@@ -81,10 +81,10 @@ class RequirementsReader:
                 file = home / nested[1]
                 yield from self._lines(_read_text(file).replace("\\\n", " ").splitlines(), file.parent, depth - 1)
             elif local := _LOCAL.fullmatch(line):
-                path = Path(unquote(local["path"]))
-                if not path.exists():
-                    path = home / path
-                if path.is_dir():
+                # In a workspace's member, uv exports paths that are relative to the workspace.
+                candidates = [base / unquote(local["path"]) for base in (Path.cwd(), home, *home.parents)]
+                path = next(filter(Path.exists, candidates), candidates[0])
+                if path.is_dir() or line.startswith("-e"):
                     self.directories.append(path.resolve())
                 elif not path.name.startswith("jobrunner-"):
                     yield self._attach(path) + local["rest"]
@@ -114,20 +114,18 @@ class RequirementsReader:
                         self.pins[normalized(requirement.name)] = one.version
 
     def _check_pins(self, job: JobGraph) -> None:
-        formats = [*(source.format.underlying for source in job.sources), *job.outputs.values()]
-        extras = [format.required_extra.name for format in formats if format.required_extra]
-        needed = [line for extra in extras for line in REQUIREMENTS[extra]]
-        condition = ""
+        extras = [source.format.underlying.required_extra for source in job.sources]
+        extras += [format.required_extra for format in job.outputs.values()]
+        needed = [line for extra in extras if extra for line in REQUIREMENTS[extra.name]]
         if self.pins.get("numpy", "").startswith("1."):
             needed.append(ARROW_FOR_NUMPY_1)
-            condition = " with numpy 1"
         for supported in own_requirements(needed, replaced=self.pins):
             version = self.pins.get(supported.name)
             if version and not supported.specifier.contains(version, prereleases=True):
                 wanted = f"{supported.name}{supported.specifier}"
                 raise SpecError(
-                    f"requirements: found {supported.name} {version}, but jobrunner needs {wanted} for this job"
-                    f"{condition}: change that pin, as with `uv add '{wanted}'`"
+                    f"requirements: found {supported.name} {version}, but jobrunner needs {wanted} for this job and "
+                    f"its other pins: change it, as with `uv add '{wanted}'`"
                 )
 
 

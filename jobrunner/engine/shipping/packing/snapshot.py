@@ -115,6 +115,7 @@ class JobSnapshot(Fingerprinter):
         self.used: set[str] = set()  # Modules reachable from the roots, which may exclude `home`.
         self.roots = roots
         self.home = home
+        self.data_urls: Iterable[str] = ()  # The job's input files and output.
         self.package_roots: tuple[str, ...] = ()  # Paths into these are pickled as paths into a worker's copy.
         self._reading: ReachedValue | None = None
         self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
