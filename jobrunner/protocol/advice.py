@@ -18,6 +18,7 @@ LONG_MS = 5_000  # A shorter job, task or pause is not worth advice.
 _SHOWN_MAX = 3
 _WEIGHT_MIN = 0.05  # Fixing a smaller problem would not be noticeable.
 _FUNCTION_S_MIN = 0.5
+_COMPILE_S = 20  # A function that imports newly installed packages may spend this long compiling them.
 SKEW_FACTOR = 3  # A partition is large if it has this multiple of the median size.
 _PACED_TASKS_MIN = 5  # A worker is compared with others once it has finished this many tasks of a stage.
 _MANY_TASKS = 1_000
@@ -74,12 +75,12 @@ def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice,
 
 
 def _installation(status: JobStatus) -> Advice | None:
-    """Return advice if installing took longer than any function."""
+    """Return advice unless a function took longer than the installation can explain."""
     install = status.phases.get(TaskKind.MAP, {}).get(INSTALL_PHASE)
     functions_s = [one.seconds + one.setup_seconds for stage in status.stages for one in stage.functions]
-    if install is None or install.seconds < max([_FUNCTION_S_MIN, *functions_s]):
+    if install is None or install.seconds + _COMPILE_S < max(functions_s, default=0):
         return None
-    finding = f"Installing the requirements took {install.seconds:.1f} s."
+    finding = f"Installing the requirements took {install.seconds:.1f} s, and their first import is slow."
     return Advice(kind="installation", finding=finding, remedy="Workers keep them for later jobs.")
 
 

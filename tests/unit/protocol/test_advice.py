@@ -127,6 +127,6 @@ def test_slowest_function_is_named_first(slowest: FunctionSeconds, remedy: str) 
 
 @pytest.mark.parametrize(("install_s", "kind"), [(21, "installation"), (1, "slow_function")])
 def test_function_is_not_blamed_for_the_installation(install_s: float, kind: str) -> None:
-    status = job(replace(MAP, functions=(FunctionSeconds("map", "f", 3.0),)))
+    status = job(replace(MAP, functions=(FunctionSeconds("map", "f", 30.0),)))
     status.phases["map"]["install"] = PhaseTotals(install_s, None)
     assert [advice.kind for advice in advise(status)] == [kind]

@@ -57,6 +57,7 @@ def enter_environment(code_file: str, *, on_install: Callable[[], None], on_conf
     os.utime(directory)
     provided = {entry.partition(".")[0] for entry in os.listdir(_packages(directory))}
     loaded = versions_of(provided & sys.modules.keys())
+    sys.dont_write_bytecode = False  # uv compiles nothing, so every job would have to.
     before = list(sys.path)
     site.addsitedir(str(_packages(directory)))
     sys.path[:] = [path for path in sys.path if path not in before] + before

@@ -80,10 +80,9 @@ def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: BlobSpools, *, b
         projects = reader.directories
         versions = {name: version for name, version in versions.items() if name not in reader.pins}
     packages = read_packages(modules, projects, spools)
-    if packages:  # Functions may compare paths with those of the job's data, which stays in the original.
-        inside = tuple(root + os.sep for root in packages.roots)
-        if not any(url.startswith(inside) for url in snapshot.data_urls):
-            snapshot.package_roots = tuple(packages.roots)
+    # Functions may compare paths with those of the job's data, which stays in the original.
+    if packages and not any(url.startswith(root + os.sep) for root in packages.roots for url in snapshot.data_urls):
+        snapshot.package_roots = tuple(packages.roots)
     texts = _function_sources(snapshot.codes, modules)
     bundle = Bundle(
         pickled=b"",

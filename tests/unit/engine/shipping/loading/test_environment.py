@@ -82,6 +82,7 @@ def test_only_complete_environment_is_shared(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(os, "environ", {**os.environ, "XDG_CACHE_HOME": str(tmp_path)})
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "executable", sys.executable)
+    monkeypatch.setattr(sys, "dont_write_bytecode", sys.dont_write_bytecode)
     wheel = write_wheel(tmp_path, "greeting", "1.0", {"greeting.py": ""}, requires="jobrunner")
     code = tmp_path / "code"
     code.write_bytes(pack_job(Job(map=str.split, requirements=[str(wheel)]).graph))
