@@ -25,6 +25,7 @@ for kind, table in {"path": f"delta.`{os.getcwd()}/sales`", "name": "orders"}.it
     spark.sql(f"insert into {table} values (1)")
     spark.sql(f"create or replace table {table} (id long) using delta")
     found[kind] = len(spark.table(table).collect())
+spark.stop()
 print(found)
 assert found == {"path": 1, "name": 0}
 PYTHON
