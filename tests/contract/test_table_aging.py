@@ -261,3 +261,15 @@ def test_compaction_and_expiry_forget_nothing(lake: Lake, tmp_path: Path) -> Non
     with pytest.raises(jr.SpecError, match="exists"):
         lake.submit("error")
     assert lake.rows() == [{"n": 3}, {"n": 6}]
+
+
+@only_iceberg
+def test_iceberg_commit_keeps_retention_of_main_branch(lake: Lake) -> None:
+    lake.write([{"n": 0}])
+    table = lake.table()
+    retention = {"min_snapshots_to_keep": 50, "max_snapshot_age_ms": 10**10, "max_ref_age_ms": 10**11}
+    table.manage_snapshots().create_branch(table.current_snapshot().snapshot_id, "main", **retention).commit()
+    lake.write([{"n": 1}])
+    main = lake.table().refs()["main"]
+    assert {name: getattr(main, name) for name in retention} == retention
+    assert len(lake.rows()) == 2

@@ -285,6 +285,9 @@ def _snapshot_updates(
     added = list(_data_files(metadata, change.added))
     new = IcebergSnapshotWriter(metadata, mark.transaction, added=added, removed=removed).write(operation, summary)
     head = update.SetSnapshotRefUpdate(snapshot_id=new.snapshot_id, ref_name=MAIN_BRANCH, type=SnapshotRefType.BRANCH)  # type: ignore[call-arg]
+    if branch := metadata.refs.get(MAIN_BRANCH):  # The update replaces the branch's rules for expiry too.
+        retention = ("min_snapshots_to_keep", "max_snapshot_age_ms", "max_ref_age_ms")
+        head = head.model_copy(update={name: getattr(branch, name) for name in retention})
     versions = {VERSION_PREFIX + name: str(version) for name, version in change.versions.items()}
     marks = update.SetPropertiesUpdate(updates={_MARK + mark.job: mark.outcome.value, **versions})
     return new.snapshot_id, (update.AddSnapshotUpdate(snapshot=new), head, marks)
