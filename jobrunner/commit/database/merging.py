@@ -36,6 +36,7 @@ class SqlMerge:
         self._stored = [column for column in columns if column.name != rule.delete_if]
         self._values = [quoted(column.name) for column in self._stored if column.name not in rule.on]
         self._keys = key_terms(session, rule)
+        self._matches = " AND ".join(f"stored.{term} = given.{term}" for term in self._keys)
         self._rows = session.temporary.sql
 
     def apply(self, blocks: Iterable[RowBlock]) -> MergeSteps[int]:
@@ -48,6 +49,7 @@ class SqlMerge:
         session.insert(session.temporary, self._columns, blocks)
         session.run(f"ANALYZE {self._rows}")
         self._keep_best()
+        self._check_spellings()
         failpoint("database.merge.decided")
         counts = session.change(self._statements())
         session.run(f"DROP TABLE {self._rows}")
@@ -81,11 +83,31 @@ class SqlMerge:
             )
         session.run(f"DELETE FROM {self._rows} WHERE {row_id} IN (SELECT own FROM {ranked} WHERE own <> winner)")
 
+    def _check_spellings(self) -> None:
+        """Raise SpecError if a key seems new only because another program has stored its time as other text."""
+        session = self._session
+        types = {column.name: column.type for column in self._columns}
+        terms = list(map(session.canonical_term, self._keys, (types[name] for name in self._rule.on)))
+        if terms == self._keys:
+            return
+        table = session.table.sql
+        canonical = ", ".join(terms)
+        texts = ", ".join(f"CAST({term} AS text)" for term in self._keys)
+        missed = session.run(f"""
+            SELECT {texts} FROM {table} WHERE ({canonical}) IN (
+                SELECT {canonical} FROM {self._rows} AS given
+                WHERE NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {self._matches}))
+            LIMIT 1""")
+        if missed:
+            raise SpecError(
+                f"{session.table} has the key {self._shown(missed[0])}, and a new row has that time in another "
+                "spelling, which would not match; convert the new times to text in the table's spelling"
+            )
+
     def _statements(self) -> MergeSteps[str]:
         table = self._session.table.sql
         deletes = self._deletes("given")
-        matches = " AND ".join(f"stored.{term} = given.{term}" for term in self._keys)
-        wins = matches
+        wins = self._matches
         if self._rule.sequence_by is not None:
             old = self._sequence("stored")
             wins += f" AND ({old} IS NULL OR {self._sequence('given')} >= {old})"
@@ -106,7 +128,7 @@ class SqlMerge:
             INSERT INTO {table} ({names(self._stored)})
             WITH _jobrunner_missing AS MATERIALIZED (
                 SELECT {names(self._stored)} FROM {self._rows} AS given
-                WHERE NOT {deletes} AND NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {matches}))
+                WHERE NOT {deletes} AND NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {self._matches}))
             SELECT * FROM _jobrunner_missing ORDER BY {", ".join(self._keys)}"""
         return MergeSteps(delete=delete, update=update, insert=insert)
 

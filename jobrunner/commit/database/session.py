@@ -137,6 +137,10 @@ class DatabaseSession(ABC):
     def sort_term(self, value: str, type: str) -> str:
         """Return SQL that orders the values of a column of this type as a dataset does, with null for NaN."""
 
+    def canonical_term(self, value: str, type: str) -> str:
+        """Return SQL that is equal for all spellings of a value, which an index may take for different values."""
+        return value
+
     @abstractmethod
     def difference(self, these: Sequence[str], those: Sequence[str]) -> str:
         """Return the condition that two lists of values are not identical, whatever their collations."""

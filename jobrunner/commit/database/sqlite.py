@@ -127,9 +127,12 @@ class SqliteSession(DatabaseSession):
     def sort_term(self, value: str, type: str) -> str:
         if type.upper().startswith("DECIMAL TEXT"):
             return f"{value} COLLATE jobrunner_decimal"
+        return f"{self.canonical_term(value, type)} COLLATE BINARY"
+
+    def canonical_term(self, value: str, type: str) -> str:
         if type.upper().startswith(("TIMESTAMP", "DATETIME")):
             return f"jobrunner_time({value})"
-        return f"{value} COLLATE BINARY"
+        return value
 
     def difference(self, these: Sequence[str], those: Sequence[str]) -> str:
         exact = [f"{value} COLLATE BINARY" for value in these]
