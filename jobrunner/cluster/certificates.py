@@ -1,6 +1,6 @@
 """TLS certificate generation for `jobrunner cluster certificates DIR`.
 
-    DIR/ca.pem  cert.pem  key.pem     for every cluster and client machine
+    DIR/ca.pem  cert.pem  key.pem     for daemons and administrators; other users get only ca.pem
     DIR/ca.key                        signs new certificates; store it separately
 
 All of a cluster's processes share one certificate, signed by the cluster's own CA. Any process with key.pem and the

@@ -197,8 +197,8 @@ def certificates(
 ) -> None:
     """Create TLS certificates for a multi-machine cluster.
 
-    Prints the lines to add to the cluster's settings file. Every cluster and client machine needs ca.pem, cert.pem and
-    key.pem. Store ca.key separately: it can sign new certificates.
+    Prints the lines to add to the cluster's settings file. Daemons and administrators need ca.pem, cert.pem and
+    key.pem. Users with a personal token get only ca.pem. Store ca.key separately: it can sign new certificates.
 
     \b
     Example:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.protocol.rpc.address import split_address
+from jobrunner.protocol.rpc.address import ip_of, split_address
 from jobrunner.protocol.rpc.channel import (
     FRAME_BYTES_MAX,
     OPENING_BYTES_MAX,
@@ -29,6 +29,7 @@ from jobrunner.protocol.rpc.channel import (
 from jobrunner.protocol.rpc.connection import Connection, Peer, RejectingHandler
 from jobrunner.protocol.rpc.hosts import open_stream
 from jobrunner.protocol.rpc.tls import Certificates, client_certificates, client_context
+from jobrunner.protocol.rpc.tokens import claims_of
 from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import Denied, JobrunnerError, Refused, Unavailable
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
     import aiohttp
 
 logger = logging.getLogger(__name__)
+
+_TLS_FIX = "put the cluster's ca.pem beside the file of your personal token, or set cluster.tls_ca"
 
 Decode = Callable[[bytes], msgspec.Struct]
 OnPush = Callable[[Connection, msgspec.Struct], None]
@@ -159,7 +162,12 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
         text = f"{address} cannot be reached: {_reason(error)}"
         raise Unavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
     wire = Wire(reader, writer)
-    with _closed_on_error(wire, address):
+    hint = ""
+    if session.context is None and claims_of(session.cluster_token):
+        hint = f"; if it uses TLS, {_TLS_FIX}"
+    with _closed_on_error(wire, address, hint=hint):
+        if session.context is None and _is_remote(writer):  # The token would cross the network in plain text.
+            raise Denied(f"{address} is not loopback, which needs TLS: {_TLS_FIX}", address=address)
         wire.send(msgspec.msgpack.encode(OpeningFrame(session.cluster_token, address, path)))
         answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningResponse)
         if answer.status == HTTPStatus.UNAUTHORIZED:
@@ -172,8 +180,14 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
     return wire, answer
 
 
+def _is_remote(writer: asyncio.StreamWriter) -> bool:
+    peer = writer.get_extra_info("peername")  # None if the connection is already lost.
+    ip = ip_of(peer[0]) if peer else None
+    return ip is not None and not ip.is_loopback
+
+
 @contextlib.contextmanager
-def _closed_on_error(wire: Wire, address: str) -> Iterator[None]:
+def _closed_on_error(wire: Wire, address: str, *, hint: str = "") -> Iterator[None]:
     """Close the connection if the body raises, and raise a failure of the connection as Unavailable."""
     try:
         yield
@@ -182,7 +196,7 @@ def _closed_on_error(wire: Wire, address: str) -> Iterator[None]:
         if isinstance(error, BadFrame | msgspec.DecodeError):
             raise Unavailable(f"{address} is neither a master nor a worker", address=address) from None
         if isinstance(error, OSError):
-            raise Unavailable(f"{address} closed the connection", address=address) from None
+            raise Unavailable(f"{address} closed the connection{hint}", address=address) from None
         raise
 
 

@@ -1,5 +1,7 @@
 """Tests for mutual TLS with the cluster's own CA."""
 
+import asyncio
+import socket
 from pathlib import Path
 
 import msgspec
@@ -10,7 +12,7 @@ from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import create_cluster_dir
 from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
 from jobrunner.protocol.rpc.tls import Certificates, certificates_of
-from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.errors import Denied, SpecError, Unavailable
 from jobrunner.support.settings.structs import ClusterSection, Settings
 from tests.support.fakes.rpc import SETTINGS, TOKEN, EchoRequest, EchoResponse, Recorder, dial, outcome, run, serving
 
@@ -97,3 +99,22 @@ def test_certificate_has_name_for_host_name_verification(tmp_path: Path) -> None
     certificate = x509.load_pem_x509_certificate(Path(make_certificates(tmp_path).cert).read_bytes())
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.DNSName) == ["jobrunner"]
+
+
+def test_token_does_not_leave_the_machine_without_tls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(asyncio.StreamWriter, "get_extra_info", lambda *_: ("192.0.2.1", 7100))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        with pytest.raises(Denied, match=r"ca\.pem"):
+            asyncio.run(dial(f"127.0.0.1:{listener.getsockname()[1]}", timeout_s=20))
+        accepted, _ = listener.accept()
+        with accepted:
+            assert accepted.recv(1) == b""
+
+
+def test_user_without_the_ca_is_told_where_it_belongs(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with serving(Recorder(), settings=settings_with(make_certificates(tmp_path))) as server:
+            with pytest.raises(Unavailable, match=r"ca\.pem"):
+                await fetch(ClusterSession("jr_view_ann_0_0_0"), server.address, "/none", bytes_max=9, timeout_s=60)
+
+    run(main)
