@@ -29,6 +29,9 @@ MODULES_MAX = 2_000
 _IMPORT = opmap["IMPORT_NAME"]
 # Code that uses one of these names may import any module.
 _DYNAMIC = frozenset({"import_module", "__import__", "iter_modules", "walk_packages"})
+# These functions of importlib, importlib.resources and pkgutil import the module that their first argument names.
+_BY_NAME = frozenset({"import_module", "__import__", "files", "get_data"})
+_PADDING = frozenset({"EXTENDED_ARG", "PUSH_NULL"})
 # Code that uses one of these names may treat its imports as optional.
 _GUARDS = frozenset({"ImportError", "ModuleNotFoundError", "Exception", "BaseException", "suppress", "TYPE_CHECKING"})
 
@@ -274,18 +277,27 @@ def _has_packages(directory: str) -> bool:
 @lru_cache(maxsize=4 * MODULES_MAX)  # Code objects compare by value, so a modified file misses the cache.
 def _import_statements(code: CodeType) -> list[tuple[int, str, tuple[str, ...]]]:
     """Return the number of leading dots, the module name and the imported names of each import."""
-    instructions = [one for one in dis.get_instructions(code) if one.opcode != dis.EXTENDED_ARG]
+    instructions = [one for one in dis.get_instructions(code) if one.opname not in _PADDING]
     statements = []
     for number, instruction in enumerate(instructions):
         if instruction.opcode == _IMPORT:
             level, members = (one.argval for one in instructions[number - 2 : number])
             statements.append((level, instruction.argval, members or ()))
+        elif instruction.opname == "LOAD_CONST" and isinstance(name := instruction.argval, str):
+            function = instructions[number - 1]
+            is_name = function.opname.startswith("LOAD_") and function.opcode not in dis.hasconst
+            if is_name and function.argval in _BY_NAME and all(map(str.isidentifier, name.split("."))):
+                statements.append((0, name, ()))
     return statements
+
+
+def _may_import(code: CodeType) -> bool:
+    return _IMPORT in code.co_code[::2] or not _BY_NAME.isdisjoint(code.co_names)
 
 
 def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield (module name, imported names) for each import in a code object."""
-    if _IMPORT not in code.co_code[::2]:
+    if not _may_import(code):
         return
     for level, name, members in _import_statements(code):
         if not level:
@@ -303,4 +315,4 @@ def _compiled(source: bytes, file: str) -> Iterable[CodeType]:
         codes = nested_code(compile(source, file, "exec", dont_inherit=True))
     except (SyntaxError, ValueError):  # Importing the module in a task raises the same error.
         return []
-    return [code for code in codes if _IMPORT in code.co_code[::2] or not _DYNAMIC.isdisjoint(code.co_names)]
+    return [code for code in codes if _may_import(code) or not _DYNAMIC.isdisjoint(code.co_names)]

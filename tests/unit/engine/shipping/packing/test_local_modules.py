@@ -149,7 +149,7 @@ def test_worker_imports_and_reports_submitted_source() -> None:
     with pytest.raises(ZeroDivisionError) as caught:
         step.map("a")
     text = "".join(traceback.format_exception(caught.value))
-    assert "def divide(): return 1 / 0  # old" in text and "return wrong.divide()" in text and "new" not in text
+    assert "def divide(): return 1 / 0  # old" in text and "return wrong.divide()" in text and "# new" not in text
 
 
 WRAPPED = """
@@ -240,3 +240,14 @@ def test_versions_are_recorded_and_compared(monkeypatch: pytest.MonkeyPatch) -> 
     assert len(warnings) == 2
     with pytest.raises(Fatal, match=r"taxes 4, .* 3"):
         job_code._check_versions(replace(bundle, versions={"taxes": "4"}))
+
+
+@pytest.mark.parametrize("call", ["files({!r})", "importlib.import_module({!r})", "pkgutil.get_data({!r}, 'a')"])
+def test_package_named_by_a_constant_counts_as_imported(call: str) -> None:
+    write_files({"rates/__init__.py": "", "rates/a": "", "libs/taxes.py": "", "libs/taxes-3.dist-info/RECORD": ""})
+    sys.path.append(str(Path("libs").absolute()))
+    calls = ", ".join(map(call.format, ("rates", "taxes", "absent.csv", ".relative", "")))
+    bundle = bundle_of(f"import importlib, pkgutil\nfrom importlib.resources import files\ndef work(line): {calls}")
+    assert bundle.versions["taxes"] == "3"
+    assert bundle.packages is not None
+    assert str(Path("rates/a").absolute()) in [file.name for file in bundle.packages.files]
