@@ -22,7 +22,7 @@ from jobrunner.cli.discovery import (
 )
 from jobrunner.cli.options import takes_cluster
 from jobrunner.cli.output.stdio import users_own_output
-from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.support.errors import Denied, JobrunnerError, SpecError
 from jobrunner.support.ids import AttemptId, JobId, TaskId, is_job_prefix, parse_path
 
 if TYPE_CHECKING:
@@ -147,6 +147,7 @@ def _find_plan_and_code(
     """
     from jobrunner.engine.planner.plan import decode_plan
     from jobrunner.engine.resume.retention import cache_store, stores_in_cluster_directory
+    from jobrunner.protocol.rpc.tokens import AccessRole
     from jobrunner.worker.logs import REPLAY_FILES, replay_file
 
     located = locate(where)
@@ -156,6 +157,11 @@ def _find_plan_and_code(
             return here[0], here[1], located, [cache_store(), *stores_in_cluster_directory(located.directory)]
     with open_client(where) as client:
         located = located.with_settings(client.settings)
+        if client.grant is not None:  # Workers check this too, but a refusal would look like a lost worker.
+            client.grant.require(AccessRole.SUBMIT)
+            owner = client.job(attempt.job).status().user
+            if owner != client.grant.user:
+                raise Denied(f"this job belongs to {owner}: replaying it needs that user's token or the cluster token")
         failed = client.job(attempt.job).attempts(failed_only=True)
         kept = client.kept_work("", "")
     for worker in dict.fromkeys(info.worker for info in failed):

@@ -98,7 +98,10 @@ def test_user_runs_debugs_and_resumes_a_job_that_others_can_only_view(team: Team
     (tmp_path / "shares.py").write_text(PROGRAM)
     where = f"--cluster {team.master} --token-file ann.token"
     failed = run(f"jobrunner run shares.py --output shares {where}")
-    assert "ZeroDivisionError" in run(re.findall("to replay it locally: (.*)", failed)[0])
+    (replay,) = re.findall("to replay it locally: (.*)", failed)
+    assert "ZeroDivisionError" in run(replay)
+    (tmp_path / "bob.token").write_text(team.token("bob"))
+    assert "belongs to ann" in run(replay.replace("ann.token", "bob.token"))
     (job,) = team.cluster.client.jobs(user="ann")
     assert "dividing" in run(f"jobrunner logs {job.id} {where}")
     (lineage,) = re.findall(r'"(.+?)"', team.get(team.token("ann"), team.worker, "/finished").decode())
