@@ -205,8 +205,9 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
     if refuses and problems:
         refuse_inputs([f"{problems[0]} ({_OVERRIDE})", *problems[1:]])
     warnings = [*listing.warnings, *(finding.text for finding in findings)]
-    if listing.skipped:
-        examples = ", ".join(map(shown_url, listing.skipped[:_WARNINGS_MAX]))
+    listed = {file.url for file in listing.files} if listing.skipped else set()  # Another pattern may have matched.
+    if unread := [url for url in listing.skipped if listed.isdisjoint((url, os.path.realpath(url)))]:
+        examples = ", ".join(map(shown_url, unread[:_WARNINGS_MAX]))
         warnings.append(f"skips names that start with _, such as {examples}; to read them, add a pattern such as _*")
     if warns:
         _log_warnings(list(dict.fromkeys(warnings)))

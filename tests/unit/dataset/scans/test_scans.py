@@ -169,6 +169,14 @@ def test_job_reads_listed_files_and_warns_once(tmp_path, caplog):
     assert caplog.text.count("skips names that start with _") == 1
 
 
+def test_no_warning_for_a_name_that_another_pattern_reads(tmp_path, caplog, monkeypatch):
+    write(tmp_path, "in/a.parquet", x=[1])
+    write(tmp_path, "in/_b.parquet", x=[0])
+    monkeypatch.chdir(tmp_path)
+    assert jr.read_parquet(["in/*.parquet", "in/_*.parquet"]).count(inline=True) == 2
+    assert "skips names" not in caplog.text
+
+
 def test_csv_has_inferred_columns(tmp_path):
     (tmp_path / "n=3").mkdir()
     (tmp_path / "n=3/a.csv").write_text("x,y\n1,a\n")
