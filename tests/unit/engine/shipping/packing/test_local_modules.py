@@ -215,6 +215,7 @@ def test_hidden_and_large_files_stay_behind(monkeypatch: pytest.MonkeyPatch, cap
     monkeypatch.setattr(package_files, "_FILE_BYTES_MAX", 5)
     shipped = ["etl/__init__.py", "etl/sql/a.sql"]
     others = ["etl/.env", "etl/prod.env", "etl/.git/config", "etl/out/_SUCCESS", "etl/out/part", "beside.txt"]
+    others += ["etl/tls/key.pem", "etl/privkey.pem"]
     write_files(dict.fromkeys(shipped + others, "") | {"etl/model.bin": "123456"})
     Path("etl/settings").symlink_to(".env")
     Path("etl/up").symlink_to("..")
