@@ -76,8 +76,8 @@ def _check_request(request: JobRequest) -> None:
     format = request.graph.output_format
     if not isinstance(format, LakehouseFormat):
         raise SpecError(
-            "incremental: found an output that is not a table, allowed: a Delta or Iceberg table, which records the "
-            "files that it has loaded"
+            "incremental: found an output that cannot record what it has loaded, allowed: a Delta or Iceberg table; "
+            'for a database, read all rows and write them with mode="merge"'
         )
     if format.mode not in _MODES:
         raise SpecError(

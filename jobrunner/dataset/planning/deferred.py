@@ -6,6 +6,7 @@ columns, the joins and all stages.
 
 import dataclasses
 import logging
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -37,6 +38,7 @@ from jobrunner.engine.functions.decorators import FunctionTraits
 from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.plan_values import InputFile
 
 logger = logging.getLogger(__name__)
 
@@ -115,7 +117,8 @@ class DeferredPlan:
     def compile(self, graph: JobGraph, *, output: str | None, settings: Settings | None, parts: int | None) -> JobGraph:
         root = self._as_submitted(graph)
         if settings and graph.is_incremental:
-            root = with_reads(root, lambda node: _without_bare_headers(_with_read_files(node), settings))
+            root = _with_copies_for_checks(root, settings)
+            root = with_reads(root, lambda node: _without_bare_headers(node, settings))
         format = graph.output_format
         if output is None:
             plan = resolve(root, settings, tolerated=UnreadableSourceError)
@@ -141,19 +144,51 @@ def _narrowed(source: Source, condition: Expression, settings: Settings) -> Sour
                 table.address,
                 min(filtered),
             )
-    if all(names.isdisjoint(file_columns(file)) for file in incremental.files):
-        return source
-    from jobrunner.dataset.scans.directories import wanted_files  # Lazy, because it imports pyarrow.
-
-    assert isinstance(source.format, FileInputFormat)
-    files = wanted_files(source.format, incremental.files, condition, local_context(settings.input))
+    files = _wanted(source.format, incremental.files, condition, settings)
     return replace(source, incremental=replace(incremental, files=files))
 
 
-def _with_read_files(node: ReadNode) -> ReadNode:
-    if node.incremental is None or not node.incremental.read_files:
-        return node
-    return replace(node, incremental=replace(node.incremental, files=node.incremental.read_files))
+def _wanted(
+    format: object, files: Sequence[InputFile], condition: Expression, settings: Settings
+) -> Sequence[InputFile]:
+    names = set(condition.columns)
+    if all(names.isdisjoint(file_columns(file)) for file in files):
+        return files
+    from jobrunner.dataset.scans.directories import wanted_files  # Lazy, because it imports pyarrow.
+
+    assert isinstance(format, FileInputFormat)
+    return wanted_files(format, files, condition, local_context(settings.input))
+
+
+def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
+    """Let checks read the files that the output rules out through copies of its nodes, so that its types stay."""
+    from jobrunner.dataset.planning.new_files import row_conditions
+
+    others = {}  # For each source, the files that only checks read.
+    for read in reads_of(root):
+        if read.incremental is not None and len(read.incremental.read_files) > len(read.incremental.files):
+            recorded = {file.url for file in read.incremental.files}
+            others[read] = [file for file in read.incremental.read_files if file.url not in recorded]
+    if not others:
+        return root
+
+    def needs_others(node: Node) -> bool:
+        conditions = row_conditions(node, settings)
+        reads = others.keys() & conditions.keys()
+        return any(_wanted(read.source.format, others[read], conditions[read], settings) for read in reads)
+
+    written = set(topological(output_of(root)))
+    copies: dict[Node, Node] = {}
+    for node in topological(root):
+        if node in written and not needs_others(node):
+            copies[node] = node
+        elif isinstance(node, ReadNode) and node in others:
+            assert node.incremental is not None
+            incremental = replace(node.incremental, files=node.incremental.read_files)
+            copies[node] = replace(node, incremental=incremental, is_for_checks=True)
+        else:
+            copies[node] = replace(node, inputs=tuple(copies[source] for source in node.inputs))
+    return replace(root, inputs=(output_of(root), *copies[root].inputs[1:]))
 
 
 def _without_bare_headers(node: ReadNode, settings: Settings) -> ReadNode:

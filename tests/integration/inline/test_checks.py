@@ -123,6 +123,19 @@ def test_check_reads_new_files_that_output_rules_out_and_records_none() -> None:
     assert ids_in(jr.read_delta("out")) == [1, 2]
 
 
+def test_files_of_check_alone_do_not_affect_written_columns() -> None:
+    deliver("in/region=eu/a.csv", "id\n1\n")
+    deliver("in/region=us/a.csv", "id,state\n2.5,NY\n")
+    new = jr.read_csv("in", incremental=True)
+    eu = new.filter(jr.col("region") == "eu").map(lambda row: jr.task().count("calls", 1) or row)
+    eu.write_delta("unchecked", **APPEND)
+    result = eu.write_delta(
+        "out", **APPEND, checks={"known": eu.join(new, on="region", how="anti"), "sign": new.filter(NEGATIVE)}
+    )
+    assert jr.read_delta("out").schema == jr.read_delta("unchecked").schema
+    assert result.counters["calls"] == 1
+
+
 @pytest.mark.parametrize("kind", ["csv", "delta"])
 def test_source_of_check_alone_is_not_recorded(kind: str) -> None:
     table(1).write("a", kind, inline=True)

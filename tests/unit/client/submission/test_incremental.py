@@ -20,7 +20,7 @@ TWO_INPUTS = [jr.Input("a"), jr.Input("b", "csv")]
 @pytest.mark.parametrize(
     ("of_job", "of_run", "message"),
     [
-        ({"output_format": "parquet"}, {"input": "a"}, "an output that is not a table"),
+        ({"output_format": "parquet"}, {"input": "a"}, "an output that cannot record"),
         ({"output_format": jr.Delta()}, {"input": "a"}, "the mode error, allowed: append"),
         ({"output_format": jr.Delta(mode="overwrite_partitions")}, {"input": "a"}, "the mode overwrite_partitions"),
         ({}, {"input": "a", "limit": 5}, "together with limit"),
