@@ -11,7 +11,7 @@ from jobrunner.master.state.tasks import COMMIT_KINDS, DIGEST_MASK, AssignedAtte
 from jobrunner.protocol.client import EdgeKind, OutputTotals, SubmitJob, WorkRetention
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.status import ExternalLockState
-from jobrunner.protocol.values import CHARGED, TaskKind
+from jobrunner.protocol.values import CHARGED, RESERVED_OUTPUTS, TaskKind
 from jobrunner.support.ids import SessionId, StageName
 from tests.support.masters.lock_invariants import broken_locks
 
@@ -150,7 +150,7 @@ def _stage(job: JobRecord, stage: StageRecord) -> Iterator[str]:
 def _job(state: MasterState, job: JobRecord) -> Iterator[str]:
     id = job.submit.job
     files = [file for stage in job.final_stages() for one in state.locks.winners.get((id, stage.spec.name), {}).values()
-             for file in one.files]  # fmt: skip
+             for file in one.files if file.records and file.output not in RESERVED_OUTPUTS]  # fmt: skip
     written = OutputTotals(
         sum(file.count or 1 for file in files), sum(file.records for file in files), sum(file.bytes for file in files)
     )
