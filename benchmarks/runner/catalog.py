@@ -17,6 +17,7 @@ MODULES = {
     "h2o": "benchmarks.tables.h2o",
     "json": "benchmarks.tables.json_lines",
     "merge": "benchmarks.tables.merge",
+    "aging": "benchmarks.tables.aging",
     "postgres": "benchmarks.tables.postgres",
     "s3": "benchmarks.tables.s3",
     "latency": "benchmarks.cluster.latency",
