@@ -133,6 +133,24 @@ def test_commit_that_is_answered_with_an_error_counts_once(gateway: Gateway, fau
     assert_intact(gateway.lake, OLD + NEW if mode == "append" else NEW)
 
 
+@pytest.mark.parametrize("gateway", ["rest", "delta"], indirect=True)
+@pytest.mark.parametrize("fault", ["repeated", "409"])
+def test_compaction_that_is_answered_with_an_error_adds_no_rows(gateway: Gateway, fault: str, tmp_path: Path) -> None:
+    lake = gateway.lake
+    copy = Lake("delta", tmp_path)
+    appended = jr.read(lake.name, lake.format(), incremental=True)
+    lake.write(OLD)
+    appended.write(copy.name, copy.format(mode="append"), inline=True)
+    lake.write(NEW)
+    injected = gateway.proxy.inject(APPLIED[fault], is_commit)
+    report = jr.compact(lake.name, lake.format())
+    assert injected
+    assert (report.files_removed, report.files_added) == (2, 1)
+    assert_intact(lake, OLD + NEW)
+    appended.write(copy.name, copy.format(mode="append"), inline=True)
+    assert copy.rows() == OLD + NEW
+
+
 def test_table_cannot_give_the_deletions_back_to_pyiceberg(rest: Gateway) -> None:
     job = ready(rest.lake)
     with rest.lake.table().transaction() as transaction:
