@@ -15,10 +15,11 @@ from jobrunner.support.system.files import name_in_errors
 from jobrunner.support.system.gc_pause import gc_paused
 
 _HELP = (
-    "Run map/reduce jobs in Python. Output is complete and written exactly once, even if machines fail.\n\n"
+    "Run batch jobs in Python. Output is complete and written exactly once, even if machines fail.\n\n"
     "\b\n"
     "Examples:\n"
-    "  jobrunner run wordcount.py books/ --output counts      run locally, with no setup\n"
+    "  jobrunner run pipeline.py --output revenue             run a dataset locally, with no setup\n"
+    "  jobrunner run wordcount.py books/ --output counts      run map and reduce functions\n"
     "  jobrunner cluster up --workers 4                       start a local cluster\n"
     "  jobrunner submit wordcount.py books/ --output counts   submit a job and print its id\n"
     "  jobrunner wait JOB                                     wait for the job to finish\n"
