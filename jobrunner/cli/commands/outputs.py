@@ -141,6 +141,7 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
     from jobrunner.engine.resume.matching import History
     from jobrunner.engine.resume.retention import cache_store, stores_in_cluster_directory
     from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, scope_of
+    from jobrunner.protocol.rpc.tokens import AccessRole
 
     user = this_user()
     users = {user}
@@ -157,6 +158,7 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
         try:
             with open_client(replace(where, connect_timeout_s=timeout_s)) as client:
                 if client.grant is not None:
+                    client.grant.require(AccessRole.SUBMIT)
                     users.add(client.grant.user)
                 stores += client.kept_work(user, "").stores
                 running = {job.id for job in client.jobs() if not job.cleaned_up}

@@ -112,6 +112,8 @@ def test_user_runs_debugs_and_resumes_a_job_that_others_can_only_view(team: Team
     (tmp_path / "shares.py").write_text(PROGRAM.replace("1 / number", "number"))
     assert "reused finished tasks" in run(re.findall("to resume it: (.*)", failed)[0])
     assert "needs the cluster token" in run(f"jobrunner token create eve {where}")
+    (tmp_path / "ann.token").write_text(team.token("ann", AccessRole.VIEW))
+    assert "role submit" in run(f"jobrunner gc shares {where}")
 
 
 def test_only_its_user_or_an_operator_kills_a_job(team: Team, tmp_path: Path) -> None:
