@@ -23,6 +23,8 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.ownership import other_writers
 from jobrunner.support.system.portability import process_alive, process_started
 
+UV_HOOK_VARIABLE = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+
 _HEAD_S_MIN = 120.0  # Shortest startup timeout for a new Ray head, allowing for a busy machine.
 _STOP_S = 20.0
 _POLL_S = 0.05
@@ -105,7 +107,8 @@ def connect_for_job(address: str, settings: Settings, cpus: int) -> tuple[str, b
         running = address or _address_here()
         if not (running and connect(running, settings, must=bool(address))):
             try:
-                _init("local", settings, num_cpus=cpus, include_dashboard=False)
+                with _without_uv_hook():
+                    _init("local", settings, num_cpus=cpus, include_dashboard=False)
             except Exception as error:  # Ray also raises plain Exception.
                 raise Unavailable(f"Ray did not start: {first_line(error)}") from error
             return ray.get_runtime_context().gcs_address, True
@@ -137,7 +140,8 @@ def find_or_start(directory: Path, address: str, settings: Settings, cpus: int) 
     running = address or _address_here()
     if running and connect(running, settings, must=bool(address)):
         return running, 0
-    return _start_head(directory, settings, cpus)
+    with _without_uv_hook():
+        return _start_head(directory, settings, cpus)
 
 
 def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, int]:
@@ -234,6 +238,22 @@ def _create_token() -> None:
         setup.ensure_token_if_auth_enabled(create_token_if_missing=True)
     except (OSError, RuntimeError) as error:
         raise SpecError(f"--ray: cannot create a token for Ray: {first_line(error)}; set RAY_AUTH_TOKEN") from None
+
+
+@contextmanager
+def _without_uv_hook() -> Iterator[None]:
+    """Let a new local Ray use this interpreter.
+
+    Under `uv run`, Ray would copy the working directory and install the project again there, where relative path
+    dependencies are missing. Ray reads its environment variable for this only when it is imported.
+    """
+    constants = vars(importlib.import_module("ray._private.ray_constants"))
+    before = constants.get(UV_HOOK_VARIABLE)
+    constants[UV_HOOK_VARIABLE] = False
+    try:
+        yield
+    finally:
+        constants[UV_HOOK_VARIABLE] = before
 
 
 def _address_here() -> str:

@@ -13,7 +13,7 @@ import msgspec
 
 from jobrunner.cluster.directory import ClusterDir, RayClusterRef
 from jobrunner.cluster.ray.daemon import DaemonActor, DaemonSpec, actor_name, check_home, home_of
-from jobrunner.cluster.ray.head import draining_nodes, first_line, import_ray
+from jobrunner.cluster.ray.head import UV_HOOK_VARIABLE, draining_nodes, first_line, import_ray
 from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.extras import NOT_ON_PYPI, is_jobrunner
@@ -203,7 +203,13 @@ def results_of(calls: list["ObjectRef[Any]"]) -> list[Any]:
         cause = getattr(error, "cause", None)
         if isinstance(cause, SpecError):
             raise SpecError(str(cause)) from None
-        raise Unavailable(f"a daemon's actor is not responding: {first_line(error)}") from None
+        text = f"a daemon's actor is not responding: {first_line(error)}"
+        if ray.is_initialized() and "uv run" in ray.get_runtime_context().runtime_env.get("py_executable", ""):
+            text += (
+                " (under `uv run`, Ray installs a copy of the working directory, which lacks path dependencies such as"
+                f" ../library; set {UV_HOOK_VARIABLE}=0 to use the nodes' own Python)"
+            )
+        raise Unavailable(text) from None
     return results
 
 

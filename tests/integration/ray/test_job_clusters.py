@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from functools import partial
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
@@ -100,6 +101,29 @@ def test_new_cluster_resumes_from_the_checkpoint_of_a_killed_driver(nodes: Nodes
     subprocess.run(driver(home, slots=1, resume=True, **options), cwd=home / "work", check=True, timeout=COMMAND_S)
     assert [path.name[0] for path in home.glob("started/*")] == ["2"]
     assert len(list(open_output(home / "out"))) == 1
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("is_long_running", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_new_ray_does_not_copy_the_project_under_uv_run(is_long_running: bool, home: Path) -> None:
+    pytest.importorskip("ray")
+    (home / "work/.env").write_text("GREETING=hello")
+    uv_run = [sys.executable, "-m", "uv", "run", "--no-project", "--python", sys.executable]
+    jobrunner = [*uv_run, "python", "-m", "jobrunner"]
+    words = ["run", str(ROOT / "examples/wordcount.py"), "shipped.txt", "--output", "counts"]
+    if is_long_running:
+        words = ["cluster", "up"]
+    with tempfile.TemporaryDirectory(dir="/tmp", prefix="jr-", ignore_cleanup_errors=True) as root:  # Holds sockets.
+        env = os.environ | {"TMPDIR": root, "JOBRUNNER_RAY__DIRECTORY": str(home / "nodes")}
+        env.pop("RAY_ADDRESS", None)
+        run = partial(subprocess.run, cwd=home / "work", env=env, check=True, timeout=COMMAND_S)
+        try:
+            run([*jobrunner, *words, "--ray", "--masters", "1", "--workers", "1", "--slots", "1"])
+            assert Path(root, "ray").is_dir()
+            assert not list(Path(root).rglob(".env"))
+        finally:
+            if is_long_running:
+                run([*jobrunner, "cluster", "down"])
 
 
 PIPELINE = """
