@@ -59,7 +59,10 @@ def connect(address: str, settings: Settings, *, must: bool = True) -> bool:
     except (ConnectionError, RuntimeError, ValueError) as error:
         if not must:
             return False
-        raise Unavailable(f"cannot reach a Ray cluster at {address}: {first_line(error)}") from None
+        reason = first_line(error)
+        if reason.startswith("Version mismatch"):  # The other lines have the versions.
+            reason = " ".join(str(error).split())
+        raise Unavailable(f"cannot reach a Ray cluster at {address}: {reason}") from None
     return True
 
 
@@ -97,6 +100,19 @@ def client_of_ray() -> Iterator[None]:
         yield
 
 
+def _join(address: str, settings: Settings) -> str:
+    """Connect to Ray at `address`, or else the local one. Return its address, or "" if no local Ray is running.
+
+    Raises Unavailable if Ray rejects this process, which then holds state that would break a second Ray.
+    """
+    if not address:
+        address = _address_here()
+        if not address or not is_reachable(address, settings):
+            return ""
+    connect(address, settings)
+    return address
+
+
 def connect_for_job(address: str, settings: Settings, cpus: int) -> tuple[str, bool]:
     """Connect to Ray at `address`, or else the program's, the local one, or a new one that exits with this process.
 
@@ -104,8 +120,7 @@ def connect_for_job(address: str, settings: Settings, cpus: int) -> tuple[str, b
     """
     ray = import_ray()
     if not ray.is_initialized():
-        running = address or _address_here()
-        if not (running and connect(running, settings, must=bool(address))):
+        if not _join(address, settings):
             try:
                 with _without_uv_hook():
                     _init("local", settings, num_cpus=cpus, include_dashboard=False)
@@ -137,8 +152,7 @@ def is_connected_elsewhere(address: str) -> bool:
 
 def find_or_start(directory: Path, address: str, settings: Settings, cpus: int) -> tuple[str, int]:
     """Connect to a running Ray or start one. Return its address and the new head's pid, or 0."""
-    running = address or _address_here()
-    if running and connect(running, settings, must=bool(address)):
+    if running := _join(address, settings):
         return running, 0
     with _without_uv_hook():
         return _start_head(directory, settings, cpus)

@@ -126,6 +126,22 @@ def test_new_ray_does_not_copy_the_project_under_uv_run(is_long_running: bool, h
                 run([*jobrunner, "cluster", "down"])
 
 
+def test_local_ray_of_another_version_is_reported(nodes: Nodes, home: Path) -> None:
+    program = "import ray, jobrunner; ray.__version__ = '2.0.1'; jobrunner.from_items([1]).count(ray=True)"
+    env = os.environ | {"RAY_ADDRESS": nodes.address}
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=home,
+        env=env,
+        capture_output=True,
+        text=True,
+        timeout=COMMAND_S,
+        check=False,
+    )
+    assert done.returncode == 1
+    assert f"Ray: {version('ray')}" in done.stderr and "Ray: 2.0.1" in done.stderr
+
+
 PIPELINE = """
 import sys
 from dataclasses import dataclass
