@@ -205,10 +205,10 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
     if refuses and problems:
         refuse_inputs([f"{problems[0]} ({_OVERRIDE})", *problems[1:]])
     warnings = [*listing.warnings, *(finding.text for finding in findings)]
-    listed = {file.url for file in listing.files} if listing.skipped else set()  # Another pattern may have matched.
-    if unread := [url for url in listing.skipped if listed.isdisjoint((url, os.path.realpath(url)))]:
+    if unread := _unread(listing):
         examples = ", ".join(map(shown_url, unread[:_WARNINGS_MAX]))
-        warnings.append(f"skips names that start with _, such as {examples}; to read them, add a pattern such as _*")
+        fix = "to read them, add their paths to the input, or a pattern such as DIR/**/_*"
+        warnings.append(f"skips names that start with _, such as {examples}; {fix}")
     if warns:
         _log_warnings(list(dict.fromkeys(warnings)))
     kept = [file for _, some in results for file in some]
@@ -224,6 +224,15 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
             file = replace(file, partition_types=checker.partition_types[file.url])
         read.append(file)
     return Listing(tuple(sorted(read, key=lambda file: file.source)), warnings=warnings)
+
+
+def _unread(listing: Listing) -> list[str]:
+    """Return the skipped files and directories that no other path or pattern of the input reads in full."""
+    if not listing.skipped:
+        return []
+    listed = {file.url for file in listing.files}
+    listed.update(one.url for one in listing.directories if one.names is not None)
+    return [url for url in listing.skipped if listed.isdisjoint((url, os.path.realpath(url)))]
 
 
 def _log_warnings(warnings: Sequence[str]) -> None:

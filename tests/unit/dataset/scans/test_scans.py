@@ -177,6 +177,23 @@ def test_no_warning_for_a_name_that_another_pattern_reads(tmp_path, caplog, monk
     assert "skips names" not in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("urls", "rows"),
+    [
+        (["in", "in/**/_*"], 3),
+        (["in/**/*.parquet", "in/**/_*.parquet", "in/_more"], 3),
+        (["in/**/*.parquet", "in/**/_*.parquet"], 2),
+        (["in", "in/_more"], 2),
+    ],
+)
+def test_hidden_directory_warns_until_all_of_it_is_read(urls, rows, tmp_path, caplog, monkeypatch):
+    for name in ("a", "_more/b", "_more/_c"):
+        write(tmp_path, f"in/{name}.parquet", x=[1])
+    monkeypatch.chdir(tmp_path)
+    assert jr.read_parquet(urls).count(inline=True) == rows
+    assert ("skips names" in caplog.text) == (rows < 3)
+
+
 def test_csv_has_inferred_columns(tmp_path):
     (tmp_path / "n=3").mkdir()
     (tmp_path / "n=3/a.csv").write_text("x,y\n1,a\n")
