@@ -207,7 +207,7 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
     warnings = [*listing.warnings, *(finding.text for finding in findings)]
     if unread := _unread(listing):
         examples = ", ".join(map(shown_url, unread[:_WARNINGS_MAX]))
-        fix = "to read them, add their paths to the input, or a pattern such as DIR/**/_*"
+        fix = "to read them, add their paths to the input, or a pattern such as **/_*.csv"
         warnings.append(f"skips names that start with _, such as {examples}; {fix}")
     if warns:
         _log_warnings(list(dict.fromkeys(warnings)))
