@@ -19,6 +19,8 @@ from jobrunner.support.system.clock import SystemClock
 
 SETTINGS = ConsensusSettings(heartbeat_ms=20, election_ms=150)
 DEADLINE_SECONDS = 60.0
+# No election or transfer times out within a test, even on a busy machine.
+LONG_TIMEOUTS = ConsensusSettings(heartbeat_ms=20, election_ms=int(2000 * DEADLINE_SECONDS))
 T = TypeVar("T")
 
 

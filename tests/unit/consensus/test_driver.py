@@ -16,11 +16,16 @@ from jobrunner.support.errors import NotLeader, Refused, StorageFailed, Unavaila
 from jobrunner.support.ids import MemberId
 from jobrunner.support.system.clock import SystemClock
 from tests.support.consensus.descriptions import describe
-from tests.support.consensus.drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
-
-LONG_TIMEOUTS = ConsensusSettings(
-    heartbeat_ms=20, election_ms=int(2000 * DEADLINE_SECONDS)
-)  # No election timeout within a test.
+from tests.support.consensus.drivers import (
+    LONG_TIMEOUTS,
+    SETTINGS,
+    Counter,
+    Group,
+    Link,
+    add,
+    play,
+    until,
+)
 
 
 def test_new_group_elects_leader_immediately(protocol: type[Engine], tmp_path: Path) -> None:
