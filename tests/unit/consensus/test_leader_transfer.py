@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -11,7 +12,7 @@ from jobrunner.consensus.core.messages import Heartbeat, HeartbeatReply, Timeout
 from jobrunner.consensus.core.roles import Leader, ReadIndexQueue, ReadState
 from jobrunner.support.errors import NotLeader, Refused, Unavailable, Unknown
 from jobrunner.support.ids import MemberId
-from tests.support.consensus.drivers import LONG_TIMEOUTS, Group, add, play, until
+from tests.support.consensus.drivers import LONG_TIMEOUTS, SETTINGS, Group, add, play, until
 from tests.support.consensus.group import ManualGroup
 
 M1, M2, M3 = MemberId("m1"), MemberId("m2"), MemberId("m3")
@@ -201,8 +202,14 @@ def test_transfer_to_partitioned_member_times_out(protocol: type[Engine], tmp_pa
         proposing = asyncio.ensure_future(leader.propose(add(2)))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        with pytest.raises(Unavailable, match="did not take over in time"):
+        with (
+            mock.patch.object(asyncio, "timeout", wraps=asyncio.timeout) as timeout,
+            pytest.raises(Unavailable, match="did not take over in time"),
+        ):
             await leader.transfer(target)
+        timeout.assert_called_once()
+        (timeout_s,) = timeout.call_args.args
+        assert timeout_s < 20 * SETTINGS.election_ms / 1000
         await proposing
         # The engine does not count pauses of the process, so it may give up later than the caller.
         await until(lambda: leader._engine.transferring is None)
