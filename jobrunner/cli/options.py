@@ -169,7 +169,7 @@ def takes_job(group: Any, **optional: str) -> Callable[[Command], Command]:
 
     `optional` names required options that this command does not require, each with a description of its default.
     """
-    options = {name: option for name, option in declared(group).items() if option.kind.json_type is not None}
+    options = {name: option for name, option in declared(group).items() if option.kind.flag_type is not None}
     overrides = _parameters(_job_overrides)
     parameters = []
     for name, option in options.items():
@@ -198,16 +198,16 @@ def takes_options_of(other: Command, *, without: Container[str]) -> Callable[[Co
 
 def _run_option(name: str, option: Option, default_text: str, *, required: bool) -> inspect.Parameter:
     """Return the Typer parameter for a run option. Its value is None if the option is not given."""
-    json_type = option.kind.json_type
-    if get_origin(json_type) is Annotated:
-        json_type, *_ = get_args(json_type)
+    flag_type = option.kind.flag_type
+    if get_origin(flag_type) is Annotated:
+        flag_type, *_ = get_args(flag_type)
     text = option.help
     value_type: Any = str
-    if get_origin(json_type) in (tuple, dict):
+    if get_origin(flag_type) in (tuple, dict):
         value_type = list[str]
         text += " Repeatable."
-    elif json_type in (bool, int, float):
-        value_type = json_type
+    elif flag_type in (bool, int, float):
+        value_type = flag_type
     if default_text:
         text += f"  [default: {default_text}]"
     info = typer.Option(flag_of(name, option), metavar=option.kind.metavar or None, help=text, show_default=False)
@@ -219,7 +219,7 @@ def _run_option(name: str, option: Option, default_text: str, *, required: bool)
 
 def _option_value(name: str, option: Option, value: Any) -> object:
     """Convert the repeated NAME=VALUE arguments of a dict option. Other values need no conversion."""
-    if get_origin(option.kind.json_type) is not dict:
+    if get_origin(option.kind.flag_type) is not dict:
         return value
     pairs = {}
     for text in value:

@@ -1,6 +1,6 @@
 """The options of a run. Each is declared once, with its type, default, help text and validation.
 
-    DataOptions ─┬─► SubmitOptions ─┬─► Client.submit, `jobrunner submit`, POST /api/v1/jobs
+    DataOptions ─┬─► SubmitOptions ─┬─► Client.submit, `jobrunner submit`
     JobOptions ──┘                  └─┬─► RunOptions ──► Job.run, `jobrunner run`
     LaunchOptions ────────────────────┘
 
@@ -50,12 +50,12 @@ class OptionType(msgspec.Struct, frozen=True):
     """The values that an option accepts."""
 
     parse: Callable[[str, Any], Any]  # Takes the option's name and value. Returns it normalized, or raises SpecError.
-    json_type: Any = None  # Its type in REST, which also determines the command-line syntax. None: only in Python.
+    flag_type: Any = None  # Determines the command-line syntax. None: only in Python.
     metavar: str = ""
 
 
 class Option(msgspec.Struct, frozen=True):
-    """The declaration of one option. `help` is shared by Python, the command line and REST."""
+    """The declaration of one option. `help` is shared by Python and the command line."""
 
     kind: OptionType
     help: str
@@ -72,17 +72,17 @@ class Option(msgspec.Struct, frozen=True):
 # --- kinds of values --------------------------------------------------------------------------------------------------
 
 
-def typed(json_type: Any, allowed: str, metavar: str = "") -> OptionType:
+def typed(flag_type: Any, allowed: str, metavar: str = "") -> OptionType:
     """Return the value kind for a msgspec type. `allowed` describes them in error messages."""
 
     def parse(name: str, value: object) -> object:
         try:
             plain = str(value) if isinstance(value, str) else value  # Unwrap a StrEnum.
-            return msgspec.convert(plain, json_type)
+            return msgspec.convert(plain, flag_type)
         except msgspec.ValidationError:
             raise _invalid(name, value, allowed) from None
 
-    return OptionType(parse, json_type, metavar)
+    return OptionType(parse, flag_type, metavar)
 
 
 def integer(low: int, high: int | None = None) -> OptionType:
@@ -200,7 +200,7 @@ def _invalid(name: str, value: object, allowed: str) -> SpecError:
     return SpecError(f"{name}: found {value!r}, allowed: {allowed}")
 
 
-_URL = OptionType(_parse_url, Annotated[str, msgspec.Meta(min_length=1)], "URL")
+_URL = OptionType(_parse_url, str, "URL")
 _URLS = OptionType(parse_urls, tuple[str, ...], "URL")
 _PARAMS = OptionType(_parse_params, dict[str, str], "K=V")
 _NAME = OptionType(_parse_name, str, "NAME")

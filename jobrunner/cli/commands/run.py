@@ -109,8 +109,6 @@ def submit(
     arguments: JobArguments,
     config: ConfigOpt = None,
     sets: SetOpt = None,
-    # Set by a worker that submits a REST job: its local path may not be the storage that the caller meant.
-    require_shared_output: Annotated[bool, typer.Option("--require-shared-output", hidden=True)] = False,
 ) -> None:
     """Submit a job to a running cluster.
 
@@ -126,10 +124,7 @@ def submit(
     from jobrunner.client.remote import upload as submission
 
     with open_client(where, config=config, sets=sets or []) as client:
-        output = arguments.options["output"]
-        if require_shared_output and not client.is_shared(output):
-            raise SpecError(f"output: the workers see different storage at {output}; run `jobrunner doctor` on it")
-        request = _load(arguments, output=output)
+        request = _load(arguments, output=arguments.options["output"])
         print(submission.submit(client, request).id)
 
 

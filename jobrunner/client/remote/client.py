@@ -268,16 +268,6 @@ class Client:
         checked = check_arguments(urls, timeout)
         return self.connection.run(Doctor(self.connection, self.settings, timeout).run(checked))
 
-    def is_shared(self, url: str, *, timeout: float = 10.0) -> bool:
-        """Return whether most worker hosts see the same storage at `url` as this machine.
-
-        Arguments and errors are as for `doctor`.
-        """
-        from jobrunner.client.remote.doctor import Doctor, check_arguments
-
-        (checked,) = check_arguments([url], timeout)
-        return self.connection.run(Doctor(self.connection, self.settings, timeout).is_shared(checked))
-
     def transfer(self, master: int | None = None) -> int:
         """Transfer leadership to `master`, by default the follower with the most complete log. Return the leader's id.
 

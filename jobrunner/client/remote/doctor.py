@@ -2,7 +2,6 @@
 
 import asyncio
 import posixpath
-import random
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -124,21 +123,6 @@ class Doctor:
         return DoctorReport(
             ok=not problems, masters=len(masters), workers=len(self._workers), urls=checked, problems=problems
         )
-
-    async def is_shared(self, url: str) -> bool:
-        """Return whether most sampled worker hosts see the same storage at `url` as this machine."""
-        cluster = await whole_cluster(lambda request: self._connection.request(request, ClusterInfo))
-        hosts = {
-            one.host: CheckedHost("worker", one.id, one.host, one.address)
-            for one in cluster.workers
-            if one.state != WorkerState.LOST
-        }
-        if len(hosts) < 2:
-            return True
-        await self._check_clocks(random.sample(sorted(hosts.values()), min(len(hosts), _SAMPLE_MAX)), None)
-        _, problems = await self._check_url(url)
-        affected = {number for problem in problems for number in problem.workers}
-        return 2 * len(affected) < max(1, len(self._workers))
 
     @property
     def _workers(self) -> list[CheckedHost]:

@@ -87,7 +87,7 @@ REQUESTS = [kind for kind in variants(AnyMessage) if kind in FuzzedMaster().requ
 COMMANDS = variants(AnyCommand)
 _UNSENDABLE = (SpecError, UnicodeEncodeError, msgspec.ValidationError)  # Such a message never reaches a master.
 # These routes need other processes.
-_ROUTES = [route for route in rest.TABLE.routes if route.handler not in (rest.submit_job, rest.get_log)]
+_ROUTES = [route for route in rest.TABLE.routes if route.handler is not rest.get_log]
 STEPS = 150
 _PIPELINES = ("m", "mr", "mr", "mr", "mm", "mrmr")
 _DRAWS_MAX = 200  # Attempts to generate a sendable message.

@@ -4,7 +4,6 @@ import hashlib
 import json
 import os
 import subprocess
-import uuid
 import zlib
 from collections import Counter
 from pathlib import Path
@@ -33,19 +32,6 @@ def check(line):
     yield line, zlib.crc32(open("model", "rb").read())
 
 job = Job(map=check)
-"""
-
-POST = """
-import http.client, pathlib, ssl, sys
-context = ssl.create_default_context(cafile="/etc/jobrunner/tls/ca.pem")
-context.check_hostname = False
-context.load_cert_chain("/etc/jobrunner/tls/cert.pem", "/etc/jobrunner/tls/key.pem")
-connection = http.client.HTTPSConnection("a", 7200, context=context)
-token = pathlib.Path("/etc/jobrunner/token").read_text().strip()
-headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
-connection.request("POST", "/submit", sys.argv[1], headers)
-response = connection.getresponse()
-print(response.status, response.read().decode())
 """
 
 
@@ -129,21 +115,6 @@ def test_host_local_input_and_output_unwritable_on_one_host(cluster: Deployment)
     assert not any(stage["attempts"]["failed"] for stage in status["stages"])
     reasons = [one["reason"] for one in status["excluded"] if (one["host"], one["path"]) == ("c", f"{SHARED}/own")]
     assert reasons == [f"{SHARED}: Read-only file system"]
-
-
-def test_rest_never_submits_a_job_on_the_host_without_the_mount(cluster: Deployment) -> None:
-    """That host would create the output below its empty mount point, and be the only one to see it."""
-    script = "import sys, jobrunner; print(jobrunner.Client.from_dir('/etc/jobrunner').is_shared(sys.argv[1]))"
-    answers = [cluster[name].run(["/opt/jobrunner/bin/python", "-c", script, f"{SHARED}/new"]).stdout for name in "ab"]
-    assert answers == ["False\n", "True\n"]
-    body = {
-        "id": str(uuid.uuid4()),
-        "target": "examples.wordcount:job",
-        "input": ["/etc/hosts"],
-        "output": f"{SHARED}/new",
-    }
-    status, text = cluster["a"].run(["/opt/jobrunner/bin/python", "-c", POST, json.dumps(body)]).stdout.split(" ", 1)
-    assert status == "409" and "the workers see different storage" in text
 
 
 def pause_at(cluster: Deployment, step: str, submit: "subprocess.Popen[str]", number: int) -> Machine:

@@ -6,7 +6,6 @@ import subprocess
 import sys
 import time
 import urllib.request
-import uuid
 from pathlib import Path
 from typing import Any
 
@@ -43,35 +42,10 @@ def test_failed_attempt_log_and_record_are_available(cluster: WebCluster) -> Non
     assert cluster.ask(f"{path}&offset=-5")[1] == b"fail\n"
 
 
-def test_job_from_installed_module_can_be_submitted(cluster: WebCluster) -> None:
-    """Schedulers and webhooks do not have the job's Python code."""
-    output = cluster.directory / "known-out"
-    body = {"id": str(uuid.uuid4()), "target": "known_jobs:words", "input": [str(cluster.directory / "committed")],
-            "output": str(output), "user": "hook"}  # fmt: skip
-    status, job, headers = cluster.ask("jobs", body, master=1)
-    assert (status, job["user"], headers["location"]) == (201, "hook", f"jobs/{job['id']}"), job
-    again = cluster.ask("jobs", body, master=2)[1]
-    assert cluster.cluster.client.job(again["id"]).wait().report.committed_by == job["id"]
-    status, later, _ = cluster.ask("jobs", body)
-    assert (status, later["state"], later["job_id"]) == (201, "committed", body["id"])
-    assert (later["report"]["outcome"], later["report"]["committed_by"]) == ("already committed", job["id"])
-    assert (output / "_SUCCESS").exists()
-    wrong = body | {"id": str(uuid.uuid4()), "target": "known_jobs:nothing"}
-    cluster.cluster.client.drain_worker(0)  # The only worker takes no tasks, but still imports modules.
-    try:
-        status, problem, _ = cluster.ask("jobs", wrong)
-    finally:
-        cluster.cluster.client.drain_worker(0, on=False)
-    assert status == 400 and "it has known_jobs:words" in problem["detail"], problem
-
-
 def described(cluster: WebCluster, file: Path) -> Path:
     """Write the OpenAPI document with ids that exist in the cluster."""
     api: Any = json.loads(document(TABLE))
-    del (
-        api["paths"]["/events"],
-        api["paths"]["/jobs"]["post"],
-    )  # The first never ends; the second takes seconds per request.
+    del api["paths"]["/events"]  # The stream never ends.
     for operations in api["paths"].values():
         for operation in operations.values():
             for parameter in operation["parameters"]:

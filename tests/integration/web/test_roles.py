@@ -4,12 +4,12 @@ import http.client
 import re
 import time
 import urllib.request
-import uuid
 from contextlib import closing
 from typing import Any
 
 import pytest
 
+from jobrunner import Fatal, Job, param
 from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, generation_key
 from jobrunner.testing.local import LocalCluster, wait_until
@@ -41,20 +41,17 @@ def test_submitter_can_kill_only_own_jobs(cluster: WebCluster) -> None:
     assert (status, killed["state"]) == (200, "killed")
 
 
-@pytest.mark.parametrize("role", [AccessRole.SUBMIT, AccessRole.OPERATE])
-def test_personal_token_cannot_submit_for_another_user(cluster: WebCluster, role: AccessRole) -> None:
-    """Otherwise a user could gain extra shares by using a new name for each job."""
-    body = {"id": str(uuid.uuid4()), "target": "known_jobs:nothing", "output": "/nowhere", "user": "bob"}
-    status, problem, _ = cluster.ask("jobs", body, token=token(cluster, role))
-    assert status == 403 and "found bob, allowed: ann" in problem["detail"]
+def reveal(line: str) -> None:
+    print("using", param("db_password"))
+    raise Fatal(f"{param('db_password')} \x1b[7m at https://store/a?sig={line}")
 
 
-def test_secrets_reach_neither_a_command_line_nor_a_viewer(cluster: WebCluster) -> None:
+def test_secrets_do_not_reach_a_viewer(cluster: WebCluster) -> None:
     source = cluster.directory / "revealing.txt"
     source.write_text("made-up-signature\n")
-    body = {"id": str(uuid.uuid4()), "target": "revealing:job", "params": {"db_password": "made-up-password"},
-            "input": [str(source)], "output": str(cluster.directory / "revealing-out")}  # fmt: skip
-    job = cluster.ask("jobs", body)[1]["id"]
+    output = cluster.directory / "revealing-out"
+    params = {"db_password": "made-up-password"}
+    job = cluster.cluster.client.submit(Job(map=reveal), input=source, output=output, params=params).id
     cluster.cluster.client.job(job).ended(60)
     viewer = token(cluster, AccessRole.VIEW)
     error = cluster.ask(f"jobs/{job}?fresh=true", token=viewer)[1]["error"]
@@ -63,7 +60,6 @@ def test_secrets_reach_neither_a_command_line_nor_a_viewer(cluster: WebCluster) 
     assert attempt.tail == "using ***\n"
     log = cluster.ask(f"jobs/{job}/attempts/map/0/{attempt.attempt.attempt}/log?stream=traceback", token=viewer)[1]
     assert b"sig=***" in log and b"made-up" not in log
-    assert "made-up" not in (cluster.directory / "revealing.seen").read_text()
 
 
 @pytest.mark.parametrize("kind", list(GrantKind))

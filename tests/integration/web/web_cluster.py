@@ -28,30 +28,6 @@ def sleep(line: str) -> Iterator[tuple[str, int]]:
     yield line, 1
 
 
-# In a module that the workers can import.
-MODULE = """from jobrunner import Job, Sum
-
-words = Job(map=lambda line: [(word, 1) for word in line.split()], reduce=Sum())
-"""
-# It notes the command line of each process that imports it, and fails with a parameter in its error.
-REVEALING_MODULE = """import sys
-from pathlib import Path
-
-from jobrunner import Fatal, Job, param
-
-with Path(__file__).with_suffix(".seen").open("a") as seen:
-    print(sys.orig_argv, file=seen)
-
-
-def fail(line):
-    print("using", param("db_password"))
-    raise Fatal(f"{param('db_password')} \\x1b[7m at https://store/a?sig={line}")
-
-
-job = Job(map=fail)
-"""
-
-
 def _runs(handle: JobHandle) -> bool:
     return handle.status().state == "running"
 

@@ -3,7 +3,6 @@
 import inspect
 from typing import Annotated, Any
 
-import msgspec
 import pytest
 import typer
 from typer.testing import CliRunner
@@ -12,8 +11,6 @@ from jobrunner import Client, Job
 from jobrunner.cli.app import make_app
 from jobrunner.cli.options import JobArguments, takes_job
 from jobrunner.client.submission.preparation import make_request
-from jobrunner.cluster.web.api.routes import from_body
-from jobrunner.cluster.web.api.submission import SubmitBody, submit_arguments
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.run_options import (
     Option,
@@ -31,24 +28,6 @@ from jobrunner.support.errors import SpecError
 from tests.support.fakes.cli import FakeMasters, client_over, invoke, masters  # noqa: F401 - a fixture
 
 JOB = Job(map=str.split)
-UUID = "00000000-0000-0000-0000-00000000004d"
-EXAMPLE = {
-    "input": ["-a", "b c"],
-    "output": "--out",
-    "mappers": 5,
-    "reducers": 0,
-    "params": {"pattern": "a=b", "empty": ""},
-    "if_exists": "replace",
-    "job_id": UUID,
-    "resume": True,
-    "ignore_code_changes": True,
-    "checkpoint": "s3://bucket/kept",
-    "name": "nightly",
-    "queue": "etl",
-    "priority": "low",
-    "slots_max": 3,
-    "user": "ann",
-}
 
 
 def keywords(function: Any) -> dict[str, object]:
@@ -74,34 +53,12 @@ def parse_command_line(group: type, arguments: list[str]) -> dict[str, Any]:
     return seen[0]
 
 
-def rest_body(**fields: object) -> SubmitBody:
-    body = from_body(SubmitBody, {}, msgspec.json.encode({"id": UUID, "target": "jobs:job", **fields}))
-    assert isinstance(body, SubmitBody)
-    return body
-
-
 def test_front_ends_have_same_options_and_defaults() -> None:
     submit, run = keywords(Client.submit), keywords(Job.run)
-    assert submit.keys() >= EXAMPLE.keys() and run.items() > submit.items()
+    assert submit.keys() >= {"input", "output", "job_id"} and run.items() > submit.items()
     for command, names, group in (("submit", submit, SubmitOptions), ("run", run, RunOptions)):
-        python_only = {name for name in names if declared(group)[name].kind.json_type is None}
+        python_only = {name for name in names if declared(group)[name].kind.flag_type is None}
         assert {flag_of(name, declared(group)[name]) for name in names.keys() - python_only} <= flags(command)
-    rest = msgspec.structs.asdict(rest_body(output="out"))
-    shared = {name: default for name, default in submit.items() if declared(SubmitOptions)[name].kind.json_type}
-    del shared["job_id"]
-    assert rest == shared | {"id": UUID, "target": "jobs:job", "output": "out"}
-
-
-def test_rest_options_round_trip_through_command_line() -> None:
-    """A worker passes a REST request to `jobrunner submit`."""
-    body = rest_body(**{name: value for name, value in EXAMPLE.items() if name != "job_id"})
-    assert parse_command_line(SubmitOptions, submit_arguments(body)) == EXAMPLE
-
-
-@pytest.mark.parametrize("params", [{"a=b": "c"}, {"a": "\0"}])
-def test_rest_rejects_params_that_command_line_would_change(params: dict[str, str]) -> None:
-    with pytest.raises(SpecError, match=r"^params: found"):
-        submit_arguments(rest_body(output="out", params=params))
 
 
 def test_one_declaration_adds_option_to_python_and_command_line() -> None:

@@ -18,7 +18,7 @@ from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.cluster.web.api.routes import API, Route, StreamResult, TextResponse, from_body, from_query
 from jobrunner.cluster.web.api.source import ApiBackend
 from jobrunner.cluster.web.servers.frontend import problem, problem_of
-from jobrunner.protocol.status import JobStatus, public_form
+from jobrunner.protocol.status import public_form
 from jobrunner.support.errors import Denied, JobrunnerError, Unavailable
 from jobrunner.support.system.clock import DurationCounts
 
@@ -147,9 +147,6 @@ class App:
             if index := self._source.index():
                 headers[INDEX] = str(index)
             result = await handle()
-            if route.created:
-                assert isinstance(result, JobStatus)
-                headers["Location"] = f"jobs/{result.id}"  # Relative, because a proxy may add a path prefix.
             body = msgspec.json.encode(public_form(result))
             if accepts_gzip and len(body) >= _COMPRESS_BYTES_MIN:
                 headers["Content-Encoding"] = "gzip"
@@ -161,8 +158,7 @@ class App:
         else:
             made = await make()
         headers = {"Cache-Control": "no-store", **made.headers}
-        status = 201 if route.created else 200
-        return web.Response(status=status, body=made.body, content_type="application/json", headers=headers)
+        return web.Response(body=made.body, content_type="application/json", headers=headers)
 
     @asynccontextmanager
     async def _acquire_permit(self) -> AsyncIterator[None]:

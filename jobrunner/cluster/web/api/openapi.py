@@ -106,14 +106,8 @@ def _operation(route: Route, inputs: dict[str, Any]) -> dict[str, Any]:
         kind = "application/json"
         schema = {"$ref": _REF.format(name=route.response.__name__)}
     response = {"description": "Success.", "content": {kind: {"schema": schema}}}
-    success = "200"
-    if route.created:
-        success = "201"
-        response["headers"] = {
-            "Location": {"schema": {"type": "string"}, "description": "URL of the created resource."}
-        }
     problems = {str(status): {"$ref": f"#/components/responses/Problem{status}"} for status in _PROBLEMS}
-    operation["responses"] = {success: response, **problems}
+    operation["responses"] = {"200": response, **problems}
     return operation
 
 

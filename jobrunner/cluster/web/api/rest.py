@@ -11,7 +11,6 @@ from jobrunner.cluster.web.api.events import STREAMS
 from jobrunner.cluster.web.api.openapi import document
 from jobrunner.cluster.web.api.routes import NoParameters, Parameters, Route, RouteTable, StreamResult, TextResponse
 from jobrunner.cluster.web.api.source import ApiBackend
-from jobrunner.cluster.web.api.submission import JobText, SubmitBody, submit_at_worker
 from jobrunner.cluster.web.api.views import AttemptsView, AttemptView, PartsView, attempt_view, part_views
 from jobrunner.protocol.client import (
     AttemptInfo,
@@ -46,8 +45,8 @@ from jobrunner.protocol.status import (
 )
 from jobrunner.protocol.values import Message, Priority
 from jobrunner.protocol.worker import GetWinners, Winners
-from jobrunner.support.errors import Denied, JobEnded, Refused, SpecError, UnknownTask
-from jobrunner.support.ids import AttemptId, JobId, StageName, TaskId, parse_job_id, parse_path
+from jobrunner.support.errors import JobEnded, Refused, SpecError, UnknownTask
+from jobrunner.support.ids import GIVEN_JOB_ID_PATTERN, AttemptId, JobId, StageName, TaskId, parse_job_id, parse_path
 
 # --- Prometheus HTTP service discovery -------------------------------------------------------------------------------
 
@@ -87,6 +86,7 @@ Fresh = Annotated[
     bool,
     msgspec.Meta(description="Read from the leader. By default any master responds, possibly with stale data."),
 ]
+JobText = Annotated[str, msgspec.Meta(pattern=GIVEN_JOB_ID_PATTERN, description="The id of a run, as j-… or a UUID.")]
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
 Reason = Annotated[str, msgspec.Meta(max_length=500, description="Reason, visible to other users.")]
 
@@ -141,18 +141,6 @@ def _job_id(text: str) -> JobId:
         return parse_job_id(text)
     except ValueError as error:
         raise SpecError(f"after: {error}") from None
-
-
-async def submit_job(source: ApiBackend, params: SubmitBody, caller: Caller) -> JobStatus:
-    """Submit a job.
-
-    A worker imports the job's module and lists the input. After a 503 error, retry with the same id.
-    Submitting on behalf of another user requires the cluster token.
-    """
-    if caller.user and params.user not in ("", caller.user):  # Only the cluster token has no user.
-        raise Denied(f"user: found {params.user}, allowed: {caller.user}")
-    id = await submit_at_worker(source, msgspec.structs.replace(params, user=params.user or caller.user))
-    return await call_masters(source, GetJob(id), JobStatus)
 
 
 async def get_job(source: ApiBackend, params: JobPath, caller: Caller) -> JobStatus:
@@ -453,7 +441,6 @@ _OPERATE = AccessRole.OPERATE
 TABLE = RouteTable(
     (
         Route(method="GET", path="/jobs", handler=list_jobs),
-        Route(method="POST", path="/jobs", handler=submit_job, role=_SUBMIT, created=True, waits=True),
         Route(method="GET", path="/jobs/{job}", handler=get_job),
         Route(method="GET", path="/jobs/{job}/history", handler=get_history),
         Route(method="GET", path="/jobs/{job}/attempts", handler=list_attempts),

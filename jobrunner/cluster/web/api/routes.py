@@ -54,7 +54,6 @@ class Route(msgspec.Struct, frozen=True):
     handler: Handler
     media_type: str = ""  # Only for a handler that returns a TextResponse or a StreamResult.
     role: AccessRole = AccessRole.VIEW
-    created: bool = False  # Creates a resource at PATH/ID: respond with 201 and `Location`.
     waits: bool = False  # Mostly waits on other processes, so it is exempt from the concurrency limit.
 
     @property

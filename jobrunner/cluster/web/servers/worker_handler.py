@@ -1,4 +1,4 @@
-"""A worker's HTTP endpoints: probes, metrics and job submission (see submission.py). Workers serve no web UI."""
+"""A worker's HTTP endpoints: probes and metrics. Workers serve no web UI."""
 
 import asyncio
 import time
@@ -8,10 +8,8 @@ from aiohttp import web
 from prometheus_client.core import Metric
 
 from jobrunner.cluster.web.access.authorization import READS, Authorizer, Caller
-from jobrunner.cluster.web.api.submission import PATH, handle_submit
 from jobrunner.cluster.web.monitoring.metrics import METRICS, build_info, counter, gauge, metrics_response
 from jobrunner.cluster.web.servers.frontend import HealthCheck, HttpFrontEnd, refuse
-from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.worker import LossKind
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.worker.daemon.master_session import measure_load
@@ -56,7 +54,6 @@ class WorkerWebHandler:
     def __init__(self, parts: WorkerParts) -> None:
         self._parts = parts
         self._generations: dict[str, tuple[float, int]] = {}  # User -> (fetch time, generation).
-        self._submitting = asyncio.Lock()
         config = parts.config
         authorizer = Authorizer(
             cluster_id=config.cluster_id,
@@ -76,13 +73,6 @@ class WorkerWebHandler:
     async def _handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         if request.path == METRICS and request.method in READS:
             return await metrics_response(request, await worker_metrics(self._parts))
-        if (request.method, request.path) == ("POST", PATH) and caller.role is AccessRole.OPERATE and not caller.user:
-            if self._submitting.locked():
-                return web.Response(status=503, text="this worker is submitting another job")
-            async with self._submitting:
-                masters = self._parts.masters.addresses
-                status, text = await handle_submit(self._parts.config, masters, await request.read())
-                return web.Response(status=status, text=text)
         return refuse(404, SpecError(f"a worker has no {request.path}: ask a master"))
 
     def _health(self) -> list[HealthCheck]:
