@@ -149,7 +149,6 @@ _SECTIONS = {
         "priority": "jobs.priority",
         "history": "jobs.history",
         "replay": "replay.replay",
-        "report": "report.report",
     },
     "Inspect and repair data": {
         "head": "head.head",

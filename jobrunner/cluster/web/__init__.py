@@ -5,7 +5,6 @@
     api/               the REST API and event streams
     monitoring/        Prometheus metrics
     static_files.py    bundles the web UI in static/
-    report.py          single-file HTML report
 
 `cluster/daemons.py` passes each daemon a function that imports its handler. The daemon calls it on the first request
 from outside the cluster, so this package costs nothing until it is used.

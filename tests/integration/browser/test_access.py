@@ -1,4 +1,4 @@
-"""Web UI access: viewers, proxies, multiple tabs, offline reports and accessibility."""
+"""Web UI access: viewers, proxies, multiple tabs and accessibility."""
 
 import re
 import subprocess
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientSession, ClientTimeout, web
 from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import Browser, expect
+from playwright.sync_api import expect
 
 from jobrunner.testing import LocalCluster
 from tests.integration.browser.conftest import Visit
@@ -126,21 +126,3 @@ def test_web_ui_works_behind_proxy_path_prefix(cluster: LocalCluster, jobs: dict
         expect(page).to_have_url(re.compile(r"/a/b/\?job=j-"))
         page.close()
         loop.run(runner.cleanup())
-
-
-def test_report_opens_offline(cluster: LocalCluster, jobs: dict[str, str], tmp_path: Path, browser: Browser) -> None:
-    file = tmp_path / "report.html"
-    argv = ["report", jobs["failed"], "--html", file, "--dir", cluster.directory]
-    subprocess.run([sys.executable, "-m", "jobrunner", *argv], check=True)
-    context = browser.new_context(offline=True)
-    wrong: list[str] = []
-    context.on("console", lambda message: wrong.append(message.text))
-    context.on("weberror", lambda error: wrong.append(str(error.error)))
-    page = context.new_page()
-    page.goto(file.as_uri())
-    expect(page.get_by_role("region", name="ValueError")).to_be_visible()
-    expect(page.locator("job-timeline canvas").first).to_be_visible()
-    page.get_by_role("link", name="Log of").click()
-    expect(page.locator("log-text pre")).to_contain_text("read BAD")
-    context.close()
-    assert not wrong

@@ -81,7 +81,7 @@ def test_job_page_shows_store_traffic(cluster: LocalCluster, tmp_path: Path, vis
     expect(section).to_contain_text(f"requests{status.traffic.requests}")
 
 
-def test_page_report_and_terminal_give_the_same_advice(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+def test_page_and_terminal_give_the_same_advice(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     def command(*words: object) -> str:
         argv = [sys.executable, "-m", "jobrunner", *map(str, words), "--dir", cluster.directory]
         return subprocess.run(argv, check=True, capture_output=True, text=True).stdout
@@ -93,12 +93,10 @@ def test_page_report_and_terminal_give_the_same_advice(cluster: LocalCluster, tm
     assert advice[0].startswith("The slowest function is lookup (jobs.py:")
     assert " s in map lookup (jobs.py:" in status and " s in reduce total (jobs.py:" in status
     assert "heavy key" not in status
-    command("report", handle.id, "--html", tmp_path / "report.html")
     page = visit().open()
-    for url in (f"{page.url}?job={handle.id}", (tmp_path / "report.html").as_uri()):
-        page.goto(url)
-        expect(page.get_by_role("list", name="Advice").get_by_role("listitem")).to_have_text(advice)
-        expect(page.locator(".named dt")).to_contain_text(["lookup (jobs.py:", "total (jobs.py:"])
+    page.goto(f"{page.url}?job={handle.id}")
+    expect(page.get_by_role("list", name="Advice").get_by_role("listitem")).to_have_text(advice)
+    expect(page.locator(".named dt")).to_contain_text(["lookup (jobs.py:", "total (jobs.py:"])
 
 
 def test_user_content_is_never_rendered_as_markup(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:

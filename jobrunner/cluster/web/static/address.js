@@ -5,20 +5,17 @@
 //   ?view=cluster, ?view=locks
 //   nothing                    the job list; state, find: filters
 //
-// tz=utc shows times in UTC. A saved report is a local file, so it keeps the query after "#".
-
-export const recorded = document.getElementById("recorded");
-const MARK = recorded ? "#" : "?";
+// tz=utc shows times in UTC.
 
 export function read() {
-  const query = new URLSearchParams(recorded ? location.hash.slice(1) : location.search);
+  const query = new URLSearchParams(location.search);
   return Object.fromEntries(query);
 }
 
 export function href(at) {
   const { tz } = read();
   const given = Object.entries({ tz, ...at }).filter(([, value]) => value !== undefined && value !== "");
-  return MARK + new URLSearchParams(given).toString().replaceAll("%2F", "/");
+  return "?" + new URLSearchParams(given).toString().replaceAll("%2F", "/");
 }
 
 // Navigate to a URL. With `replace`, no browser history entry is added.

@@ -1,10 +1,6 @@
-// The REST client and the event stream. In a saved report, responses come from the embedded JSON.
-
-import { recorded } from "./address.js";
+// The REST client and the event stream.
 
 let lastEventId = ""; // Lets the master serve a cached response that is at least this recent.
-
-const responses = recorded && JSON.parse(recorded.textContent);
 
 // An API error with a user-facing message. `status` is 0 if there was no response.
 export class Problem extends Error {
@@ -32,17 +28,12 @@ async function request(method, path, body) {
 }
 
 // `path` is relative to /api/v1. URLs are relative, so the UI works under any proxy prefix.
-export async function get(path) {
-  if (!responses) return (await request("GET", `api/v1/${path}`)).json();
-  if (path in responses) return responses[path];
-  throw new Problem(404, "not included in this report");
-}
+export const get = async (path) => (await request("GET", `api/v1/${path}`)).json();
 
 // Fetch a log starting at `offset`: {text, next, skipped, origin}. A negative offset counts from the end.
 export async function getLog(attempt, stream, offset) {
   const [job, ...rest] = attempt.split("/");
   const path = `jobs/${job}/attempts/${rest.join("/")}/log?stream=${stream}`;
-  if (responses) return { text: responses[path] ?? "", next: 0, origin: "" };
   const response = await request("GET", `api/v1/${path}&offset=${offset}`);
   const bytes = await response.arrayBuffer();
   const from = Number(response.headers.get("jobrunner-log-offset") ?? Math.max(0, offset));
@@ -64,7 +55,6 @@ const RECONNECT_MS = 2000;
 
 // Call `listener(kind, data)` for every event. The kinds "open" and "lost" report the state of the stream.
 export function follow(listener) {
-  if (responses) return;
   const channel = new BroadcastChannel(NAME);
   let state = null; // Set only in the tab that reads the stream.
   const pass = (kind, data, id) => {

@@ -5,7 +5,7 @@
 
 import { html, nothing, render } from "./lit-html/lit-html.js";
 import { follow, getCluster, login, Problem } from "./api.js";
-import { go, href, read, recorded } from "./address.js";
+import { go, href, read } from "./address.js";
 import { setUtc } from "./format.js";
 import { head } from "./head.js";
 import { listen } from "./keys.js";
@@ -35,7 +35,6 @@ const putter = (target) => (change) => {
 function open() {
   const before = at && href({ ...at, from: "", to: "", tz: "" });
   at = read();
-  if (recorded && !at.job) at.job = recorded.dataset.job;
   setUtc(at.tz === "utc");
   const address = href({ ...at, from: "", to: "", tz: "" });
   if (address === before) return draw(); // Only the timeline or the time zone has changed.
@@ -72,14 +71,14 @@ async function refresh() {
       soonest = Date.now() + Math.min(POLL_MS, Math.max(REFRESH_MS_MIN, BACKOFF * (Date.now() - began)));
       draw();
       const wait = again || failures ? soonest - Date.now() : view.every?.(data) ?? (streaming && !problem ? null : POLL_MS);
-      if (wait && !recorded) timer = setTimeout(() => (document.hidden ? null : refresh()), wait);
+      if (wait) timer = setTimeout(() => (document.hidden ? null : refresh()), wait);
     }
   }
 }
 
 // Load the header's data, throttled. Retry while there is no leader.
 function loadHead() {
-  if (recorded || headTimer) return;
+  if (headTimer) return;
   headTimer = setTimeout(async () => {
     headAt = Date.now() + HEAD_MS;
     headTimer = null; // An event that arrives from now on is newer than the response.
@@ -105,13 +104,13 @@ function draw() {
 }
 
 function paint() {
-  const now = recorded ? Date.parse(recorded.dataset.made) : Date.now();
+  const now = Date.now();
   const name = view.title(data, at);
   document.title = `${name} · jobrunner`;
   const body = problem?.status === 401 ? signIn() : html`
     ${problem ? html`<p class="problem" role="alert">${problem.message}</p>` : nothing}
     ${view.view(data, at, { now, put: putter(data), reload: refresh, ...known })}`;
-  render(html`${head(at, known, now)}<main id="main" tabindex="-1">${body}</main>`, document.body);
+  render(html`${head(at, known)}<main id="main" tabindex="-1">${body}</main>`, document.body);
 }
 
 const signIn = () => html`
@@ -151,20 +150,19 @@ function onEvent(kind, data) {
 }
 
 async function start() {
-  const ticket = location.hash.startsWith("#t=") && !recorded && location.hash.slice(3);
+  const ticket = location.hash.startsWith("#t=") && location.hash.slice(3);
   if (ticket) {
     history.replaceState(null, "", location.pathname + location.search);
     await login({ ticket }).catch((problem) => { refused = problem.message; }); // An earlier cookie may still be valid.
   }
-  if (recorded) known.cluster = await getCluster();
-  else login().then((who) => { known = { ...known, ...who }; draw(); }, () => {});
+  login().then((who) => { known = { ...known, ...who }; draw(); }, () => {});
   addEventListener("popstate", open);
   document.addEventListener("click", click);
-  document.addEventListener("visibilitychange", () => { if (!document.hidden && !recorded) refresh(); });
+  document.addEventListener("visibilitychange", () => { if (!document.hidden) refresh(); });
   listen({ go, href, read });
   open();
   follow(onEvent);
-  setInterval(() => { if (!document.hidden && !recorded) draw(); }, 1000); // Update elapsed times.
+  setInterval(() => { if (!document.hidden) draw(); }, 1000); // Update elapsed times.
 }
 
 // Follow links without a page load. Clicking a row follows its link.

@@ -1,7 +1,7 @@
 // The lower half of the job view: charts that support the advice, and detailed tables.
 
 import { html, nothing } from "./lit-html/lit-html.js";
-import { go, href, recorded } from "./address.js";
+import { go, href } from "./address.js";
 import { bytes, clock, count, duration, many } from "./format.js";
 import { section, time } from "./parts.js";
 import { FATES } from "./tasks.js";
@@ -126,7 +126,7 @@ export function earlier({ job, runs }) {
   const last = lastRuns(job, runs ?? []);
   if (last.length < 2) return nothing;
   const rows = last.reverse().map(([one, took]) =>
-    [recorded ? time(one.submitted_at) : html`<a href=${href({ job: one.id })}>${time(one.submitted_at)}</a>`, took, duration(took), one.id === job.id]);
+    [html`<a href=${href({ job: one.id })}>${time(one.submitted_at)}</a>`, took, duration(took), one.id === job.id]);
   return section("Last runs", bars(rows), "jobs with the same name");
 }
 

@@ -1,15 +1,15 @@
 // The page header: navigation, the leader, cluster utilization, and the time zone and theme toggles.
 
 import { html, nothing } from "./lit-html/lit-html.js";
-import { go, href, recorded } from "./address.js";
-import { count, fully, many } from "./format.js";
+import { go, href } from "./address.js";
+import { count, many } from "./format.js";
 import { help } from "./keys.js";
 
 const BEHIND_MAX = 1000; // Warn about stale data if a master lags by more entries than this.
 const VIEWS = [[undefined, "Jobs"], ["cluster", "Cluster"], ["locks", "Locks"]];
 
 // The theme follows the system unless the user has overridden it.
-const choice = () => { try { return localStorage.getItem("theme"); } catch { return null; } }; // file: URLs may have no storage.
+const choice = () => { try { return localStorage.getItem("theme"); } catch { return null; } }; // Browsers may block storage.
 
 function paint(theme) {
   if (theme) document.documentElement.dataset.theme = theme;
@@ -30,15 +30,14 @@ function switchTheme() {
 
 export const switchZone = (at) => go(href({ ...at, tz: at.tz === "utc" ? "" : "utc" }), { replace: true });
 
-export function head(at, { cluster }, now) {
+export function head(at, { cluster }) {
   return html`
     <a class="skip" href="#main">Skip to content</a>
     <header class="head">
       <a class="brand" href=${href({})}>jobrunner</a>
-      ${recorded ? html`<span class="health">report from ${fully(now)}</span>` : html`
-        <nav aria-label="Views">${VIEWS.map(([view, name]) => html`
-          <a href=${href({ view })} aria-current=${!at.job && at.view === view ? "page" : nothing}>${name}</a>`)}</nav>
-        <span class="health">${cluster ? health(cluster) : nothing}</span>`}
+      <nav aria-label="Views">${VIEWS.map(([view, name]) => html`
+        <a href=${href({ view })} aria-current=${!at.job && at.view === view ? "page" : nothing}>${name}</a>`)}</nav>
+      <span class="health">${cluster ? health(cluster) : nothing}</span>
       <span class="switches">
         <button type="button" class="quiet" title="Local time or UTC (t)" @click=${() => switchZone(at)}>${at.tz === "utc" ? "UTC" : "Local time"}</button>
         <button type="button" class="quiet" @click=${switchTheme}>${isDark() ? "Light" : "Dark"}</button>

@@ -2,7 +2,7 @@
 
 import { html, nothing } from "./lit-html/lit-html.js";
 import { get, post, Problem } from "./api.js";
-import { href, recorded } from "./address.js";
+import { href } from "./address.js";
 import { bytes, count, duration, many, range } from "./format.js";
 import { advice, counters, earlier, functions, output, partitions, phases, sizes, history, timeline, traffic, unsuccessful } from "./details.js";
 import { bar, command, confirm, copyable, facts, stateMark, time } from "./parts.js";
@@ -102,9 +102,8 @@ function heading(job, now, mayKill) {
       <p class="now">${stateMark(job.state)} ${job.finished_at ? "after" : "for"} ${duration(took / 1000)}${job.left_s && !job.finished_at
         ? html`, <strong>${range(job.left_s)} left</strong>` : nothing}</p>
       <p class="meta">${job.user ? html`by ${job.user}, ` : nothing}${time(job.submitted_at)} <code>${job.id}</code> ${copyable(job.id, "Copy id")}
-        ${recorded ? nothing : html`${copyable(location.href, "Copy link")}
-          ${copyable(`jobrunner report ${job.id} --html ${fileName(job.name)}.html`, "Copy report command")}`}
-        ${LIVE.has(job.state) && mayKill && !recorded
+        ${copyable(location.href, "Copy link")}
+        ${LIVE.has(job.state) && mayKill
           ? html`<button type="button" class="danger" @click=${kill}>Kill…</button>` : nothing}</p>
     </header>`;
 }
