@@ -49,7 +49,7 @@ _CONF_EXAMPLES = """
 
 # Services that receive job notifications: see docs/reference/monitoring.md. Example:
 #   [notify.oncall]
-#   kind = "webhook"                      # or openlineage, otlp
+#   kind = "webhook"                      # or openlineage
 #   url = "https://example.com/jobs"
 #   secret_file = "/etc/jobrunner/oncall" # on every master: signs webhooks; a bearer token for other kinds
 #   on = ["failed", "killed"]             # any of running, committed, failed, killed; default: the last three

@@ -4,7 +4,6 @@ A job id is `j-` followed by 26 characters: a 128-bit number in Crockford's base
 A task id is `JOB/STAGE/17`, and an attempt id is `JOB/STAGE/17/2`.
 """
 
-import zlib
 from typing import Annotated, NewType
 
 import msgspec
@@ -72,7 +71,7 @@ def new_job_id(now_ms: int, random_bits: int) -> JobId:
 
 
 def parse_job_id(text: str) -> JobId:
-    """Parse `j-...`, or the same id as a uuid, which is how lineage events and traces show it. Raises ValueError."""
+    """Parse `j-...`, or the same id as a uuid, which is how lineage events show it. Raises ValueError."""
     if text.startswith("j-"):
         body = text[2:].lower()
         if len(body) == 26 and all(digit in _DIGITS for digit in body) and body[0] in "01234567":
@@ -85,24 +84,11 @@ def parse_job_id(text: str) -> JobId:
 
 
 def job_number(job: JobId) -> int:
-    """Return the 128-bit value of a job id, which is also the job's UUID and trace id."""
+    """Return the 128-bit value of a job id, which is also the job's UUID."""
     number = 0
     for digit in job[2:]:
         number = number << 5 | _DIGITS.index(digit)
     return number
-
-
-def stage_span(stage: StageName) -> int:
-    """Return a stage's span id in its job's trace. Attempts use their tokens as span ids, which are lower."""
-    return 1 << 62 | zlib.crc32(stage.encode())
-
-
-def traceparent(job: JobId, stage: StageName) -> str:
-    """Return the W3C Trace Context for spans that user code creates in a stage.
-
-    The parent is the stage, because a job's trace includes all stages but not all attempts.
-    """
-    return f"00-{job_number(job):032x}-{stage_span(stage):016x}-01"
 
 
 def is_job_prefix(text: str) -> bool:

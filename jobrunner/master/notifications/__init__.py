@@ -6,7 +6,7 @@ Delivery is logged only after the sink has responded. If the leader fails in bet
 is therefore at least once, and sinks can deduplicate by id.
 
     outbox.py       undelivered notifications; part of the replicated state
-    webhook.py, openlineage.py, traces.py     payload formats; no I/O
+    webhook.py, openlineage.py                payload formats; no I/O
     sender.py       delivery and retries
 
 Delivery never blocks the master's event loop, and notifications never contain the cluster secret.

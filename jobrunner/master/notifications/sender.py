@@ -20,9 +20,8 @@ import msgspec
 import jobrunner
 from jobrunner.master.notifications import openlineage, webhook
 from jobrunner.master.notifications.outbox import TRIES_MAX, Notification, NotificationOutbox
-from jobrunner.master.notifications.traces import TraceBuilder
-from jobrunner.protocol.client import COLUMN_ROWS_MAX, AttemptInfo, AttemptList, GetAttempts, GetColumns, GetJob
-from jobrunner.protocol.status import JobStatus, TaskColumns
+from jobrunner.protocol.client import GetJob
+from jobrunner.protocol.status import JobStatus
 from jobrunner.support.errors import JobrunnerError, NotLeader, SpecError, UnknownJob
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
@@ -175,25 +174,7 @@ class NotificationSender:
             headers["Authorization"] = f"Bearer {secret}"
             if "\n" in secret or "\r" in secret:
                 raise SpecError("secret_file: found several lines, allowed: one")
-        if sink.kind == "openlineage":
-            return msgspec.json.encode(openlineage.run_event(notification, status, sink.namespace)), headers
-        return await self._trace(notification, status), headers
-
-    async def _trace(self, notification: Notification, status: JobStatus) -> bytes:
-        builder = TraceBuilder()
-        for stage in status.stages:
-            for offset in range(0, stage.tasks, COLUMN_ROWS_MAX):
-                columns = await self._execute(GetColumns(status.id, stage.name, offset, stale=True))
-                assert isinstance(columns, TaskColumns)
-                await asyncio.to_thread(builder.add, columns)
-        failed: list[AttemptInfo] = []
-        after: str | None = ""
-        while after is not None:
-            page = await self._execute(GetAttempts(status.id, failed_only=True, after=after))
-            assert isinstance(page, AttemptList)
-            failed += page.attempts
-            after = page.next or None
-        return await asyncio.to_thread(builder.trace, status, notification.at_ms, failed)
+        return msgspec.json.encode(openlineage.run_event(notification, status, sink.namespace)), headers
 
 
 def _key(notification: Notification) -> Key:

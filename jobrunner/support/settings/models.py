@@ -500,10 +500,10 @@ NotificationEvent = Literal["running", "committed", "failed", "killed"]  # Job s
 class SinkSection(Section):
     """A table [notify.NAME]: an external service that receives notifications about jobs."""
 
-    kind: Literal["webhook", "openlineage", "otlp"] = Field(default="webhook", description="the service's protocol")
+    kind: Literal["webhook", "openlineage"] = Field(default="webhook", description="the service's protocol")
     url: str = Field(default="", description="the service's address, which begins with http:// or https://")
     secret_file: str = Field(
-        default="", description="file on every master that signs webhooks; a bearer token for other kinds"
+        default="", description="file on every master that signs webhooks; a bearer token for openlineage"
     )
     on: tuple[NotificationEvent, ...] = Field(
         default=(), description="empty: every end of a job; for openlineage, starts too"

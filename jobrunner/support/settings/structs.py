@@ -184,7 +184,7 @@ class QueueSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class SinkSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    kind: Literal["webhook", "openlineage", "otlp"] = "webhook"
+    kind: Literal["webhook", "openlineage"] = "webhook"
     url: str = ""
     secret_file: str = ""
     on: tuple[Literal["running", "committed", "failed", "killed"], ...] = ()

@@ -55,7 +55,7 @@ from jobrunner.protocol.worker import (
     Start,
 )
 from jobrunner.support.errors import CommitRefused, Fatal, JobrunnerError, Unavailable
-from jobrunner.support.ids import AttemptId, JobId, StageName, Token, traceparent
+from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.portability import children
@@ -212,7 +212,6 @@ class SlotProcess:
                 else:
                     self._plan = load_plan(run.plan)
                 return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
-        os.environ["TRACEPARENT"] = traceparent(start.attempt.job, start.attempt.stage)
         if self._code is None or self._code.plan_file != run.plan:
             if self._code is None:
                 self._code = load_code(self._code_file, run.plan)

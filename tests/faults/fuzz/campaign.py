@@ -32,7 +32,6 @@ from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.apply.state_machine import INTERNAL_ERROR
 from jobrunner.master.notifications import openlineage, webhook
 from jobrunner.master.notifications.outbox import Notification
-from jobrunner.master.notifications.traces import TraceBuilder
 from jobrunner.master.service import handlers
 from jobrunner.master.state.commands import (
     LEVEL,
@@ -327,14 +326,13 @@ class Campaign:
         status = await self._ask(client.GetJob(id))
         formatting.status_text(status)
         formatting.history_text(await self._ask(client.GetHistory(id)))
-        attempts = (await self._ask(client.GetAttempts(id, failed_only=True))).attempts
+        await self._ask(client.GetAttempts(id, failed_only=True))
         for route in _ROUTES:
             if route.method == "GET" and route.path_names == ["job"]:
                 await self._call_route(route, job=id)
-        trace, notice = TraceBuilder(), Notification("sink", id, "committed", self.master.wall_ms())
+        notice = Notification("sink", id, "committed", self.master.wall_ms())
         for stage in status.stages:
-            trace.add(await self._ask(client.GetColumns(id, stage.name)))
-        trace.trace(status, notice.at_ms, attempts)
+            await self._ask(client.GetColumns(id, stage.name))
         webhook.webhook_body(notice, status, "")
         msgspec.json.encode(openlineage.run_event(notice, status, "namespace"))
 

@@ -1,20 +1,15 @@
 """Notifications from a real cluster, parsed with the official client libraries."""
 
 import base64
-import os
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from google.protobuf import json_format
 from openlineage.client.event_v2 import InputDataset, OutputDataset, Run, RunEvent, RunState
 from openlineage.client.event_v2 import Job as LineageJob
 from openlineage.client.facet_v2 import error_message_run, job_type_job, output_statistics_output_dataset
 from openlineage.client.serde import Serde
-from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
-from opentelemetry.trace import get_current_span
-from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 from standardwebhooks import Webhook
 
 from jobrunner import Job, Sum
@@ -26,10 +21,10 @@ from tests.integration.web.receiver import Receiver
 SECRET = "whsec_" + base64.b64encode(b"a key of 32 bytes for this test!").decode()
 
 
-def parents(line: str) -> Iterator[tuple[str, int]]:
+def count_lines(line: str) -> Iterator[tuple[str, int]]:
     if "BAD" in line:
         raise ValueError(f"a bad line: {line}")
-    yield os.environ["TRACEPARENT"], 1
+    yield "lines", 1
 
 
 def settings(receiver: Receiver, tmp_path: Path, *kinds: str) -> dict[str, object]:
@@ -45,7 +40,7 @@ def settings(receiver: Receiver, tmp_path: Path, *kinds: str) -> dict[str, objec
 def run(cluster: LocalCluster, tmp_path: Path, name: str, text: str) -> str:
     """Run a job to completion and return its id."""
     (tmp_path / name).write_text(text)
-    job = Job(map=parents, reduce=Sum())
+    job = Job(map=count_lines, reduce=Sum())
     handle = cluster.client.submit(job, input=tmp_path / name, output=tmp_path / f"{name}-out", name=name, reducers=2)
     handle.ended(60)
     return handle.id
@@ -53,13 +48,12 @@ def run(cluster: LocalCluster, tmp_path: Path, name: str, text: str) -> str:
 
 def test_notifications_report_inputs_outputs_and_failure_cause(tmp_path: Path) -> None:
     with Receiver() as receiver:
-        kinds = ("webhook", "openlineage", "otlp")
+        kinds = ("webhook", "openlineage")
         with LocalCluster(masters=1, workers=1, settings=settings(receiver, tmp_path, *kinds)) as cluster:
             good, bad = run(cluster, tmp_path, "good", "a\nb\n"), run(cluster, tmp_path, "bad", "a\nBAD\n")
-            wait_until(lambda: len(receiver.got) == 8, what="the last notification")
+            wait_until(lambda: len(receiver.got) == 6, what="the last notification")
     check_webhooks(receiver, good, bad)
     check_lineage(receiver, good, bad, tmp_path)
-    check_traces(receiver, good, bad, tmp_path)
     assert cluster_secret_is_absent(receiver)
 
 
@@ -136,28 +130,6 @@ def from_client(event: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
-def check_traces(receiver: Receiver, good: str, bad: str, tmp_path: Path) -> None:
-    """Check that the official protobufs parse the traces, and that user spans belong to an existing stage."""
-    spans = {}
-    for one in receiver.at("/otlp"):
-        sent = one.json
-        for span in sent["resourceSpans"][0]["scopeSpans"][0]["spans"]:
-            for key in ("traceId", "spanId", "parentSpanId"):  # Hex in OTLP, but base64 in standard protobuf JSON.
-                span[key] = base64.b64encode(bytes.fromhex(span[key])).decode()
-        request = json_format.ParseDict(sent, ExportTraceServiceRequest())
-        for span in request.resource_spans[0].scope_spans[0].spans:
-            spans[span.name, int.from_bytes(span.trace_id, "big")] = span
-            assert 0 < span.start_time_unix_nano <= span.end_time_unix_nano
-    ids = {span.span_id for span in spans.values()}
-    assert all(span.parent_span_id in ids or not span.parent_span_id for span in spans.values())
-    trace = job_number(good)  # type: ignore[arg-type]
-    assert {name for name, of in spans if of == trace} >= {"good", "map", "reduce", "map/0", "reduce/0", "reduce/1"}
-    assert spans["map/0/0", job_number(bad)].status.code == 2  # type: ignore[arg-type]
-    parent = "".join(part.read_text() for part in (tmp_path / "good-out").glob("part-*")).split("\t")[0]
-    context = get_current_span(TraceContextTextMapPropagator().extract({"traceparent": parent})).get_span_context()
-    assert (context.trace_id, context.span_id.to_bytes(8, "big")) == (trace, spans["map", trace].span_id)
-
-
 def test_notification_is_delivered_across_leader_change(tmp_path: Path) -> None:
     """If the leader dies before recording a delivery, its successor resends and the receiver deduplicates by id."""
     points = tmp_path / "failpoints"
@@ -181,5 +153,5 @@ def test_embedded_run_notifies_before_exiting(tmp_path: Path) -> None:
     (tmp_path / "text").write_text("a\n")
     with Receiver() as receiver:
         found = settings(receiver, tmp_path, "webhook", "openlineage")
-        Job(map=parents, reduce=Sum()).run(input=tmp_path / "text", output=tmp_path / "out", settings=found)
+        Job(map=count_lines, reduce=Sum()).run(input=tmp_path / "text", output=tmp_path / "out", settings=found)
         assert sorted(one.path for one in receiver.got) == ["/openlineage", "/openlineage", "/webhook"]

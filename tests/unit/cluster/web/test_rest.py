@@ -56,7 +56,7 @@ def with_job(state: JobState = JobState.RUNNING) -> FakeSource:
 
 
 def test_job_is_found_by_id_or_uuid() -> None:
-    """Lineage events and traces use the UUID form."""
+    """Lineage events use the UUID form."""
     for id in (JOB, "00000000-0000-0000-0000-00000000004d"):
         status, job = ask(f"/api/v1/jobs/{id}", with_job())
         assert (status, job["id"], job["state"]) == (200, JOB, "running")

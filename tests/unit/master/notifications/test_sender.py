@@ -216,7 +216,7 @@ def test_invalid_secret_is_reported_without_revealing_it(tmp_path: Path, text: s
         world, secret = World(), tmp_path / "secret"
         secret.write_text(text)
         file = str(secret) if text else str(tmp_path / "none")
-        kind = "otlp" if "\n" in text else "webhook"
+        kind = "openlineage" if "\n" in text else "webhook"
         async with sending(world, oncall=SinkSection(kind=kind, secret_file=file)):  # type: ignore[arg-type]
             world.outbox.add(JOB, "failed", 2_800)
             await world.until(lambda: bool(world.problems))

@@ -38,7 +38,7 @@ def test_openlineage_sink_subscribes_to_running_by_default() -> None:
         (["notify.a.kind=mail"], "notify.a.kind (--set notify.a.kind): found 'mail', allowed: one of webhook,"),
         (["notify.a.on=ended"], "found 'ended', allowed: a list of running, committed, failed, killed"),
         (["notify.a.adress=x"], "no such key, allowed: kind, namespace, on, secret_file, ui_url, url"),
-        (["notify.a.kind=otlp"], "notify.a.url (--set notify.a.kind): found none"),
+        (["notify.a.kind=openlineage"], "notify.a.url (--set notify.a.kind): found none"),
         (["notify.a.url=ftp://hidden/"], "notify.a.url (--set notify.a.url): found another"),
         (["notify.a b.url=http://hidden/"], "notify (--set notify.a b.url): found the name 'a b'"),
         (["notify.a=http://hidden/"], "allowed: a table"),
