@@ -159,7 +159,6 @@ _SECTIONS = {
     },
     "Operate a cluster": {
         "cluster": "clusters.cluster",
-        "doctor": "doctor.doctor",
         "workers": "workers.workers",
         "masters": "masters.masters",
         "token": "web.token",

@@ -5,7 +5,7 @@
                                      master (leader of the group)
                                           └──Instruct, LeaderChanged, MasterList (pushed)──► agent, client
 
-`client`, `worker`, `cluster`, `locks` and `doctor` each define one protocol. `values` holds the base classes and shared
+`client`, `worker`, `cluster` and `locks` each define one protocol. `values` holds the base classes and shared
 types, `messages` the decoder, `locations` the encoding of split locations, and `status` the public status model.
 `secret_masking` redacts what they display. `tally` sums the reports of a job's tasks. `run_options` declares the
 options of a run, and `host` describes this machine. `discovery` connects to the masters and follows their

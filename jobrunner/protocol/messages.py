@@ -10,7 +10,6 @@ import msgspec
 
 from jobrunner.protocol.client import ClientMessage
 from jobrunner.protocol.cluster import MasterMessage, WorkerMessage
-from jobrunner.protocol.doctor import DoctorMessage
 from jobrunner.protocol.locks import LockMessage
 from jobrunner.protocol.status import StatusMessage
 from jobrunner.protocol.values import Message
@@ -31,9 +30,8 @@ class LeaderChanged(Message, frozen=True):
 
 
 AnyMessage = (
-    Ack | AgentMessage | ClientMessage | DoctorMessage | LeaderChanged | LockMessage | MasterMessage | StatusMessage
-    | WorkerMessage
-)  # fmt: skip
+    Ack | AgentMessage | ClientMessage | LeaderChanged | LockMessage | MasterMessage | StatusMessage | WorkerMessage
+)
 MessageDecoder = msgspec.msgpack.Decoder[AnyMessage]
 
 

@@ -12,7 +12,6 @@
     directory            the on-disk layout, the agent's configuration, and background cleanup
     logs                 attempt logs, replay files and the log store
     resources            CPUs, memory limits and GPUs
-    doctor, inspection   the checks of `jobrunner doctor`, and the child process for those that may block
 
 Slots execute user code through `jobrunner.engine.runtime`. To start a worker, call `start_fork_server()` before the
 process has threads or an event loop, then `run_worker_process(config, fork_server, load_web)`.

@@ -3,5 +3,5 @@
 run         run, submit, wait                        clusters    cluster, master, worker
 jobs        jobs, status, kill, priority, history    outputs     verify, recover, gc
 compat      streaming, mrjob                         web         ui, token
-doctor, head, kv, locks, logs, masters, replay, workers: the commands of the same name
+head, kv, locks, logs, masters, replay, workers: the commands of the same name
 """

@@ -107,7 +107,7 @@ def resume(where: ClusterOptions, worker: OptionalWorkerArg = None, all_workers:
 def forget(where: ClusterOptions, worker: WorkerArg) -> None:
     """Remove a permanently lost worker from the list.
 
-    `jobrunner doctor` reports a lost worker until it is forgotten. If the worker does restart, it rejoins as usual.
+    If the worker does restart, it rejoins as usual.
 
     \b
     Example:

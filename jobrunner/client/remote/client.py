@@ -65,7 +65,6 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.clock import parse_rfc3339
 
 if TYPE_CHECKING:
-    from jobrunner.client.remote.doctor import DoctorReport
     from jobrunner.engine.resume.submitter.resumption import KeptWork
 
 
@@ -254,19 +253,6 @@ class Client:
     def forget_worker(self, number: int) -> None:
         """Remove a permanently lost worker from the worker list. Raises Refused if the worker is live."""
         self.connection.call(ForgetWorker(number), Ack)
-
-    def doctor(self, urls: Sequence[str] = (), *, timeout: float = 10.0) -> "DoctorReport":
-        """Check the cluster and its access to `urls`, as `jobrunner doctor` does, and return the report.
-
-        `timeout` is in seconds and applies to each connection, worker and URL. Raises SpecError if a URL or the timeout
-        is invalid.
-        """
-        from jobrunner.client.remote.doctor import Doctor, check_arguments  # Slow to import.
-
-        if isinstance(urls, str):
-            urls = [urls]
-        checked = check_arguments(urls, timeout)
-        return self.connection.run(Doctor(self.connection, self.settings, timeout).run(checked))
 
     def transfer(self, master: int | None = None) -> int:
         """Transfer leadership to `master`, by default the follower with the most complete log. Return the leader's id.

@@ -399,7 +399,7 @@ def _end_clean_up(state: MasterState, job: JobRecord) -> None:
 def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, problem: str) -> JobError:
     denials = _denials_of(job, needed)
     if not denials or (needed.fetches and job.exclusions.cut_off):
-        advice = "open the workers' ports to each other (`jobrunner worker --port`); `jobrunner doctor` tests them"
+        advice = "open the workers' ports to each other (`jobrunner worker --port`)"
         return JobError(NO_ACCESS_ERROR, f"{problem}; {advice}")
     last_worker, _ = denials[-1]
     attempt = last_worker.attempt
@@ -409,7 +409,7 @@ def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, pro
     if differs and is_one_confirmed_path and not _may_recover(state, job, needed):
         message = f"{problem}; inputs must not change while the job runs"
         return JobError(EndCause.INPUT_CHANGED, message, str(attempt.task), str(attempt))
-    advice = "use storage that the workers share with the submitter; `jobrunner doctor URL` tests it"
+    advice = "use storage that the workers share with the submitter"
     if len(paths - {OUTPUT_PATH}) > 1:
         advice += "; or set input.split_files_max = 1, so that no map needs two inputs"
     return JobError(NO_ACCESS_ERROR, f"{problem}; {advice}")

@@ -1,4 +1,4 @@
-"""Handlers for worker and client requests, and the relay for doctor checks.
+"""Handlers for worker and client requests.
 
 A paused or partitioned leader may have been deposed without knowing it, so reads wait for the read barrier, in which a
 quorum confirms its leadership. Reads with `stale` skip the barrier, and any master serves them.
@@ -71,11 +71,9 @@ from jobrunner.protocol.cluster import (
     RemoveMaster,
     SlotCount,
 )
-from jobrunner.protocol.doctor import CheckFailed, CheckOutcome, RelayCheck, RelayedCheck
 from jobrunner.protocol.locations import check_locations
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX, PAGE_BYTES
-from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.status import (
     Changes,
     GetChanges,
@@ -102,7 +100,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
     WorkerHeartbeatAck,
 )
-from jobrunner.support.errors import JobEnded, JobrunnerError, NotLeader, Refused, SessionEnded
+from jobrunner.support.errors import JobEnded, NotLeader, Refused, SessionEnded
 from jobrunner.support.ids import Hash, JobId, SessionId
 
 _ENVELOPE_BYTES = 1_024  # Size of a response, excluding the job status in it.
@@ -464,49 +462,3 @@ class RequestDispatcher:
 
     async def _transfer(self, message: TransferLeadership) -> TransferResponse:
         return TransferResponse(await self._master.transfer(message.master))
-
-
-# --- doctor ----------------------------------------------------------------------------------------------------------
-# The leader relays `jobrunner doctor` checks, because the client may be unable to reach the workers' ports.
-
-_POLL_S = 0.1
-
-
-async def relay_check(master: Master, workers: Mapping[str, Connection], message: RelayCheck) -> RelayedCheck:
-    """Run a check on a worker. `workers` maps directories to connections. Raises NotLeader.
-
-    An unresponsive worker is reported as an outcome, because the client would retry an error.
-    """
-    timeout_s = message.timeout_ms / 1000
-    outcome: object = CheckFailed("silent", f"no response within {timeout_s:g} s")
-    sent_ms = master.wall_ms()
-    try:
-        async with asyncio.timeout(timeout_s):
-            connection = await _wait_for_connection(master, workers, message)
-            sent_ms = master.wall_ms()
-            outcome = None
-            if connection:
-                outcome = await connection.call(message.check, timeout_s + 1)
-    except TimeoutError:
-        pass
-    except JobrunnerError as error:
-        outcome = CheckFailed("silent", str(error))
-    master.leading()
-    if not isinstance(outcome, CheckOutcome):
-        outcome = CheckFailed("silent", "its session has ended")
-    return RelayedCheck(outcome, sent_ms, master.wall_ms())
-
-
-async def _wait_for_connection(
-    master: Master, workers: Mapping[str, Connection], message: RelayCheck
-) -> Connection | None:
-    """Return the worker's connection, or None if it is lost. A new leader learns it at the next heartbeat."""
-    while True:
-        master.leading()
-        live = master.state.sessions.live.values()
-        session = next((one for one in live if (one.name, one.address) == (message.worker, message.address)), None)
-        if session is None:
-            return None
-        if session.directory in workers:
-            return workers[session.directory]
-        await asyncio.sleep(_POLL_S)

@@ -37,7 +37,7 @@ from jobrunner.master.locks.limits import limits_of
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.clones import CloneWatch
-from jobrunner.master.service.handlers import RequestDispatcher, relay_check
+from jobrunner.master.service.handlers import RequestDispatcher
 from jobrunner.master.service.integrations import LockHolders, send_notifications
 from jobrunner.master.service.large_blobs import LargeBlobs
 from jobrunner.master.service.lock_handlers import begin
@@ -60,7 +60,6 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
 from jobrunner.master.views import jobs as views
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
-from jobrunner.protocol.doctor import RelayCheck
 from jobrunner.protocol.host import same_pid_space
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.rpc.address import split_address
@@ -609,8 +608,6 @@ class MasterServer:
             elif isinstance(message, WorkerHeartbeat | OfferBlocks):
                 self._clones.heard(message.session, peer)
             self._workers[peer.peer.identity] = peer
-        if isinstance(message, RelayCheck):
-            return await relay_check(self, self._workers, message)
         if isinstance(message, NewTemporaryUrl):
             root = self.settings.output.temporary_url
             return TemporaryUrl(root and new_temporary_url(root, self._config.cluster_id, self.wall_ms()))

@@ -34,7 +34,6 @@ from jobrunner.protocol.rpc.dialer import (
     Decode,
     Dialer,
     OnPush,
-    OnRequest,
     connect,
     fetch,
     jittered,
@@ -79,7 +78,7 @@ class MasterClient:
     """Connections to all masters of a cluster. Must be created inside a running event loop.
 
     `on_push(connection, message)` receives every pushed message. It must forward leader announcements to `set_leader`
-    and membership announcements to `set_masters`. `on_request(message)` handles requests from masters.
+    and membership announcements to `set_masters`.
     """
 
     def __init__(
@@ -93,7 +92,6 @@ class MasterClient:
         name: str = "",
         decode: Decode,
         on_push: OnPush | None = None,
-        on_request: OnRequest | None = None,
         settings: Settings,
     ) -> None:
         self.addresses = tuple(addresses)
@@ -109,7 +107,6 @@ class MasterClient:
             name=name,
             decode=decode,
             on_push=on_push,
-            on_request=on_request,
             settings=settings,
             timeout_s=settings.limits.call_timeout_ms / 1000,
         )

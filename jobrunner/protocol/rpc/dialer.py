@@ -44,7 +44,6 @@ _TLS_FIX = "put the cluster's ca.pem beside the file of your personal token, or 
 
 Decode = Callable[[bytes], msgspec.Struct]
 OnPush = Callable[[Connection, msgspec.Struct], None]
-OnRequest = Callable[[msgspec.Struct], Awaitable[msgspec.Struct]]
 OnConnection = Callable[[Connection], None]
 
 
@@ -83,20 +82,14 @@ class ClusterSession:
 
 
 class _Callbacks(RejectingHandler):
-    """Handler for an outgoing connection. It rejects incoming requests unless `on_request` is set."""
+    """Handler for an outgoing connection. It rejects incoming requests."""
 
-    def __init__(self, decode: Decode, on_push: OnPush | None, on_request: OnRequest | None) -> None:
+    def __init__(self, decode: Decode, on_push: OnPush | None) -> None:
         self._decode = decode
         self._on_push = on_push
-        self._on_request = on_request
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
         return self._decode(body)
-
-    async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
-        if self._on_request is None:
-            return await super().on_request(peer, message)
-        return await self._on_request(message)
 
     def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
         if self._on_push:
@@ -115,7 +108,6 @@ async def connect(
     reached_at: str = "",
     decode: Decode,
     on_push: OnPush | None = None,
-    on_request: OnRequest | None = None,
     settings: Settings,
     timeout_s: float,
 ) -> Connection:
@@ -147,7 +139,7 @@ async def connect(
     except TimeoutError:
         raise Unavailable(f"{address} did not answer within {timeout_s:g} s", address=address) from None
     peer = Peer(welcome.role, welcome.identity, welcome.name, address)
-    handler = _Callbacks(decode, on_push, on_request)
+    handler = _Callbacks(decode, on_push)
     connection = Connection(wire, peer, handler=handler, settings=settings)
     connection.start()
     return connection

@@ -162,7 +162,6 @@ class Agent:
             name=f"worker-{config.name}",
             decode=self._decoder.decode,
             on_push=self._on_push,
-            on_request=self._on_request,
             settings=self._settings,
         )
         parts = WorkerParts(
@@ -336,11 +335,6 @@ class Agent:
                 self._instruct(message)
         else:
             logger.warning("%s pushed an unexpected %s", connection.peer, type(message).__name__)
-
-    async def _on_request(self, message: msgspec.Struct) -> msgspec.Struct:
-        from jobrunner.worker.doctor import run_check  # Lazy: most workers never run a check.
-
-        return await run_check(self.config, self._directory.uuid, message)
 
     def _instruct(self, message: Instruct) -> None:
         if any(isinstance(item, Start) for item in message.items):

@@ -115,9 +115,6 @@ class Machine(Host):
         """Block inbound connections to the worker from `sources`, or from all other hosts. See `unblock`."""
         self.block(f"tcp dport {WORKER_PORT}", sources=sources, drop=drop)
 
-    def block_master_port(self, *sources: Host, drop: bool = False) -> None:
-        self.block(f"tcp dport {MASTER_PORT}", sources=sources, drop=drop)
-
     def log(self, role: Role) -> str:
         file = self.disk / f"tmp/{role}.log"
         return file.read_text(errors="replace") if file.exists() else ""

@@ -43,8 +43,7 @@ def cluster(deploy_for_module: Deploy) -> Deployment:
     return cluster
 
 
-@pytest.mark.extended
-def test_word_count_is_correct_when_leader_and_worker_are_killed(cluster: Deployment) -> None:
+def test_job_reports_missing_mount_and_closed_port_and_survives_kills(cluster: Deployment) -> None:
     counts = write_text(cluster.shared / "books")
     (cluster.shared / "books" / "zz.txt").write_text("HOLD\n")
     (cluster.shared / "held.py").write_text(HELD_JOB)
