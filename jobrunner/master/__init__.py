@@ -9,7 +9,7 @@
     group/            membership, bootstrap, backups and corruption checks of the group
     views/            read-only views of the state for status requests
     leader/           the control loop: leases, reconciliation, proposals
-    scheduling/       scheduling policy: fair sharing, locality, preemption, speculation
+    scheduling/       scheduling policy: fair sharing, locality, speculation
     apply/            the deterministic rules of the state: transitions, retries, lost output
     state/            the replicated state, its commands and its snapshot format
     locks/            sessions, the winner of each partition, named locks and the key-value store

@@ -20,7 +20,6 @@ from jobrunner.master.scheduling.capacity import WorkerCapacity
 from jobrunner.master.scheduling.fair_share import JobWatch, SharingRules, UsageHistory
 from jobrunner.master.scheduling.lending import SlotLending
 from jobrunner.master.scheduling.locality import InputLocator
-from jobrunner.master.scheduling.preemption import Preemptor
 from jobrunner.master.scheduling.scheduler import FailureTracker, Placer
 from jobrunner.master.scheduling.speculation import SLOW_MS_MIN, StragglerFinder
 from jobrunner.master.scheduling.worker_health import WorkerHealth
@@ -135,7 +134,6 @@ class Controller:
         self._failures = FailureTracker()
         self._locator = InputLocator()
         self._stragglers = StragglerFinder(limits.slow_ms_min)
-        self._preemptor = Preemptor(self._capacity, self._sharing, self._failures)
         self._lending = SlotLending(self._capacity, self._failures)
         self.health = WorkerHealth(limits.settings.worker.avoid_ms / 1000)
         self._access = AccessWatch(self._capacity, self.health)
@@ -358,14 +356,12 @@ class Controller:
         return self._stragglers.place(state, self._capacity, limits.sharing, self._failures, limits.placements_max)
 
     def _rebalance(self, state: MasterState, now: float, next: JobRecord | None) -> Iterator[Proposal]:
-        """With no task to place, move queued attempts, or else preempt, or else speculate."""
+        """With no task to place, move queued attempts, or else speculate."""
         if movable := self._movable(state, next):
             for token in movable:
                 session = state.assigned.by_token[token].session
                 if self.workers[session].reclaim(token):
                     self._changed[session] = None
-        elif preemption := self._preemptor.choose(state, now):
-            yield Proposal("assign", preemption)  # This key blocks assignments until the slots are free.
         elif self._stragglers and (extras := self._speculative_attempts(state, now)):
             yield Proposal("speculate", Speculate(extras))
 

@@ -104,7 +104,6 @@ class QueueRule(msgspec.Struct, frozen=True):
 class SharingRules(msgspec.Struct, frozen=True):
     queues: Mapping[str, QueueRule] = {}
     aging_s: float = 300.0
-    preempt_s: float = 0.0  # 0 disables preemption.
 
     def of(self, queue: str) -> QueueRule:
         """Return a queue's rule. A queue that was removed from the configuration gets a small weight."""
@@ -129,7 +128,7 @@ def sharing_rules(settings: Settings) -> SharingRules:
     without_share = [queue for queue in queues.values() if not queue.share]
     part = max(_SHARE_MIN, rest / max(1, len(without_share)))
     rules = {name: QueueRule(queue.share or part, queue.share_max) for name, queue in queues.items()}
-    return SharingRules(rules, settings.sharing.aging_ms / 1000, settings.sharing.preempt_ms / 1000)
+    return SharingRules(rules, settings.sharing.aging_ms / 1000)
 
 
 class UsageHistory:
@@ -144,9 +143,6 @@ class UsageHistory:
         self.used: dict[Hashable, float] = {}  # Seconds, with forward decay: later usage is weighted up.
         self.waits_since: dict[Hashable, float] = {}
         self.aged_at: dict[Hashable, float] = {}  # When aging last promoted a member of each queue or user.
-        self.spared_jobs: set[Hashable] = set()  # Jobs whose oldest attempt is exempt from preemption.
-        # Slots reserved in the last FairOrder, per queue and ahead of each job.
-        self.reserved: dict[Hashable, int] = {}
 
     def factor(self, now: float) -> float:
         """Return the weight in `used` of one second of usage at time `now`. This may rescale `used`."""
@@ -163,10 +159,6 @@ class UsageHistory:
         for key in (submit.job, (submit.queue, submit.user), submit.queue):
             self.used[key] = self.used.get(key, 0.0) + seconds * factor
 
-    def reserved_before(self, submit: SubmitJob) -> int:
-        """Return the slots that a job's queue reserves for wide tasks ahead of the job."""
-        return self.reserved.get(submit.job, self.reserved.get(submit.queue, 0))
-
     def is_overdue(self, job: JobId, now: float) -> bool:
         """Return whether a job has waited for `aging_s` without any slot."""
         return self.waits_since.get(job, inf) <= now - self.rules.aging_s
@@ -177,7 +169,6 @@ class UsageHistory:
         kept = {_ROOT} | {key for one in submits for key in (one.job, (one.queue, one.user), one.queue)}
         self.used = {key: used for key, used in self.used.items() if key in kept}
         self.aged_at = {key: at for key, at in self.aged_at.items() if key in kept}
-        self.spared_jobs &= kept
 
 
 _ROOT = ""  # The whole cluster, whose claimants are the queues.
@@ -292,7 +283,6 @@ class FairOrder:
         self._order(_ROOT, self._heap)
         if not once:
             memory.waits_since = self._waits_since
-            memory.reserved = {}
 
     def _queue(self, name: str, number: int) -> Claimant:
         rule = self._memory.rules.of(name)
@@ -392,13 +382,11 @@ class FairOrder:
         """Allocate slots to the first job."""
         _, queue = self._heap[0]
         _, user = queue.heap[0]
-        _, job = user.heap[0]
         parents = ((user.heap, user.key), (queue.heap, queue.key), (self._heap, _ROOT))
         for heap, parent in parents:
             (turn, _, _), claimant = heap[0]
             if not turn:
                 self._memory.aged_at[parent] = self._now
-                self._memory.spared_jobs.add(job.key)
             if not claimant.slots:
                 self._waits_since.pop(claimant.key, None)
             claimant.slots += slots
@@ -414,12 +402,10 @@ class FairOrder:
         """
         _, queue = self._heap[0]
         _, user = queue.heap[0]
-        _, job = heappop(user.heap)
+        heappop(user.heap)
         if not user.heap:
             heappop(queue.heap)
         if queue.slots_max < inf:
-            self._memory.reserved[job.key] = queue.reserved
             queue.reserved += reserved
-            self._memory.reserved[queue.key] = queue.reserved
         if not queue.heap or queue.slots + queue.reserved >= queue.slots_max:
             heappop(self._heap)

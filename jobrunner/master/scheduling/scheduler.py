@@ -192,7 +192,7 @@ class Placer:
         if self._capacity.held and self._serve_held():
             return  # Continue in the next tick, when these slots count toward shares and limits.
         jobs = list(self._watch.open.values())
-        full = not (self._capacity.free or self._state.assigned.waiting or self._memory.rules.preempt_s)
+        full = not (self._capacity.free or self._state.assigned.waiting)
         if full and not any(self._prefetch_depth(one.job, one.stages[0]) for one in jobs):
             return  # All slots are running long attempts.
         # A job that fits no worker would always be the longest waiter and block aging for all other jobs.

@@ -360,11 +360,6 @@ class SharingSection(Section):
         ge=100,
         description="a job that waits this long without a slot goes first; at most one job per interval",
     )
-    preempt_ms: int = Field(
-        default=0,
-        ge=0,
-        description="time below the fair share before running attempts of others are preempted and rerun; 0: disabled",
-    )
 
 
 class LocksSection(Section):

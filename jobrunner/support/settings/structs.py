@@ -123,7 +123,6 @@ class WorkerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 class SharingSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     aging_ms: int = 300_000
-    preempt_ms: int = 0
 
 
 class LocksSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -310,7 +309,6 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "worker.grace_ms": "how long a worker may drain after SIGTERM before it stops; 0: no draining: an integer, at least 0 (ms)",
     "worker.stop_timeout_ms": "how long a stopping agent waits for its slots: an integer, at least 10 (ms)",
     "sharing.aging_ms": "a job that waits this long without a slot goes first; at most one job per interval: an integer, at least 100 (ms)",
-    "sharing.preempt_ms": "time below the fair share before running attempts of others are preempted and rerun; 0: disabled: an integer, at least 0 (ms)",
     "locks.ttl_ms": "default session TTL: time without a keepalive after which a client loses its locks: an integer, at least 100 (ms)",
     "locks.delay_ms": "default lock delay: how long a lock stays unavailable after its holder fails: an integer, at least 0 (ms)",
     "locks.ttl_ms_min": "minimum TTL that a client may request: an integer, at least 100 (ms)",

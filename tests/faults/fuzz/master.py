@@ -25,9 +25,9 @@ from jobrunner.protocol.worker import Instruct
 from jobrunner.support.encoding import big_integers
 from jobrunner.support.errors import JobrunnerError, Refused
 from jobrunner.support.ids import Epoch, SessionId
-from jobrunner.support.settings.structs import LimitsSection, Settings, SharingSection
+from jobrunner.support.settings.structs import LimitsSection, Settings
 
-SETTINGS = Settings(limits=LimitsSection(tasks_max=1_000, jobs_kept_max=3), sharing=SharingSection(preempt_ms=500))
+SETTINGS = Settings(limits=LimitsSection(tasks_max=1_000, jobs_kept_max=3))
 FRAME_BYTES = FRAME_BYTES_MAX
 
 

@@ -161,6 +161,6 @@ def draw_settings(rng: Random) -> Settings:
             waiters_max=rng.choice((1, 2, 1000)), unacknowledged_max=rng.choice((1, 2, 1024)),
             history_bytes_max=rng.choice((200, 1_000, 1_000_000)), kv_bytes_max=rng.choice((60, 1_000_000)),
         ),
-        sharing=SharingSection(aging_ms=300, preempt_ms=30 if ttl_ms == 400 else 0),
+        sharing=SharingSection(aging_ms=300),
         queues=QUEUES,
     )  # fmt: skip

@@ -18,7 +18,6 @@ from jobrunner.master.scheduling.scheduler import JOBS_AHEAD
 from jobrunner.master.state.commands import (
     AnyCommand,
     CommandEntry,
-    DropAttempts,
     EndAttempts,
     EndSession,
     encode_entry,
@@ -142,9 +141,6 @@ class ControlHistory:
             self.losses.before(master.state, command)
         if newest and isinstance(command, EndAttempts | EndSession):
             self._mark_races(master.state, command)
-        if newest and isinstance(command, DropAttempts) and "below its share" in command.reason:
-            for _ in master.state.assigned.by_token.keys() & command.tokens:
-                self._world.mark("attempt preempted")
         if newest and isinstance(command, EndAttempts):
             running = master.state.attempts.values()
             self._late = [

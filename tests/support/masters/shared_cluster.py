@@ -1,4 +1,4 @@
-"""Fake clusters with several users and queues, for tests of fair sharing and preemption."""
+"""Fake clusters with several users and queues, for tests of fair sharing."""
 
 from collections import Counter
 
@@ -7,7 +7,7 @@ from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, QueueRule, SharingRules
 from jobrunner.master.state.commands import Assign, Command, PutChunk, Submit
 from jobrunner.protocol.client import StageSpec, SubmitJob
-from jobrunner.protocol.values import Capacity, EndCause, TaskKind
+from jobrunner.protocol.values import Capacity, TaskKind
 from jobrunner.protocol.worker import MapResult, Start
 from jobrunner.support.ids import Epoch, JobId, SessionId, job_id_from_number
 from tests.support.masters.fake_cluster import MAP, FakeCluster
@@ -94,11 +94,11 @@ def _token(pair: tuple[SessionId, Start]) -> int:
 QUEUES = {"default": QueueRule(0.3), "etl": QueueRule(0.3), "web": QueueRule(0.3, share_max=0.25)}
 
 
-class PreemptingCluster(SharedCluster):
-    """A cluster that preempts after 10 s. Each slot has one CPU, and each worker one GPU."""
+class ThreeQueueCluster(SharedCluster):
+    """A cluster with the queues of QUEUES. Each slot has one CPU, and each worker one GPU."""
 
-    def __init__(self, *workers: int, preempt_s: float = 10.0) -> None:
-        super().__init__(SharingRules(QUEUES, preempt_s=preempt_s))
+    def __init__(self, *workers: int) -> None:
+        super().__init__(SharingRules(QUEUES))
         self.sessions = [
             self.register(name, slots, capacity=Capacity(1_000 * slots, gpus=1)) for name, slots in enumerate(workers)
         ]
@@ -107,11 +107,3 @@ class PreemptingCluster(SharedCluster):
         job = self.add(len(self.state.jobs) + 1, maps, user=user, **more)
         self.settle()
         return job
-
-    def wait(self, seconds: int) -> None:
-        for _ in range(seconds // 2):
-            self.now += 2.0
-            self.settle()
-
-    def preempted(self, *jobs: JobId) -> list[int]:
-        return [self.state.jobs[job].stages[MAP].ends.get(EndCause.PREEMPTED, 0) for job in jobs]

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner.master.leader.controller import Controller, LeaderLimits
-from jobrunner.master.scheduling.fair_share import QueueRule, SharingRules, UsageHistory, sharing_rules
+from jobrunner.master.scheduling.fair_share import UsageHistory, sharing_rules
 from jobrunner.master.state.commands import Kill, Prioritize
 from jobrunner.protocol.values import Priority
 from jobrunner.protocol.worker import HeldAttempt, WorkerHeartbeat
@@ -183,40 +183,6 @@ def test_shares_are_read_from_settings() -> None:
         "web": (0.25, 1.0),
     }
     assert rules.of("gone").weight > 0
-
-
-def test_preemption_restores_queue_share_by_revoking_youngest_attempts() -> None:
-    """With hour-long tasks, a guaranteed share would otherwise take hours to arrive."""
-    queues = {"etl": QueueRule(0.5), "web": QueueRule(0.5)}
-    cluster = SharedCluster(SharingRules(queues, preempt_s=10.0))
-    cluster.register(0, slots=8)
-    web = cluster.add(1, 100, queue="web")
-    cluster.settle()
-    etl = cluster.add(2, 100, queue="etl")
-    cluster.settle()
-    assert cluster.slots_of(web, etl) == [8, 0]
-    oldest = sorted(cluster.state.assigned.by_token)[:4]
-    cluster.now += 11.0
-    for _ in range(5):
-        cluster.settle()
-        cluster.now += 11.0
-    assert cluster.slots_of(web, etl) == [4, 4]
-    assert set(oldest) <= set(cluster.state.assigned.by_token)
-    job = cluster.state.jobs[web]
-    assert job.stages[MAP].faults == {} and job.stages[MAP].ends == {"preempted": 4}
-
-
-def test_preemption_is_disabled_by_default() -> None:
-    """Preemption discards work."""
-    cluster = SharedCluster()
-    cluster.register(0, slots=8)
-    web = cluster.add(1, 100, queue="web")
-    cluster.settle()
-    cluster.add(2, 100, queue="etl")
-    for _ in range(5):
-        cluster.settle()
-        cluster.now += 1000.0
-    assert cluster.state.jobs[web].stages[MAP].ends == {}
 
 
 @pytest.mark.parametrize(("maps", "counts"), [(100, [9, 9, 1, 1]), (21, [5, 5, 5, 5])])

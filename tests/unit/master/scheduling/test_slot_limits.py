@@ -11,20 +11,20 @@ from jobrunner.master.views.wait_reasons import waiting_for
 from jobrunner.protocol.values import Capacity, Priority, ResourceRequest
 from jobrunner.support.ids import JobId
 from tests.support.masters.fake_cluster import run_slowly
-from tests.support.masters.shared_cluster import PreemptingCluster
+from tests.support.masters.shared_cluster import ThreeQueueCluster
 
 
 @pytest.mark.parametrize(("width", "slots"), [(2, 4), (3, 3), (5, 5)])
 def test_only_task_wider_than_limit_exceeds_it(width: int, slots: int) -> None:
     """Such a task would never run otherwise."""
-    cluster = PreemptingCluster(8, 8, preempt_s=0)
+    cluster = ThreeQueueCluster(8, 8)
     assert cluster.slots_of(cluster.begin("ann", queue="web", resources=ResourceRequest(1_000 * width))) == [slots]
 
 
 @pytest.mark.parametrize("width", [3, 5])
 def test_narrow_tasks_leave_capacity_for_wide_task_in_same_queue(width: int) -> None:
     """Narrow tasks would otherwise take every slot within the limit. Other queues must not be blocked meanwhile."""
-    cluster = PreemptingCluster(8, 8, preempt_s=0)
+    cluster = ThreeQueueCluster(8, 8)
     narrow, wide = (
         cluster.begin("ann", queue="web"),
         cluster.begin("bob", queue="web", resources=ResourceRequest(1_000 * width)),
@@ -38,7 +38,7 @@ def test_narrow_tasks_leave_capacity_for_wide_task_in_same_queue(width: int) -> 
 
 
 def test_task_that_fits_no_worker_does_not_block_its_queue() -> None:
-    cluster = PreemptingCluster(8, 8, preempt_s=0)
+    cluster = ThreeQueueCluster(8, 8)
     cluster.begin("ann", queue="web", resources=ResourceRequest(9_000))
     assert cluster.slots_of(cluster.begin("bob", queue="web")) == [4]
 
@@ -46,7 +46,7 @@ def test_task_that_fits_no_worker_does_not_block_its_queue() -> None:
 @pytest.mark.parametrize("limit", [{"queue": "web"}, {"slots_max": 4}])
 def test_task_on_reserved_worker_counts_toward_limit_immediately(limit: dict[str, object]) -> None:
     """Regression test: the job got more slots in the same tick, as if it had none."""
-    cluster = PreemptingCluster(8, 8, preempt_s=0)
+    cluster = ThreeQueueCluster(8, 8)
     other = cluster.begin("ann", maps=15)
     wide = cluster.begin("bob", resources=ResourceRequest(3_000), **limit)  # type: ignore[arg-type]
     cluster.propose(Kill(other, ""))
@@ -54,18 +54,10 @@ def test_task_on_reserved_worker_counts_toward_limit_immediately(limit: dict[str
     assert cluster.slots_of(wide) == [3]
 
 
-def test_no_preemption_for_task_that_would_exceed_limit() -> None:
-    """Attempts would be preempted repeatedly for nothing."""
-    cluster = PreemptingCluster(8, 8)
-    jobs = [cluster.begin("ann"), cluster.begin("bob", queue="web", resources=ResourceRequest(3_000))]
-    cluster.wait(60)
-    assert cluster.slots_of(*jobs) == [13, 3] and cluster.preempted(*jobs) == [3, 0]
-
-
 @pytest.mark.parametrize(("width", "slots"), [(2, 4), (3, 3)])
 def test_speculative_attempt_respects_limit(width: int, slots: int) -> None:
     """Regression test: a wide speculative attempt counted as one slot."""
-    cluster = PreemptingCluster(8, 8, preempt_s=0)
+    cluster = ThreeQueueCluster(8, 8)
     job = cluster.begin("ann", maps=2, queue="web", resources=ResourceRequest(1_000 * width), speculative_max=4)
     cluster.end_one(job)
     cluster.settle()
@@ -73,17 +65,7 @@ def test_speculative_attempt_respects_limit(width: int, slots: int) -> None:
     assert cluster.slots_of(job) == [slots]
 
 
-def test_no_preemption_for_slots_reserved_for_wide_task() -> None:
-    """Regression test: the narrow job could not use the slots, so the other queue kept regaining and losing them."""
-    cluster = PreemptingCluster(8, 8)
-    narrow, other = cluster.begin("ann", queue="web"), cluster.begin("cy")
-    cluster.begin("bob", queue="web", resources=ResourceRequest(4_000))
-    cluster.end_one(narrow)
-    cluster.wait(60)
-    assert cluster.preempted(other) == [0]
-
-
-def gets_a_slot(cluster: PreemptingCluster, job: JobId) -> bool:
+def gets_a_slot(cluster: ThreeQueueCluster, job: JobId) -> bool:
     """Return whether a job gets a slot within an hour, while the oldest attempt finishes every minute."""
     for _ in range(60):
         cluster.finish(*min(cluster.running("map"), key=lambda one: one[1].token))
@@ -96,7 +78,7 @@ def gets_a_slot(cluster: PreemptingCluster, job: JobId) -> bool:
 
 def test_wide_task_does_not_starve_behind_other_reservations() -> None:
     """Regression test: a job waiting for GPUs stayed below its share, so it always won the reservation."""
-    cluster = PreemptingCluster(2, preempt_s=0)
+    cluster = ThreeQueueCluster(2)
     cluster.register(1, 8, capacity=Capacity(8_000))
     for _ in range(2):
         cluster.begin("ann", queue="etl", resources=ResourceRequest(gpus=1))
@@ -106,37 +88,16 @@ def test_wide_task_does_not_starve_behind_other_reservations() -> None:
 
 def test_job_that_fits_no_worker_does_not_block_aging() -> None:
     """Regression test: it was always the longest waiter, so aging never promoted another job."""
-    cluster = PreemptingCluster(2, preempt_s=0)
+    cluster = ThreeQueueCluster(2)
     cluster.begin("ann", resources=ResourceRequest(9_000))
     cluster.begin("ann", priority=Priority.HIGH)
     assert gets_a_slot(cluster, cluster.begin("ann"))
 
 
-def test_narrow_job_behind_wide_task_does_not_preempt_own_queue() -> None:
-    """Regression test: the slots went to another queue, and the victim repeatedly reclaimed them."""
-    cluster = PreemptingCluster(8, 8, 4)
-    jobs = [cluster.begin("ann", queue="web", resources=ResourceRequest(2_000)), cluster.begin("cy")]
-    cluster.begin("bob", queue="web", resources=ResourceRequest(4_000))
-    cluster.begin("bob", queue="web")
-    cluster.wait(60)
-    assert cluster.preempted(*jobs) == [0, 0]
-
-
-def test_wide_task_does_not_overtake_wider_one_by_preemption() -> None:
-    """Regression test: it repeatedly took the slots reserved for the wider task and lost them to a narrow job."""
-    cluster = PreemptingCluster(8, 8, 8)
-    jobs = [cluster.begin("ann", queue="web", resources=ResourceRequest(2_000)), cluster.begin("cy")]
-    cluster.begin("bob", queue="web", resources=ResourceRequest(4_000))
-    cluster.begin("bob", queue="web")
-    cluster.end_one(jobs[0])
-    cluster.wait(60)
-    assert cluster.preempted(*jobs) == [0, 0]
-
-
 @pytest.mark.parametrize("slots_max", [0, 4])
 def test_no_worker_is_reserved_for_gpus_used_by_same_job(slots_max: int) -> None:
     """Regression test: seven of eight slots sat idle, although each finishing attempt frees enough for the next."""
-    cluster = PreemptingCluster(8, preempt_s=0)
+    cluster = ThreeQueueCluster(8)
     jobs = [cluster.begin("ann", resources=ResourceRequest(gpus=1), slots_max=slots_max), cluster.begin("bob")]
     for _ in range(2):
         assert cluster.slots_of(*jobs) == [1, 7]
@@ -150,7 +111,7 @@ JOBS = st.lists(st.tuples(st.sampled_from(["web", "web", "etl"]), st.integers(1,
 @settings(max_examples=30)
 @given(JOBS, st.randoms(use_true_random=False))
 def test_queue_stays_within_limit_and_every_task_runs(jobs: list[tuple[str, int]], rng: Random) -> None:
-    cluster = PreemptingCluster(6, 6, 2, 2, preempt_s=0)
+    cluster = ThreeQueueCluster(6, 6, 2, 2)
     ids = [
         cluster.begin(rng.choice("ab"), 4, queue=queue, resources=ResourceRequest(1_000 * width))
         for queue, width in jobs
@@ -166,7 +127,7 @@ def test_queue_stays_within_limit_and_every_task_runs(jobs: list[tuple[str, int]
 
 def test_wait_reason_of_wide_task_names_queue_limit() -> None:
     """The workers have free slots, so the cause would otherwise be unclear."""
-    cluster = PreemptingCluster(8, 8, preempt_s=0)
+    cluster = ThreeQueueCluster(8, 8)
     cluster.begin("ann", queue="web")
     wide = cluster.state.jobs[cluster.begin("bob", queue="web", resources=ResourceRequest(2_000))]
     assert waiting_for(cluster.state, wide) == "capacity for 2 cpus in queue web and at one worker"

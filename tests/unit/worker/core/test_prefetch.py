@@ -216,7 +216,7 @@ def test_reclaimed_attempt_is_dropped_only_if_it_has_not_started(has_started: bo
 
 
 def test_reclaimed_attempt_is_dropped_if_its_slot_has_not_read_it() -> None:
-    """It only seemed to run. The leader asks once, and neither preempts nor speculates while it is still queued."""
+    """It only seemed to run. The leader asks once, and does not speculate while it is still queued."""
     worker, items = busy(1)
     assert worker.instruct(*(Reclaim(item.token) for item in items)) == [todo.RecallAttempts(1)]
     assert worker.core.recalled(1, [item.token for item in items]) == []
