@@ -32,7 +32,6 @@ from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import AttemptTable
-from jobrunner.worker.core.slots import PrefetchPolicy
 from jobrunner.worker.daemon import artifact_cache
 from jobrunner.worker.daemon.master_session import MasterSession
 
@@ -95,7 +94,7 @@ class SimulatedWorker:
     """The agent of one worker. It is the SessionOwner of its session."""
 
     def __init__(self, run: "Simulation", number: int) -> None:
-        self.core = ClockedAttempts(run.load.slots, prefetch=PrefetchPolicy(0))
+        self.core = ClockedAttempts(run.load.slots)
         self._run = run
         self._early: list[worker.Instruct] = []  # Instructions that arrived before the response to the registration.
         self._tasks: set[asyncio.Task[None]] = set()

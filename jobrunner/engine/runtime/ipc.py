@@ -13,11 +13,8 @@ of their frame, so frames and descriptors arrive in the same order.
 Both ends always run the same version, because they are forked from the same process.
 """
 
-import array
-import fcntl
 import socket
 import struct
-import termios
 import threading
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -30,12 +27,10 @@ from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import Ended, LossKind, ReserveCalls, Start
 from jobrunner.support.ids import AttemptId, StageName, Token
-from jobrunner.support.system import portability
 
 _LENGTH = struct.Struct("<I")
 _READ_BYTES = 262_144
 FDS_MAX = 4
-CAN_PREFETCH = portability.CAN_WATCH_PIPE  # A slot must be able to detect that the agent has drained its output.
 ATTEMPT_BYTES_MAX = 65_536  # Each attempt is one packet.
 OUTPUTS_BYTES_MAX = 4_096  # Limit for inline outputs in such a packet.
 
@@ -230,7 +225,7 @@ class CallsWanted(IpcMessage, frozen=True):
 
 
 class AttemptFinished(IpcMessage, frozen=True):
-    """The attempt has finished, and the agent has drained its stdout and stderr.
+    """The attempt has finished, and the slot has flushed its stdout and stderr.
 
     A `spent` slot must not be reused, because the attempt may have left state in the process.
     """
@@ -255,16 +250,6 @@ _T = TypeVar("_T")
 def frame(message: IpcMessage) -> bytes:
     body = encode(message)
     return _LENGTH.pack(len(body)) + body
-
-
-def has_unread_bytes(fd: int) -> bool:
-    """Return whether a pipe has unread bytes, or False if unknown. `fd` may be either end."""
-    count = array.array("i", [0])
-    try:
-        fcntl.ioctl(fd, termios.FIONREAD, count)
-    except OSError:  # User code closed or replaced the descriptor.
-        return False
-    return count[0] > 0
 
 
 class FrameDecoder(Generic[_T]):

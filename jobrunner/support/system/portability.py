@@ -41,7 +41,6 @@ if not LINUX:
         ) from error
 
 CAN_FORK_USER_CODE = LINUX
-CAN_WATCH_PIPE = LINUX  # True if a pipe's writer can detect that the reader has drained it.
 REMOTE_IO_ERROR = errno.EREMOTEIO if LINUX else errno.EREMOTE
 KERNEL_DIRECTORIES = ("/proc/", "/sys/") if LINUX else ()  # Their files describe processes and devices.
 MOUNTS = Path("/proc/self/mounts" if LINUX else os.devnull)  # The mount table, in fstab format. May be empty.

@@ -31,12 +31,6 @@ class RunAttempt(msgspec.Struct, frozen=True):
     gpus: tuple[str, ...] = ()  # The GPUs assigned to the slot.
 
 
-class RecallAttempts(msgspec.Struct, frozen=True):
-    """Recall the slot's unstarted attempts and drain its messages. Then call `recalled`."""
-
-    slot: int
-
-
 class ResumeAttempt(msgspec.Struct, frozen=True):
     """Give a waiting attempt the current locations of its input. It has its slot again."""
 
@@ -83,7 +77,6 @@ Action = (
     | StartSlot
     | RunAttempt
     | ResumeAttempt
-    | RecallAttempts
     | KillSlot
     | KeepResult
     | DeleteFiles

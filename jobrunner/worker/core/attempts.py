@@ -1,7 +1,6 @@
 """The worker's attempt state machine: consumes instructions and results, returns actions, and performs no I/O.
 
-    Start ─► PREPARING ─► READY ──────────────► RUNNING ─► ENDED ─verdict─► forgotten
-                            └─► PREFETCHED ─────┘
+    Start ─► PREPARING ─► READY ─► RUNNING ─► ENDED ─verdict─► forgotten
     While a RUNNING attempt waits for lost input, it keeps its process, but other attempts may use its slot.
     Stop, Forget and session expiry withdraw an unfinished attempt without reporting it. So does Reclaim, but only
     if the attempt has not started.
@@ -41,7 +40,6 @@ from jobrunner.worker.core.actions import (
     KeepResult,
     KillSlot,
     PrepareAttempt,
-    RecallAttempts,
     RefuseAttempt,
     ResumeAttempt,
     RunAttempt,
@@ -51,14 +49,10 @@ from jobrunner.worker.core.slots import (
     AttemptPhase,
     JobStage,
     LocalAttempt,
-    PrefetchPolicy,
     Slot,
-    SlotEvent,
-    SlotState,
     choose_slot,
     is_held_back,
     room_to_resume,
-    shortest_queue,
 )
 
 BATCH_DELAY_S = 0.025  # Batching delay for reports while the slots are busy.
@@ -77,13 +71,7 @@ def requests_of(start: Start) -> list[GetMapOutputs | GetWinners]:
 class AttemptTable:
     """All attempts of one worker. Used only from the agent's event loop."""
 
-    def __init__(
-        self,
-        slots_max: int,
-        slot_attempts_max: int = 1000,
-        prefetch: PrefetchPolicy | None = None,
-        gpus: tuple[str, ...] = (),
-    ) -> None:
+    def __init__(self, slots_max: int, slot_attempts_max: int = 1000, gpus: tuple[str, ...] = ()) -> None:
         self.slots_max = slots_max
         self.slot_attempts_max = slot_attempts_max
         self.gpus = gpus  # Device names, as in CUDA_VISIBLE_DEVICES.
@@ -97,7 +85,6 @@ class AttemptTable:
         self._ready: dict[bool, list[tuple[Token, Token]]] = {True: [], False: []}
         self._ended: set[Token] = set()  # Attempts awaiting a verdict.
         self._slots: dict[int, Slot] = {}
-        self._prefetch = prefetch or PrefetchPolicy()
         self._slot_last = 0
         self._now: float | None = None
 
@@ -179,7 +166,7 @@ class AttemptTable:
                     actions.append(DeleteFiles(attempt.start))
         for number, slot in self._slots.items():
             if not slot.is_dying:
-                actions += self._kill(number, "session expired")
+                actions.append(self._kill(number, "session expired"))
         return actions
 
     # --- local events ------------------------------------------------------------------------------------------------
@@ -207,8 +194,8 @@ class AttemptTable:
     def end_idle(self, owner: SlotOwner) -> list[Action]:
         """Kill the owner's idle slots."""
         slots = self._slots.items()
-        idle = [number for number, slot in slots if slot.owner == owner and not (slot.queue or slot.is_dying)]
-        return [action for number in idle for action in self._kill(number, "unused")]
+        idle = [number for number, slot in slots if slot.owner == owner and not (slot.token or slot.is_dying)]
+        return [self._kill(number, "unused") for number in idle]
 
     def progress(self, token: Token) -> None:
         """Record that the attempt has made progress."""
@@ -224,10 +211,7 @@ class AttemptTable:
         slot = self._slots[attempt.slot]
         slot.waits_in = attempt.stage
         attempt.waiting_since = self._now or 0.0
-        actions: list[Action] = []
-        if slot.waiting:
-            actions += self._recall(attempt.slot)
-        return actions + self._fill_slots()
+        return self._fill_slots()
 
     def wake(self, token: Token) -> list[Action]:
         """Resume a waiting attempt once there is room, after the attempts that this worker has already received."""
@@ -246,61 +230,31 @@ class AttemptTable:
         actions: list[Action] = []
         slot = self._slots.get(attempt.slot)
         if slot is not None:
-            slot.remove(report.token)
+            slot.vacate()
             if slot.is_dying:
                 slot.end = None  # The attempt finished just before its slot was killed.
-            elif (
-                spent or isinstance(report, AttemptFailure) or (slot.sent >= self.slot_attempts_max and not slot.queue)
-            ):
-                actions += self._kill(attempt.slot, "the next attempt needs a fresh process")
-            else:
-                self._begin_first(slot)
-        if attempt.withdrawal_reason is not None:
-            self._drop(report.token)
-            return [*actions, DeleteFiles(attempt.start), *self._fill_slots()]
+            elif spent or isinstance(report, AttemptFailure) or slot.sent >= self.slot_attempts_max:
+                actions.append(self._kill(attempt.slot, "the next attempt needs a fresh process"))
         attempt.run_us = run_us
-        self._prefetch.record(attempt.start, run_us)
-        if spent:
-            self._prefetch.disable(attempt.start)
         self._end(attempt, report)
-        if slot is not None and 2 * len(slot.queue) > self._prefetch.waiting_max(attempt.start):
-            return actions  # The queue is still long enough. Refilling it less often batches the sends.
-        return actions + self._fill_slots()
-
-    def recalled(self, number: int, tokens: Iterable[Token]) -> list[Action]:
-        """Handle attempts recalled from a slot. The agent must first deliver all of the slot's pending reports."""
-        slot = self._slots.get(number)
-        if slot is None:
-            return []
-        slot.step(SlotEvent.RECALLED)
-        self._requeue(slot, tokens)
-        actions: list[Action] = []
-        if slot.queue and not slot.is_dying:
-            first = self._attempts[slot.queue[0]]
-            if first.withdrawal_reason is not None:
-                actions = self._stop_running(first, slot, first.withdrawal_reason)
         return actions + self._fill_slots()
 
     def slot_exited(
-        self, number: int, cause: EndCause, message: str, tail: str = "", not_begun: Iterable[Token] = ()
+        self, number: int, cause: EndCause, message: str, tail: str = "", *, has_begun: bool = True
     ) -> list[Action]:
         """Handle the exit of a slot's process. The agent must first deliver all of the slot's pending reports.
 
-        `not_begun` lists the attempts that the agent recalled from the slot's socket.
+        Unless the slot `has_begun` its attempt, the attempt is not to blame and moves to another slot.
         """
         slot = self._slots.pop(number, None)
         if slot is None:
             return []
-        self._requeue(slot, not_begun)
         if slot.end is not None:
             cause, message = slot.end
         actions: list[Action] = []
-        for token in slot.queue:
+        if (token := slot.token) is not None:
             attempt = self._attempts[token]
-            if attempt.withdrawal_reason is not None:
-                self._drop(token)
-                actions.append(DeleteFiles(attempt.start))
-            elif attempt.phase is AttemptPhase.RUNNING:
+            if has_begun:
                 ran_ms = int(1000 * ((self._now or 0.0) - attempt.started_at))
                 self._end(
                     attempt, AttemptFailure(attempt.start.attempt, token, cause, message, tail=tail, ran_ms=ran_ms)
@@ -317,29 +271,26 @@ class AttemptTable:
         self._now = now
         actions: list[Action] = []
         for number, slot in self._slots.items():
-            if not slot.queue:
+            if slot.token is None:
                 continue
-            attempt = self._attempts[slot.queue[0]]
+            attempt = self._attempts[slot.token]
             if attempt.is_waiting:
                 attempt.progress_at = now
             elif gap > GAP_S:
                 attempt.progress_at += gap
-            slot.ticks += 1
             if now - attempt.progress_at > attempt.timeout_s and not slot.is_dying:
                 text = f"no record read or written and no progress() for {attempt.timeout_s:g} s"
                 slot.end = (EndCause.TIMEOUT, text)
-                actions += self._kill(number, text)
-            elif slot.is_slow and slot.waiting:
-                actions += self._recall(number)
+                actions.append(self._kill(number, text))
         return actions + self._fill_slots()
 
     def exceeded(self, number: int, token: Token, message: str) -> list[Action]:
         """Kill an attempt that is still over its memory limit after a warning."""
         slot = self._slots.get(number)
-        if slot is None or slot.is_dying or not slot.queue or slot.queue[0] != token:
+        if slot is None or slot.is_dying or slot.token != token:
             return []
         slot.end = (EndCause.MEMORY, message)
-        return self._kill(number, message)
+        return [self._kill(number, message)]
 
     # --- queries -----------------------------------------------------------------------------------------------------
 
@@ -378,17 +329,16 @@ class AttemptTable:
     @property
     def report_delay_s(self) -> float:
         """The batching delay for pending reports. Batching matters because each Report becomes a log entry."""
-        waiting = len(self._ready[True]) + sum(slot.waiting for slot in self._slots.values())
-        if waiting >= self.slots_max:
+        if len(self._ready[True]) >= self.slots_max:
             return BATCH_DELAY_S
         return 0.0
 
     def running_on(self, number: int) -> Start | None:
         """Return the attempt that a slot is running, if any."""
         slot = self._slots.get(number)
-        if slot is None or not slot.queue:
+        if slot is None or slot.token is None:
             return None
-        return self._attempts[slot.queue[0]].start
+        return self._attempts[slot.token].start
 
     def running(self) -> list[tuple[int, Start]]:
         """Return the slots that are running user code, with their attempts."""
@@ -454,53 +404,38 @@ class AttemptTable:
         attempt = self._attempts.get(token)
         if attempt is None or attempt.phase is AttemptPhase.ENDED:
             return []
+        self._drop(token)
         slot = self._slots.get(attempt.slot)
         if slot is None:
-            self._drop(token)
             return [CancelPreparation(token)]
-        if slot.waiting:  # The slot may be ahead of this state. A recall reveals whether the attempt has started.
-            attempt.withdrawal_reason = why
-            return self._recall(attempt.slot)
-        return self._stop_running(attempt, slot, why)
+        slot.vacate()
+        slot.end = None
+        if slot.is_dying:
+            return [DeleteFiles(attempt.start)]
+        return [self._kill(attempt.slot, why), DeleteFiles(attempt.start)]
 
     def _give_back(self, token: Token) -> list[Action]:
         """Drop an attempt if it has not started. The masters reuse its number, so a started one must stay."""
         attempt = self._attempts.get(token)
-        if attempt is None or attempt.phase is AttemptPhase.ENDED:
+        if attempt is None or attempt.phase in (AttemptPhase.RUNNING, AttemptPhase.ENDED):
             return []
-        attempt.is_reclaimed = True
-        if attempt.phase is AttemptPhase.RUNNING:
-            return []  # Its slot may not have read it yet. If so, any recall drops it.
-        if attempt.phase is AttemptPhase.PREFETCHED:
-            return self._recall(attempt.slot)
         self._drop(token)
         return [CancelPreparation(token)]
-
-    def _stop_running(self, attempt: LocalAttempt, slot: Slot, why: str) -> list[Action]:
-        self._drop(attempt.start.token)
-        slot.remove(attempt.start.token)
-        slot.end = None
-        if slot.is_dying:
-            return [DeleteFiles(attempt.start)]
-        return [*self._kill(attempt.slot, why), DeleteFiles(attempt.start)]
 
     def _forget(self, item: Forget) -> list[Action]:
         actions: list[Action] = []
         for number, slot in self._slots.items():
-            if slot.job == item.job and (slot.queue or slot.is_dying):
+            if slot.job == item.job and (slot.token or slot.is_dying):
                 slot.forget_again = item.job
             if slot.owner == item.job and not slot.is_dying:
-                actions += self._kill(number, "the job has ended")
+                actions.append(self._kill(number, "the job has ended"))
         for token, attempt in list(self._attempts.items()):
             if attempt.start.attempt.job == item.job:
                 actions += self._withdraw(token, "the job has ended")
-                if attempt.slot in self._slots and token in self._slots[attempt.slot].queue:
-                    self._slots[attempt.slot].remove(token)
                 if token in self._attempts and attempt.start.kind in (TaskKind.SETUP, TaskKind.PUBLISH):
                     # It may have written after the cleanup, and its verdict would arrive too late to say so.
                     actions.append(DeleteFiles(attempt.start))
                 self._drop(token)
-        self._prefetch.keep_only(self.jobs())
         return [*actions, ForgetJob(item.job, item.is_resumable)]
 
     # --- slots -------------------------------------------------------------------------------------------------------
@@ -510,40 +445,11 @@ class AttemptTable:
         self._slots[self._slot_last] = Slot(owner, width=width, gpus=gpus)
         return StartSlot(self._slot_last, owner)
 
-    def _recall(self, number: int) -> list[Action]:
-        """Recall the slot's unstarted attempts, unless a recall is already in progress."""
+    def _kill(self, number: int, why: str) -> Action:
         slot = self._slots[number]
-        if slot.state is not SlotState.OPEN:
-            return []
-        slot.step(SlotEvent.RECALL)
-        return [RecallAttempts(number)]
-
-    def _kill(self, number: int, why: str) -> list[Action]:
-        slot = self._slots[number]
-        recall: list[Action] = []
-        if any(self._attempts[token].phase is AttemptPhase.PREFETCHED for token in slot.queue):
-            recall = self._recall(number)
-        slot.step(SlotEvent.KILL)
-        return [*recall, KillSlot(number, why)]
-
-    def _requeue(self, slot: Slot, tokens: Iterable[Token]) -> None:
-        """Return a slot's unstarted attempts to the ready queue."""
-        for token in tokens:
-            if token not in slot.queue:
-                continue  # The job has since been forgotten.
-            slot.queue.remove(token)
-            attempt = self._attempts[token]
-            if attempt.withdrawal_reason is not None or attempt.is_reclaimed:
-                self._drop(token)
-            else:
-                self._make_ready(attempt)
-
-    def _begin_first(self, slot: Slot) -> None:
-        if slot.queue:
-            attempt = self._attempts[slot.queue[0]]
-            attempt.phase = AttemptPhase.RUNNING
-            slot.job = attempt.start.attempt.job
-            attempt.started_at = attempt.progress_at = self._now or 0.0
+        assert not slot.is_dying, number
+        slot.is_dying = True
+        return KillSlot(number, why)
 
     def _fill_slots(self) -> list[Action]:
         """Dispatch ready and woken attempts in turn, stopping at the first that cannot be placed.
@@ -584,7 +490,7 @@ class AttemptTable:
         choice = room_to_resume(self._slots, slot.width, slots_max=self.slots_max)
         if not choice.has_capacity:
             return []
-        actions = [action for idle in choice.to_evict for action in self._kill(idle, "its slot was only lent")]
+        actions = [self._kill(idle, "its slot was only lent") for idle in choice.to_evict]
         now = self._now or 0.0
         assert attempt.waiting_since is not None
         attempt.started_at += now - attempt.waiting_since
@@ -595,7 +501,7 @@ class AttemptTable:
         return [*actions, ResumeAttempt(attempt.slot, attempt.start.token)]
 
     def _place(self, attempt: LocalAttempt, *, user: bool) -> list[Action]:
-        """Dispatch an attempt to an idle slot of its owner, a new slot, or the queue of a busy slot.
+        """Dispatch an attempt to an idle slot of its owner, or to a new slot.
 
         Idle slots of other owners are killed if there is no capacity for a new slot.
         """
@@ -608,34 +514,19 @@ class AttemptTable:
             owner = None
             slots_max = _COMMIT_SLOTS_MAX
         choice = choose_slot(self._slots, owner, size, slots_max=slots_max, gpus=self.gpus)
-        if not choice.idle and attempt.start.inputs and (queued := self._queue(attempt)):
-            return queued  # Queueing is faster than forking a new slot.
-        actions = [action for idle in choice.to_evict for action in self._kill(idle, "evicted for another job")]
+        actions = [self._kill(idle, "evicted for another job") for idle in choice.to_evict]
         if not choice.has_capacity:
-            if user and not actions:
-                return self._queue(attempt)
             return actions
         if not choice.idle:
             actions.append(self._open_slot(owner, size.slots, choice.gpus))
         return [*actions, self._send(choice.idle or self._slot_last, attempt)]
 
-    def _queue(self, attempt: LocalAttempt) -> list[Action]:
-        """Queue an attempt at its owner's least loaded slot, if the prefetch policy allows it."""
-        if attempt.start.size.slots > 1 or attempt.start.size.gpus:
-            return []
-        sent_max = self.slot_attempts_max
-        waiting_max = self._prefetch.waiting_max(attempt.start)
-        number = shortest_queue(self._slots, attempt.owner, waiting_max=waiting_max, sent_max=sent_max)
-        if not number:
-            return []
-        return [self._send(number, attempt)]
-
     def _send(self, number: int, attempt: LocalAttempt) -> RunAttempt:
         slot = self._slots[number]
-        slot.queue.append(attempt.start.token)
+        slot.token = attempt.start.token
+        slot.job = attempt.start.attempt.job
         slot.sent += 1
-        attempt.phase = AttemptPhase.PREFETCHED
+        attempt.phase = AttemptPhase.RUNNING
         attempt.slot = number
-        if len(slot.queue) == 1:
-            self._begin_first(slot)
+        attempt.started_at = attempt.progress_at = self._now or 0.0
         return RunAttempt(number, attempt.start, slot.gpus)

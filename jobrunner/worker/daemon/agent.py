@@ -66,7 +66,7 @@ from jobrunner.support.ids import JobId, SlotOwner, Token
 from jobrunner.support.system.event_loop import new_event_loop
 from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import USER_KINDS, AttemptTable
-from jobrunner.worker.core.slots import QUEUE_MAX, PrefetchPolicy, SlotOwners, is_tiny
+from jobrunner.worker.core.slots import SlotOwners, is_tiny
 from jobrunner.worker.daemon.artifact_cache import ArtifactCache
 from jobrunner.worker.daemon.input_waits import InputWaits
 from jobrunner.worker.daemon.master_session import MasterSession, watch_load
@@ -112,7 +112,6 @@ class Agent:
         self._core = AttemptTable(
             config.slots,
             slot_attempts_max=config.settings.attempt.slot_attempts_max,
-            prefetch=PrefetchPolicy(QUEUE_MAX if ipc.CAN_PREFETCH else 0),
             gpus=config.gpus,
         )
         self._directory = open_directory(config.directory, config.cluster_id)
@@ -290,7 +289,6 @@ class Agent:
 
     async def _tick(self) -> None:
         while True:
-            self._pool.read_messages()
             self.perform(self._core.tick(time.monotonic()))
             self._watch_memory()
             for token, owner in self._importing.items():
@@ -383,8 +381,6 @@ class Agent:
                 self._run(slot, start, gpus)
             case actions.ResumeAttempt(slot, token):
                 self._pool.respond(slot, self._input_waits.take(token))
-            case actions.RecallAttempts(slot):
-                self.perform(self._core.recalled(slot, self._pool.recall(slot)))
             case actions.KillSlot(slot, why):
                 logger.debug("stopping slot %d: %s", slot, why)
                 self._pool.kill_slot(slot)
@@ -606,7 +602,7 @@ class Agent:
             assert isinstance(response, CallsReserved), response
             self._pool.respond(slot, ipc.CallsGranted(response.delay_s, response.count))
 
-    def on_slot_exited(self, slot: int, cause: EndCause, message: str, not_begun: list[Token]) -> None:
+    def on_slot_exited(self, slot: int, cause: EndCause, message: str, *, has_begun: bool) -> None:
         start = self._core.running_on(slot)
         if start is not None:
             logger.info("%s: %s", start.attempt, message)
@@ -614,7 +610,7 @@ class Agent:
         scratch = self._scratch.pop(slot, None)
         if scratch is not None:
             self._janitor.delete([scratch])
-        self.perform(self._core.slot_exited(slot, cause, message, self._pool.tail(slot), not_begun))
+        self.perform(self._core.slot_exited(slot, cause, message, self._pool.tail(slot), has_begun=has_begun))
 
     def on_fork_server_lost(self) -> None:
         logger.error("the fork server exited; the worker cannot continue")

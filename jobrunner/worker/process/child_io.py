@@ -1,24 +1,18 @@
 """The agent's non-blocking ends of the sockets and pipes to its children.
 
-Every byte that a child writes to stdout or stderr goes to the log of the attempt that wrote it. A slot with prefetched
-attempts does not wait for the agent between attempts, but it reports an attempt only after its output is drained.
-Unread output therefore belongs to the first attempt whose report has not been received. If a report arrives just before
-a read, the agent checks the pipe again.
+Every byte that a child writes to stdout or stderr goes to the log of the attempt that wrote it. A slot flushes
+both before it reports an attempt, and the agent drains them before it sends the next one.
 """
 
 import asyncio
 import contextlib
 import os
-import select
 import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, TypeVar
 
-import msgspec
-
 from jobrunner.engine.runtime import ipc
-from jobrunner.support.ids import Token
 from jobrunner.support.system import portability
 from jobrunner.worker.logs import AttemptLog, StreamLog
 
@@ -44,7 +38,6 @@ class ChildLink(Generic[_T]):
         self._unsent: deque[tuple[bytes, Sequence[int]]] = deque()
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(sock.fileno(), self._read)
-        self._listens = True
         self.open = True
 
     def send(self, message: ipc.IpcMessage, fds: Sequence[int] = ()) -> None:
@@ -60,15 +53,6 @@ class ChildLink(Generic[_T]):
         """Read everything that the peer has sent so far."""
         while self.open and self._read():
             pass
-
-    def listen(self, on: bool) -> None:
-        """Choose between reading messages as they arrive and only in `drain`, which saves loop iterations."""
-        if self.open and on != self._listens:
-            self._listens = on
-            if on:
-                self._loop.add_reader(self._socket.fileno(), self._read)
-            else:
-                self._loop.remove_reader(self._socket.fileno())
 
     def finish(self) -> None:
         """Half-close the socket. The peer reads the pending data, then EOF, and may still respond."""
@@ -126,69 +110,47 @@ class ChildLink(Generic[_T]):
         self._loop.remove_writer(self._socket.fileno())
 
 
-class AttemptQueue:
-    """A socket that delivers attempts to a slot, one at a time.
+class AttemptSocket:
+    """A socket that delivers attempts to a slot. It holds at most one, so sending never blocks.
 
-    The agent also holds the slot's end, so that it can recall attempts that the slot has not read.
+    The agent also holds the slot's end, so that it can tell whether a dead slot had read its attempt.
     """
 
     def __init__(self) -> None:
         self._ours, self._theirs = portability.packet_socketpair(ipc.ATTEMPT_BYTES_MAX)
-        self._ours.setblocking(False)
-        self._unsent: deque[bytes] = deque()  # Attempts that do not fit in the socket buffer yet.
-        self._loop = asyncio.get_running_loop()
-        self._decode = msgspec.msgpack.Decoder(ipc.ExecuteAttempt).decode
 
     def other_end(self) -> int:
         """Return a duplicate descriptor for the slot's end."""
         return os.dup(self._theirs.fileno())
 
     def send(self, run: ipc.ExecuteAttempt) -> None:
-        self._unsent.append(ipc.encode(run))
-        if len(self._unsent) == 1:
-            self._write()
+        self._ours.send(ipc.encode(run))
 
-    def recall(self) -> list[Token]:
-        """Remove the attempts that the slot has not read, and return their tokens."""
-        taken: list[bytes] = []
-        with contextlib.suppress(BlockingIOError):
-            while True:
-                taken.append(self._theirs.recv(ipc.ATTEMPT_BYTES_MAX, socket.MSG_DONTWAIT))
-        taken += self._unsent
-        self._unsent.clear()
-        return [self._decode(data).start.token for data in taken]
+    def discard_unread(self) -> bool:
+        """Discard the attempt if the slot has not read it. Return whether there was one."""
+        try:
+            return bool(self._theirs.recv(ipc.ATTEMPT_BYTES_MAX, socket.MSG_DONTWAIT))
+        except BlockingIOError:
+            return False
 
     def close(self) -> None:
-        self._loop.remove_writer(self._ours.fileno())
         self._ours.close()
         self._theirs.close()
-
-    def _write(self) -> None:
-        try:
-            while self._unsent:
-                self._ours.send(self._unsent[0])
-                self._unsent.popleft()
-        except (BlockingIOError, InterruptedError):
-            self._loop.add_writer(self._ours.fileno(), self._write)
-        else:
-            self._loop.remove_writer(self._ours.fileno())
 
 
 class LogPipe:
     """The read end of a child's stdout or stderr."""
 
-    def __init__(self, fd: int, take: Callable[[bytes], None], writer_is_known: Callable[[], bool]) -> None:
-        """`writer_is_known` is called before each read to check that the bytes can be attributed to an attempt."""
+    def __init__(self, fd: int, take: Callable[[bytes], None]) -> None:
         os.set_blocking(fd, False)
         self._fd = fd
         self._take = take
-        self._writer_is_known = writer_is_known
         self._loop = asyncio.get_running_loop()
-        self._loop.add_reader(fd, self._readable)
+        self._loop.add_reader(fd, self._read)
         self._open = True
 
     def drain(self) -> None:
-        """Read everything in the pipe. The caller must know which attempt wrote it."""
+        """Read everything in the pipe."""
         taken = 0
         while self._open and taken < _DRAIN_BYTES_MAX:
             count = self._read()
@@ -201,15 +163,6 @@ class LogPipe:
             self._open = False
             self._loop.remove_reader(self._fd)
             os.close(self._fd)
-
-    def _readable(self) -> None:
-        """Check for data before identifying the writer, which cannot report completion until the data is read."""
-        while self._open and ipc.has_unread_bytes(self._fd):
-            if self._writer_is_known():
-                self._read()
-                return
-        if self._open and _is_at_end(self._fd):
-            self.close()
 
     def _read(self) -> int:
         try:
@@ -226,62 +179,38 @@ class LogPipe:
 
 
 class ChildOutput:
-    """A child's stdout and stderr, and the logs of the attempts dispatched to it, in order.
-
-    Each log is created on its attempt's first write.
-    """
+    """A child's stdout and stderr, and the log of its latest attempt or import, which is created on the first write."""
 
     def __init__(self, out: int, err: int) -> None:
-        self.read_messages: Callable[[], None] = lambda: None  # Reads the child's messages, which may finish attempts.
-        self._logs: deque[MakeLog] = deque()
-        self._log: AttemptLog | None = None  # Log of the first attempt.
-        self._first_ended = False  # The first attempt finished with no successor, so late output is still its own.
-        self._ended = 0
-        self._out = LogPipe(out, lambda data: self._write(data, lambda log: log.stdout), self._writer_is_known)
-        self._err = LogPipe(err, lambda data: self._write(data, lambda log: log.stderr), self._writer_is_known)
+        self._make_log: MakeLog | None = None
+        self._log: AttemptLog | None = None
+        self._out = LogPipe(out, lambda data: self._write(data, lambda log: log.stdout))
+        self._err = LogPipe(err, lambda data: self._write(data, lambda log: log.stderr))
 
-    @property
-    def attempts(self) -> int:
-        """Number of unfinished attempts."""
-        if self._first_ended:
-            return len(self._logs) - 1
-        return len(self._logs)
-
-    def add_attempt(self, make_log: MakeLog) -> None:
-        """Append an attempt to the child's queue."""
-        if self._first_ended:
+    def switch_log(self, make_log: MakeLog) -> None:
+        """Complete the current log, and send further output to a new one."""
+        if self._make_log is not None:
             self.drain()
-            self._drop_first()
-        self._logs.append(make_log)
-
-    def end_attempt(self) -> None:
-        """Mark the first attempt as finished."""
-        self._ended += 1
-        if len(self._logs) > 1:
-            self._drop_first()
-        else:
-            self._first_ended = True
-
-    def remove_last(self, count: int) -> None:
-        """Remove the last `count` attempts, which the child will not run."""
-        for _ in range(min(count, self.attempts)):
-            self._logs.pop()
+        if self._log is not None:
+            self._log.close()
+        self._make_log = make_log
+        self._log = None
 
     def log(self) -> AttemptLog | None:
-        """Return the log of the first attempt."""
-        if self._log is None and self._logs:
-            self._log = self._logs[0]()
+        """Return the current log."""
+        if self._log is None and self._make_log is not None:
+            self._log = self._make_log()
         return self._log
 
     def tail(self) -> str:
-        """Return the tail of the first attempt's output."""
+        """Return the tail of the current log."""
         self.drain()
         if self._log is None:
             return ""
         return self._log.tail.text()
 
     def drain(self) -> None:
-        """Drain both pipes into the first attempt's log."""
+        """Drain both pipes into the current log."""
         self._out.drain()
         self._err.drain()
 
@@ -292,20 +221,6 @@ class ChildOutput:
         if self._log is not None:
             self._log.close()
 
-    def _drop_first(self) -> None:
-        self._logs.popleft()
-        if self._log is not None:
-            self._log.close()
-        self._log = None
-        self._first_ended = False
-
-    def _writer_is_known(self) -> bool:
-        if self.attempts <= 1:
-            return True
-        before = self._ended
-        self.read_messages()
-        return self._ended == before
-
     def _write(self, data: bytes, stream: Callable[[AttemptLog], StreamLog]) -> None:
         log = self.log()
         if log is not None:
@@ -313,14 +228,6 @@ class ChildOutput:
                 stream(log).write(data)
             except OSError:  # A full disk loses log output but does not fail the attempt.
                 return
-
-
-def _is_at_end(pipe: int) -> bool:
-    """Return whether the pipe is empty and all writers have closed it."""
-    poll = select.poll()
-    poll.register(pipe, select.POLLIN)
-    is_closed = any(events & select.POLLHUP for _, events in poll.poll(0))
-    return is_closed and not ipc.has_unread_bytes(pipe)  # macOS also sets POLLIN at EOF.
 
 
 def _close(fds: Sequence[int]) -> None:

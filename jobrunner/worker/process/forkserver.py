@@ -387,7 +387,6 @@ def _import_job(
     """Import a job's modules and report the result. Return None if the import failed."""
     from jobrunner.engine.runtime.job_code import load_code
     from jobrunner.engine.runtime.user_code import describe_failure
-    from jobrunner.worker.process.slot import wait_for_reader
 
     result: ipc.ModulesImported | ipc.ImportFailed
     code = None
@@ -402,7 +401,7 @@ def _import_job(
         failure = describe_failure(error)
         result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)
     _limit_time(0)
-    wait_for_reader()
+    processes.flush_stdio()
     agent.send(result)
     return code
 

@@ -23,11 +23,11 @@ import msgspec
 from jobrunner.engine.resume.task.opened_files import ReadSet
 from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.values import EndCause
-from jobrunner.support.ids import SlotOwner, Token
+from jobrunner.support.ids import SlotOwner
 from jobrunner.support.system import portability
 from jobrunner.worker.logs import AttemptLog
 from jobrunner.worker.process import processes
-from jobrunner.worker.process.child_io import AttemptQueue, ChildLink, ChildOutput, MakeLog
+from jobrunner.worker.process.child_io import AttemptSocket, ChildLink, ChildOutput, MakeLog
 from jobrunner.worker.process.forkserver import ForkServerHandle
 
 logger = logging.getLogger(__name__)
@@ -35,7 +35,6 @@ logger = logging.getLogger(__name__)
 _SPARE_SERVER_S = 0.05  # Delay before replacing the spare fork server, to leave the CPU to the job that just started.
 _SPARE_SLOT_S = 0.15  # Delay before replacing the spare slot. Forking it earlier slows down back-to-back jobs.
 _IMPORT_ALONE_S = 0.5  # If a slot's import takes longer, a fork server also imports the modules, for later slots.
-_POLL_S = 0.003  # Polling interval for slots with prefetched attempts.
 
 
 class PoolEvents(Protocol):
@@ -43,7 +42,7 @@ class PoolEvents(Protocol):
 
     def on_attempt_event(self, slot: int, message: ipc.AttemptEvent) -> None: ...
 
-    def on_slot_exited(self, slot: int, cause: EndCause, message: str, not_begun: list[Token]) -> None: ...
+    def on_slot_exited(self, slot: int, cause: EndCause, message: str, *, has_begun: bool) -> None: ...
 
     def on_fork_server_lost(self) -> None: ...
 
@@ -70,7 +69,7 @@ class _SlotChild(msgspec.Struct, eq=False):
     owner: ChildLink[ipc.FromForkServer]  # Link to its parent fork server, the only one that can kill it.
     link: ChildLink[ipc.FromSlot]
     output: ChildOutput
-    attempts: AttemptQueue
+    attempts: AttemptSocket
     number: int | None = None  # The agent's slot number, or None if not yet assigned.
     pid: int | None = None  # None until reported.
     exited: bool = False
@@ -121,7 +120,6 @@ class Pool:
         self._spare_server_timer: asyncio.TimerHandle | None = None
         self._spare_slot: _SlotChild | None = None
         self._spare_slot_timer: asyncio.TimerHandle | None = None
-        self._poll_timer: asyncio.TimerHandle | None = None
         self._closing = False
         self._one_job = base.one_job
         self._base: ChildLink[ipc.FromForkServer] = ChildLink(
@@ -203,7 +201,7 @@ class Pool:
     def _import_in_slot(self, job: _LoadedCode) -> None:
         job.own_slot = self._spare_slot or self._fork_slot(self._base, waits=True)
         self._spare_slot = None
-        job.own_slot.output.add_attempt(lambda: job.log)
+        job.own_slot.output.switch_log(lambda: job.log)
         job.own_slot.link.send(job.request)
         loop = asyncio.get_running_loop()
         loop.call_later(_IMPORT_ALONE_S, self._import_in_parallel, job)
@@ -227,7 +225,7 @@ class Pool:
         self._spare_server = None
         job.fork_server.job = job
         job.fork_server.state = ForkServerState.IMPORTING
-        job.fork_server.output.add_attempt(make_log)
+        job.fork_server.output.switch_log(make_log)
         job.fork_server.link.send(job.request)
         if self._spare_server_timer is None and not self._one_job:
             self._spare_server_timer = asyncio.get_running_loop().call_later(_SPARE_SERVER_S, self._add_spare_server)
@@ -299,14 +297,13 @@ class Pool:
     ) -> _SlotChild:
         self._child_last += 1
         ours, output, fds = _make_pipes()
-        attempts = AttemptQueue()
+        attempts = AttemptSocket()
         link: ChildLink[ipc.FromSlot] = ChildLink(
             ours,
             ipc.FromSlot,
             lambda message: self._on_slot_message(slot, message),
             lambda: self._on_slot_closed(slot),
         )
-        output.read_messages = link.drain
         slot = self._children[self._child_last] = _SlotChild(
             child=self._child_last, owner=owner, link=link, output=output, attempts=attempts
         )
@@ -336,38 +333,16 @@ class Pool:
             loop.call_soon(self._report_exits_of, slot.owner, "its fork server had exited")
 
     def run(self, number: int, run: ipc.ExecuteAttempt, make_log: MakeLog) -> None:
-        """Append an attempt to a slot's queue."""
+        """Send an attempt to an idle slot."""
         slot = self._slots[number]
-        slot.output.add_attempt(make_log)
+        slot.output.switch_log(make_log)
         slot.attempts.send(run)
-        if slot.output.attempts > 1 and not run.outputs:  # Short maps: poll to read reports in batches.
-            slot.link.listen(False)
-            if self._poll_timer is None:
-                self._poll_timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)
 
     def respond(self, number: int, message: ipc.SlotResponse) -> None:
         """Respond to a slot's request, unless it has exited."""
         slot = self._slots.get(number)
         if slot is not None:
             slot.link.send(message)
-
-    def recall(self, number: int) -> list[Token]:
-        """Recall a slot's unstarted attempts, then drain its messages. At most one attempt remains."""
-        slot = self._slots.get(number)
-        if slot is None:
-            return []
-        tokens = slot.attempts.recall()
-        slot.output.remove_last(len(tokens))
-        slot.link.drain()
-        return tokens
-
-    def read_messages(self) -> None:
-        """Poll the slots that have prefetched attempts. Messages from other slots are read as they arrive."""
-        for slot in list(self._slots.values()):
-            if slot.output.attempts > 1:
-                slot.link.drain()
-            if slot.output.attempts <= 1:
-                slot.link.listen(True)
 
     def slot_count(self) -> int:
         """Return the number of slots whose process has not exited."""
@@ -395,25 +370,17 @@ class Pool:
         if slot is not None:
             slot.owner.send(ipc.WarnChild(slot.child))
 
-    def _poll(self) -> None:
-        self.read_messages()
-        busy = any(slot.output.attempts > 1 for slot in self._slots.values())
-        if busy:
-            self._poll_timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)
-        else:
-            self._poll_timer = None
-
     def _on_slot_message(self, slot: _SlotChild, message: ipc.FromSlot) -> None:
         if isinstance(message, ipc.ModulesImported | ipc.ImportFailed):
             job = self._job_of(slot)
             if job is not None:
-                slot.output.end_attempt()
+                slot.output.drain()
                 self._end_import(job, message)
             return
         assert slot.number is not None
-        self._events.on_attempt_event(slot.number, message)
         if isinstance(message, ipc.AttemptFinished):
-            slot.output.end_attempt()
+            slot.output.drain()
+        self._events.on_attempt_event(slot.number, message)
 
     def _on_slot_closed(self, slot: _SlotChild) -> None:
         """Kill a slot that can no longer report, because it died or user code closed its socket."""
@@ -486,11 +453,9 @@ class Pool:
         if slot.exited:
             return
         slot.exited = True
-        slot.link.drain()  # Before emptying the queue: the agent may react to a message with another attempt.
-        not_begun = slot.attempts.recall()
-        slot.output.remove_last(len(not_begun))
+        slot.link.drain()  # First, because the agent may react to a message with another attempt.
         slot.output.drain()
-        self._events.on_slot_exited(number, cause, message, not_begun)
+        self._events.on_slot_exited(number, cause, message, has_begun=not slot.attempts.discard_unread())
         del self._slots[number]
         slot.close()
 
@@ -508,7 +473,7 @@ class Pool:
         deadline = asyncio.get_running_loop().time() + timeout_s
         while self._base.open and self._slots and asyncio.get_running_loop().time() < deadline:
             await asyncio.sleep(0.001)
-        for timer in (self._poll_timer, self._spare_server_timer, self._spare_slot_timer):
+        for timer in (self._spare_server_timer, self._spare_slot_timer):
             if timer is not None:
                 timer.cancel()
         for child in self._children.values():

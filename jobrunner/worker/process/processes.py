@@ -42,10 +42,14 @@ def run_child(main: Callable[[], int | None]) -> None:
     except BaseException:
         traceback.print_exc()
     finally:
-        for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(Exception):
-                stream.flush()
+        flush_stdio()
         os._exit(status)
+
+
+def flush_stdio() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(Exception):  # User code may have closed or replaced it.
+            stream.flush()
 
 
 def keep_freed_memory(limit: int = 0) -> None:

@@ -62,12 +62,10 @@ from jobrunner.support.system.portability import children
 from jobrunner.worker.core.attempts import USER_KINDS
 from jobrunner.worker.core.slots import is_tiny
 from jobrunner.worker.process.commit_task import ProgressTicker, check_paths, explain_failure, run_commit_task
-from jobrunner.worker.process.processes import keep_freed_memory, return_freed_memory
+from jobrunner.worker.process.processes import flush_stdio, keep_freed_memory, return_freed_memory
 from jobrunner.worker.resources import GRACE_S, MEMORY_SIGNAL, VISIBLE_GPUS, memory_message, tree_bytes
 
-_POLL_S = 0.0005
 _CHECK_VALID_S = 0.25
-_POLLS_MAX = 10_000  # Bounds the wait, since a subprocess started by user code may write forever.
 
 
 class SlotProcess:
@@ -113,7 +111,7 @@ class SlotProcess:
             if own_traffic := traffic.since(traffic_before):
                 report = msgspec.structs.replace(ended.report, traffic=own_traffic)
                 ended = msgspec.structs.replace(ended, report=report)
-            wait_for_reader()
+            flush_stdio()
             self._agent.send(ended)
             if isinstance(ended.report, AttemptFailure) or ended.spent:
                 while self._agent.receive() is not None:  # A cancelled call may still get its permits.
@@ -288,19 +286,6 @@ def _refuse_without_access(start: Start, plan: JobPlan) -> AttemptFailure | None
 def _count_threads_and_children() -> int:
     """Count this process's threads and child processes, except the threads of the storage layer."""
     return sum(thread.name != REQUEST_THREAD for thread in threading.enumerate()) + len(children())
-
-
-def wait_for_reader() -> None:
-    """Flush stdout and stderr and wait for the agent to drain them, so that it can attribute the output."""
-    for stream in (sys.stdout, sys.stderr):
-        try:
-            stream.flush()
-        except (OSError, ValueError):  # User code may have closed it.
-            pass
-    for _ in range(_POLLS_MAX):
-        if not (ipc.has_unread_bytes(1) or ipc.has_unread_bytes(2)):
-            return
-        time.sleep(_POLL_S)
 
 
 def _measured(report: Ended, run_us: int) -> Ended:

@@ -462,7 +462,7 @@ def waiting_counts_as_hanging(patch: Patch) -> None:
             attempt.progress_at = progress_at
             if attempt.is_waiting and now - progress_at > attempt.timeout_s and not slot.is_dying:
                 slot.end = (EndCause.TIMEOUT, "no progress")
-                actions += self._kill(attempt.slot, "no progress")
+                actions.append(self._kill(attempt.slot, "no progress"))
         return actions
 
     patch.setattr(AttemptTable, "tick", tick)

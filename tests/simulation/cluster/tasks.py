@@ -111,7 +111,6 @@ class Run:
             self._world.checkpoint[report.token] = report.digest
         report = msgspec.structs.replace(report, ran_ms=(self._world.now_us - self._began_us) // 1_000)
         self._say(lambda: self._worker.perform(self._worker.core.ended(report)))
-        self._slot.resume()
 
     # --- failures ----------------------------------------------------------------------------------------------------
 

@@ -46,7 +46,6 @@ from jobrunner.support.ids import AttemptId, Hash, JobId, SlotOwner, StageName, 
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core import attempts as core
 from jobrunner.worker.core.attempts import requests_of
-from jobrunner.worker.core.slots import PrefetchPolicy
 from tests.simulation.cluster.client import GIB
 from tests.simulation.cluster.network import Actor, Caller
 from tests.simulation.cluster.tasks import Run
@@ -71,22 +70,16 @@ class Slot:
     run: Run | None = None
     failed: bool = False
     is_waiting: bool = False  # Its attempt waits for input.
-    queue: deque[Run] = field(default_factory=deque)  # Not started yet.
+    has_unread: bool = False  # It was sent an attempt after it had died.
     told: deque[Callable[[], None]] = field(default_factory=deque)  # Messages that the agent has not read.
 
     def give(self, run: Run) -> None:
-        self.queue.append(run)
-        self.resume()
-
-    def resume(self) -> None:
-        if self.queue and self.run is None and self.alive and not self.failed:
-            self.run = self.queue.popleft()
-            self.run.begin()
-
-    def recall(self) -> list[Token]:
-        tokens = [run.token for run in self.queue]
-        self.queue.clear()
-        return tokens
+        assert self.run is None and not (self.failed or self.killed), f"slot {self.number} is not idle"
+        if self.alive:
+            self.run = run
+            run.begin()
+        else:
+            self.has_unread = True
 
     def hear(self) -> None:
         """Deliver the slot's pending messages to the agent."""
@@ -120,9 +113,7 @@ class SimWorker(Actor):
         if self.number == 0:
             self.slots_max = 3  # Some jobs fit nowhere else.
         self.gpus = ("0", "1") if self.number == 0 else ("0",)[: self.number % 2]
-        self.core = core.AttemptTable(
-            self.slots_max, slot_attempts_max=rng.choice((2, 1000)), prefetch=self._policy(), gpus=self.gpus
-        )
+        self.core = core.AttemptTable(self.slots_max, slot_attempts_max=rng.choice((2, 1000)), gpus=self.gpus)
         self.caller = Caller(self)
         self.slots: dict[int, Slot] = {}
         self._answers: dict[GetMapOutputs | GetWinners, msgspec.Struct] = {}
@@ -139,10 +130,6 @@ class SimWorker(Actor):
         self.world.note(f"{self.name} starts")
         self._tick()
         self._register()
-
-    def _policy(self) -> PrefetchPolicy:
-        """Return the prefetch policy. Every second worker prefetches from the first attempt."""
-        return PrefetchPolicy(first_us=1.0 if self.number % 2 else 1e9)
 
     def crash(self, *, power: bool) -> None:
         """Kill the agent and its children. An in-flight commit step may still complete."""
@@ -398,19 +385,11 @@ class SimWorker(Actor):
                 slot = self.slots[number]
                 self._check_size(slot, start, gpus)
                 slot.give(Run(self, slot, start, [self._answers.get(one) for one in requests_of(start)]))
-                if slot.queue:
-                    self.world.mark("attempt prefetched")
             case todo.ResumeAttempt(number, token):
                 slot = self.slots[number]
                 self._check_load(slot)
                 if slot.alive and slot.run is not None:
                     slot.run.resume(self._located.pop(token))
-            case todo.RecallAttempts(number):
-                slot = self.slots[number]
-                tokens = slot.recall()
-                slot.hear()
-                self.world.mark("recalled" if tokens else "recalled nothing")
-                self.perform(self.core.recalled(number, tokens))
             case todo.KillSlot(number, _):
                 self.slots[number].killed = True
                 self.later(self.world.rng.randint(100, 5 * MS), lambda: self.slot_exits(number, EndCause.SIGNAL))
@@ -504,10 +483,9 @@ class SimWorker(Actor):
         slot = self.slots.get(number)
         if slot is not None and slot.alive:
             slot.alive = False
-            not_begun = slot.recall()
             slot.hear()
             del self.slots[number]
-            self.perform(self.core.slot_exited(number, cause, f"slot ended: {cause}", not_begun=not_begun))
+            self.perform(self.core.slot_exited(number, cause, f"slot ended: {cause}", has_begun=not slot.has_unread))
 
     def wait_for_input(self, start: Start, wanted: InputWanted) -> None:
         if not self.core.knows(start.token):

@@ -9,6 +9,7 @@ from jobrunner.protocol.worker import (
     CommitTaskResult,
     Forget,
     Instruct,
+    Reclaim,
     Stop,
     Verdict,
 )
@@ -112,6 +113,13 @@ def test_slot_is_replaced_after_failure() -> None:
     assert actions[-1] == todo.RunAttempt(2, items[1])
 
 
+def test_spent_slot_is_not_reused() -> None:
+    """The next attempt would inherit the previous one's state."""
+    worker, first = Worker(slots=1), start(1)
+    worker.run(first, start(2))
+    assert kinds(worker.core.ended(map_done(first), spent=True)) == ["KillSlot", "StartSlot", "RunAttempt"]
+
+
 def test_slot_is_recycled_after_attempt_limit() -> None:
     """This bounds leaks in user code."""
     worker, items = Worker(slots=1, slot_attempts_max=2), [start(1), start(2), start(3)]
@@ -188,6 +196,14 @@ def test_unstarted_attempt_is_withdrawn_without_report() -> None:
     assert worker.instruct(Stop(item.token, EndCause.SUPERSEDED)) == [todo.CancelPreparation(item.token)]
     assert worker.core.prepared(item.token, 10) == []
     assert worker.core.held() == []
+
+
+def test_reclaimed_attempt_is_dropped_only_if_it_has_not_started() -> None:
+    """The masters give its number to the next attempt."""
+    worker, running, ready = Worker(slots=1), start(1), start(2)
+    worker.run(running, ready)
+    assert worker.instruct(Reclaim(running.token), Reclaim(ready.token)) == [todo.CancelPreparation(ready.token)]
+    assert [held.token for held in worker.core.held()] == [running.token]
 
 
 def test_stopped_attempt_is_killed_and_its_files_deleted() -> None:
@@ -303,6 +319,14 @@ def test_slot_crash_fails_attempt_with_exit_cause() -> None:
     assert (report.cause, report.message, report.tail) == (EndCause.SIGNAL, "SIGSEGV", "last words")
 
 
+def test_slot_crash_does_not_fail_unread_attempt() -> None:
+    worker, item = Worker(slots=1), start(1)
+    worker.run(item)
+    actions = worker.core.slot_exited(1, EndCause.SIGNAL, "SIGKILL", has_begun=False)
+    assert actions == [todo.StartSlot(2, JOB), todo.RunAttempt(2, item)]
+    assert not worker.core.has_reports
+
+
 def test_timeout_is_reported_after_process_exits() -> None:
     """Until then it could still write."""
     worker, item = Worker(), start(1)
@@ -368,19 +392,15 @@ def test_reports_are_limited_and_oldest_first() -> None:
 
 @pytest.mark.parametrize("phase", list(AttemptPhase))
 @pytest.mark.parametrize(
-    "event", ["prepared", "ended", "exited", "recalled", "stop", "forget", "session", "verdict", "progress", "tick"]
+    "event", ["prepared", "ended", "exited", "reclaim", "stop", "forget", "session", "verdict", "progress", "tick"]
 )
 def test_every_event_is_safe_in_every_phase(phase: AttemptPhase, event: str) -> None:
     """Messages can cross in flight, so the core must handle any order."""
     worker, item = Worker(slots=1), start(1)
     worker.instruct(item)
     if phase is not AttemptPhase.PREPARING:
-        quick, blocker = start(2), start(3)
-        if phase is AttemptPhase.PREFETCHED:
-            worker.run(quick)
-            worker.core.ended(map_done(quick), run_us=100)
-        if phase in (AttemptPhase.READY, AttemptPhase.PREFETCHED):
-            worker.run(blocker)
+        if phase is AttemptPhase.READY:
+            worker.run(start(2))
         worker.core.prepared(item.token, 10)
     if phase is AttemptPhase.ENDED:
         worker.core.ended(map_done(item))
@@ -389,7 +409,7 @@ def test_every_event_is_safe_in_every_phase(phase: AttemptPhase, event: str) -> 
         "prepared": lambda: worker.core.prepared(item.token, 10),
         "ended": lambda: worker.core.ended(map_done(item)),
         "exited": lambda: worker.core.slot_exited(1, EndCause.EXITED, "status 0"),
-        "recalled": lambda: worker.core.recalled(1, [item.token] if phase is AttemptPhase.PREFETCHED else []),
+        "reclaim": lambda: worker.instruct(Reclaim(item.token)),
         "stop": lambda: worker.instruct(Stop(item.token, EndCause.OPERATOR)),
         "forget": lambda: worker.instruct(Forget(JOB)),
         "session": worker.core.session_ended,

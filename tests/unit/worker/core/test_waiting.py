@@ -56,14 +56,3 @@ def test_attempt_that_is_being_killed_does_not_resume() -> None:
     assert kinds(worker.core.exceeded(1, reducer.token, "too much memory")) == ["KillSlot"]
     assert worker.core.exceeded(1, reducer.token, "too much memory") == []
     assert worker.core.wake(reducer.token) == []
-
-
-def test_reducer_that_is_queued_behind_a_waiting_one_is_recalled() -> None:
-    worker = Worker(slots=1)
-    quick = start(1)
-    worker.run(quick)
-    worker.core.ended(map_done(quick), run_us=100)
-    reducer = start(2, TaskKind.REDUCE)
-    worker.run(reducer)
-    assert kinds(worker.run(start(3, TaskKind.REDUCE))) == ["RunAttempt"]
-    assert worker.core.wait(reducer.token) == [todo.RecallAttempts(1)]
