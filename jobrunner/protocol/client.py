@@ -2,8 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
-from itertools import pairwise
-from typing import Annotated, Protocol
+from typing import Annotated
 
 import msgspec
 
@@ -94,23 +93,6 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     def reads_splits(self) -> bool:
         """True if the stage's records come from the job's input. It may still have broadcast edges."""
         return all(edge.kind == EdgeKind.BROADCAST for edge in self.edges)
-
-
-class _LinkedStage(Protocol):
-    """A StageSpec, or the status of a stage."""
-
-    @property
-    def name(self) -> StageName: ...
-    @property
-    def edges(self) -> tuple[Edge, ...]: ...
-
-
-def is_chain(stages: Sequence[_LinkedStage]) -> bool:
-    """Return whether each stage after the first reads only the one before it, and not by a broadcast."""
-    for before, stage in pairwise(stages):
-        if stage.edges not in ((Edge(before.name, EdgeKind.SHUFFLE),), (Edge(before.name, EdgeKind.ONE_TO_ONE),)):
-            return False
-    return True
 
 
 def check_graph(stages: Sequence[StageSpec]) -> None:

@@ -19,7 +19,6 @@ ClientId = NewType("ClientId", int)  # A client's session for locks and keys. Dr
 Token = NewType("Token", int)
 Epoch = NewType("Epoch", int)  # One per leadership. Strictly increasing.
 Hash = NewType("Hash", str)  # SHA-256 of a blob, 64 hex digits.
-SlotOwner = JobId | Hash  # The owner of a slot: a job, or tiny jobs with the same code.
 Natural = Annotated[int, msgspec.Meta(ge=0)]  # Validated on decoding, because masters use it as an index.
 
 _DIGITS = "0123456789abcdefghjkmnpqrstvwxyz"

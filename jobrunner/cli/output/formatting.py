@@ -4,12 +4,13 @@ import base64
 import json
 import math
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.protocol.advice import SKEW_FACTOR
-from jobrunner.protocol.client import JobError, is_chain
+from jobrunner.protocol.client import Edge, EdgeKind, JobError
 from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
 from jobrunner.protocol.run_report import RunReport, describe_idle_run
 from jobrunner.protocol.status import (
@@ -201,7 +202,7 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     ]
     if status.finished_at is not None:
         lines.append(f"finished   {status.finished_at}")
-    shows_links = not is_chain(status.stages)  # Otherwise the order of the lines shows them.
+    shows_links = not _is_chain(status.stages)  # Otherwise the order of the lines shows them.
     for stage in status.stages:
         lines += _stage_lines(stage, shows_links=shows_links)
     if status.skew:
@@ -626,3 +627,11 @@ def _state_lines(info: LockInfo) -> Iterator[str]:
         yield f"{failed.since}  in lock delay: its holder {failed.owner} failed"
     for position, waiter in enumerate(info.waiters, 1):
         yield f"{waiter.since}  {waiter.owner} is waiting, position {position} of {info.waiting}"
+
+
+def _is_chain(stages: Sequence[StageStatus]) -> bool:
+    """Return whether each stage after the first reads only the one before it, and not by a broadcast."""
+    for before, stage in pairwise(stages):
+        if stage.edges not in ((Edge(before.name, EdgeKind.SHUFFLE),), (Edge(before.name, EdgeKind.ONE_TO_ONE),)):
+            return False
+    return True

@@ -135,7 +135,6 @@ def build_plan(
         stages=stages,
         sources=tuple(sources),
         has_requirements=bool(graph.requirements),
-        brings_files=bool(graph.files or graph.archives or graph.requirements or large_blobs or graph.keeps_processes),
         large_blobs=large_blobs,
         given_reducers=request.options["reducers"],
         seeds=code.seeds,

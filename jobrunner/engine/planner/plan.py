@@ -259,7 +259,6 @@ class JobPlan(CommitPlan, frozen=True):
     attempt: AttemptPlan
     storage: StorageSection = msgspec.field(default_factory=StorageSection)
     has_requirements: bool = False
-    brings_files: bool = False  # The job has side files, packages or state that must be isolated from other jobs.
     input_paths: tuple[InputPath, ...] = ()
     # The large blobs that tasks read, by name. A worker stores them next to the plan.
     large_blobs: dict[str, Hash] = msgspec.field(default_factory=dict)

@@ -4,11 +4,10 @@ A frame is a 4-byte little-endian length followed by a msgpack struct. File desc
 of their frame, so frames and descriptors arrive in the same order.
 
     agent ──► fork server:  AgentHello, StartForkServer, ImportModules, ForkSlot, KillChild, WarnChild
-    agent ──► slot:         ImportModules (spare slots only), CallsGranted, InputLocated, InputMoved
+    agent ──► slot:         CallsGranted, InputLocated, InputMoved
                             and, on a separate socket, ExecuteAttempt
     agent ◄── fork server:  InstallationBegun, ModulesImported, ImportFailed, ChildForked, ChildExited
-    agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, StoreDelayed, InputStalled, InputWanted,
-                            CallsWanted, AttemptFinished
+    agent ◄── slot:         ProgressMade, StoreDelayed, InputStalled, InputWanted, CallsWanted, AttemptFinished
 
 Both ends always run the same version, because they are forked from the same process.
 """
@@ -21,7 +20,6 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from jobrunner.engine.resume.task.opened_files import ReadSet
 from jobrunner.protocol.map_outputs import ExpectedOwners
 from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.protocol.values import EndCause, TaskKind
@@ -55,24 +53,22 @@ class StartForkServer(IpcMessage, frozen=True):
 
 
 class ImportModules(IpcMessage, frozen=True):
-    """First message to a spare fork server or slot: import this job's modules."""
+    """First message to a spare fork server: import this job's modules."""
 
     code: str  # Path of the code bundle.
     plan: str  # Path of the plan.
     import_timeout_ms: int
-    has_requirements: bool = False  # Never for a spare slot.
+    has_requirements: bool = False
 
 
 class ForkSlot(IpcMessage, frozen=True):
     """Fork a slot. Descriptors: its socket, stdout, stderr and its attempt socket.
 
-    A slot forked from the base fork server loads `imports` on its first attempt, or waits for ImportModules.
+    A slot forked from the base fork server loads `imports` on its first attempt.
     """
 
     child: int
     imports: ImportModules | None = None
-    waits: bool = False
-    warm_up_directory: str = ""  # If set, a spare slot warms up using this directory.
 
 
 class KillChild(IpcMessage, frozen=True):
@@ -98,12 +94,11 @@ class ModulesImported(IpcMessage, frozen=True):
     """The job's modules were imported successfully.
 
     Slots must not be forked from this process if `threads` exceeds 1 or the import left `open_files`, whose offsets and
-    connections the children would share. A later job may use the modules only while `reads` are current.
+    connections the children would share.
     """
 
     threads: int
     open_files: int = 0
-    reads: ReadSet = ReadSet()
 
 
 class ImportFailed(IpcMessage, frozen=True):
@@ -241,7 +236,6 @@ ForkServerRequest = StartForkServer | ForkSlot | ImportModules
 FromForkServer = InstallationBegun | ModulesImported | ImportFailed | ChildForked | ChildExited
 AttemptEvent = ProgressMade | StoreDelayed | InputStalled | InputWanted | CallsWanted | AttemptFinished
 SlotResponse = CallsGranted | InputLocated | InputMoved
-FromSlot = AttemptEvent | ModulesImported | ImportFailed
 
 encode = msgspec.msgpack.Encoder().encode
 _T = TypeVar("_T")

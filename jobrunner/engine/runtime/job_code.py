@@ -105,12 +105,6 @@ class JobCode(msgspec.Struct, frozen=True):
     open_files: int = 0  # Number of files that the import left open.
     reuse_processes: bool = False
 
-    def for_job(self, plan_file: str) -> "JobCode":
-        """Return a copy with the plan of another job that uses the same code."""
-        return JobCode(
-            load_plan(plan_file), plan_file, self.functions, self.stateful, reuse_processes=self.reuse_processes
-        )
-
     def plan_with_formats(self) -> JobPlan:
         """Return the plan with format objects in place of their descriptions. Raises SpecError."""
         shipped = self.functions.formats
@@ -128,7 +122,7 @@ class JobCode(msgspec.Struct, frozen=True):
 
 def load_code(code_file: str, plan_file: str) -> JobCode:
     """Import the job's modules into this process, which has its requirements. Their errors propagate."""
-    plan = load_plan(plan_file)  # Read first: the agent deletes it when the job ends, but jobs can share code.
+    plan = load_plan(plan_file)
     with open(code_file, "rb") as file:
         bundle = open_code(file.read())
     here = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -197,7 +191,7 @@ def _import_format_libraries(plan: JobPlan) -> None:
 
 
 def _import_functions(bundle: Bundle, worker_directory: str) -> JobFunctions:
-    """Import the job's modules, and note the files that they read. Later jobs with the same code may share them."""
+    """Import the job's modules, and note the files that they read."""
     is_inherited = any(module.name in sys.modules for module in bundle.modules)
     with importing(), opened_files.observer.observing(worker_directory):
         functions = bundle.load()

@@ -3,7 +3,7 @@
 import msgspec
 
 from jobrunner.protocol.worker import Ended, Start, Verdict
-from jobrunner.support.ids import JobId, SlotOwner, Token
+from jobrunner.support.ids import JobId, Token
 
 
 class PrepareAttempt(msgspec.Struct, frozen=True):
@@ -19,10 +19,10 @@ class CancelPreparation(msgspec.Struct, frozen=True):
 
 
 class StartSlot(msgspec.Struct, frozen=True):
-    """Start a slot for an owner, or for commit tasks if `owner` is None."""
+    """Start a slot for a job, or for commit tasks if `owner` is None."""
 
     slot: int
-    owner: SlotOwner | None
+    owner: JobId | None
 
 
 class RunAttempt(msgspec.Struct, frozen=True):

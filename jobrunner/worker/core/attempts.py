@@ -8,8 +8,7 @@
 An instruction is rejected if its epoch is stale, its session differs, or its sequence number is not new. An individual
 Start is rejected unless its token exceeds the highest accepted token.
 A result that may be the winner is kept, with its files, until a master returns a verdict, even across sessions.
-Each slot has one owner: a job, or all tiny jobs with the same code. Commit tasks have dedicated slots, so a fully
-loaded worker can still commit.
+A slot runs the code of one job, its owner. Commit tasks have dedicated slots, so a fully loaded worker can commit.
 """
 
 from collections.abc import Iterable
@@ -31,7 +30,7 @@ from jobrunner.protocol.worker import (
     Stop,
     Verdict,
 )
-from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, SlotOwner, Token
+from jobrunner.support.ids import AttemptId, Epoch, JobId, SessionId, Token
 from jobrunner.worker.core.actions import (
     Action,
     CancelPreparation,
@@ -171,16 +170,15 @@ class AttemptTable:
 
     # --- local events ------------------------------------------------------------------------------------------------
 
-    def prepared(self, token: Token, timeout_s: float, owner: SlotOwner | None = None) -> list[Action]:
-        """Mark an attempt as ready, with a progress timeout of `timeout_s`. The slot owner defaults to its job."""
+    def prepared(self, token: Token, timeout_s: float) -> list[Action]:
+        """Mark an attempt as ready, with a progress timeout of `timeout_s`."""
         attempt = self._attempts.get(token)
         if attempt is not None and attempt.phase is AttemptPhase.PREPARING:
             attempt.timeout_s = timeout_s
-            attempt.owner = owner or attempt.start.attempt.job
             self._make_ready(attempt)
         return self._fill_slots()
 
-    def expect(self, owner: SlotOwner, count: int) -> list[Action]:
+    def expect(self, owner: JobId, count: int) -> list[Action]:
         """Start free slots for up to `count` expected maps, unless the owner already has a slot."""
         if not self.session:
             # The worker registers again only after all slots have exited, and nothing would stop a new one.
@@ -191,7 +189,7 @@ class AttemptTable:
         free = self.slots_max - sum(slot.width for slot in slots)
         return [self._open_slot(owner) for _ in range(min(count, free))]
 
-    def end_idle(self, owner: SlotOwner) -> list[Action]:
+    def end_idle(self, owner: JobId) -> list[Action]:
         """Kill the owner's idle slots."""
         slots = self._slots.items()
         idle = [number for number, slot in slots if slot.owner == owner and not (slot.token or slot.is_dying)]
@@ -367,10 +365,10 @@ class AttemptTable:
         """Return whether a slot that last worked for this job has been told to exit, and may still be running."""
         return any(slot.is_dying and slot.job == job for slot in self._slots.values())
 
-    def plans_to_run(self) -> set[Hash]:
-        """Return the plans of unfinished attempts that run user code."""
+    def busy_jobs(self) -> set[JobId]:
+        """Return the jobs with unfinished attempts that run user code."""
         some = (one for one in self._attempts.values() if one.phase is not AttemptPhase.ENDED)
-        return {one.start.plan for one in some if one.start.kind in USER_KINDS}
+        return {one.start.attempt.job for one in some if one.start.kind in USER_KINDS}
 
     def phase(self, attempt: AttemptId) -> AttemptPhase | None:
         return next((held.phase for held in self._attempts.values() if held.start.attempt == attempt), None)
@@ -440,7 +438,7 @@ class AttemptTable:
 
     # --- slots -------------------------------------------------------------------------------------------------------
 
-    def _open_slot(self, owner: SlotOwner | None, width: int = 1, gpus: tuple[str, ...] = ()) -> StartSlot:
+    def _open_slot(self, owner: JobId | None, width: int = 1, gpus: tuple[str, ...] = ()) -> StartSlot:
         self._slot_last += 1
         self._slots[self._slot_last] = Slot(owner, width=width, gpus=gpus)
         return StartSlot(self._slot_last, owner)
@@ -506,9 +504,9 @@ class AttemptTable:
         Idle slots of other owners are killed if there is no capacity for a new slot.
         """
         size = attempt.start.size
-        owner: SlotOwner | None
+        owner: JobId | None
         if user:
-            owner = attempt.owner
+            owner = attempt.start.attempt.job
             slots_max = self.slots_max
         else:
             owner = None

@@ -1,15 +1,13 @@
-"""Attempt and slot states, and the policies for slot selection and slot ownership."""
+"""Attempt and slot states, and the choice of a slot for an attempt."""
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Container, Mapping
 from enum import StrEnum
 
 import msgspec
 
-from jobrunner.engine.planner.plan import JobPlan
-from jobrunner.protocol.client import is_chain
 from jobrunner.protocol.values import AttemptSize, EndCause
 from jobrunner.protocol.worker import Ended, HeldAttempt, Start
-from jobrunner.support.ids import Hash, JobId, SlotOwner, StageName, Token
+from jobrunner.support.ids import JobId, StageName, Token
 
 JobStage = tuple[JobId, StageName]
 
@@ -26,7 +24,6 @@ class LocalAttempt(msgspec.Struct):
 
     start: Start
     phase: AttemptPhase = AttemptPhase.PREPARING
-    owner: SlotOwner = JobId("")  # Owner of the slots that may run it. Unused for commit tasks.
     slot: int = 0
     timeout_s: float = 0.0
     started_at: float = 0.0
@@ -62,9 +59,9 @@ class LocalAttempt(msgspec.Struct):
 
 
 class Slot(msgspec.Struct):
-    """The core's view of a slot. `owner` is None for slots that run commit tasks."""
+    """The core's view of a slot. `owner` is the job whose code it runs, or None if it runs commit tasks."""
 
-    owner: SlotOwner | None
+    owner: JobId | None
     job: JobId | None = None  # Job of the current or most recent attempt.
     token: Token | None = None  # The running attempt.
     is_dying: bool = False  # It is being killed, and accepts no attempts.
@@ -98,7 +95,7 @@ class SlotChoice(msgspec.Struct, frozen=True):
 
 
 def choose_slot(
-    slots: Mapping[int, Slot], owner: SlotOwner | None, size: AttemptSize, *, slots_max: int, gpus: tuple[str, ...]
+    slots: Mapping[int, Slot], owner: JobId | None, size: AttemptSize, *, slots_max: int, gpus: tuple[str, ...]
 ) -> SlotChoice:
     """Choose a slot for an attempt of `owner`, or for a commit task if `owner` is None.
 
@@ -144,58 +141,3 @@ def is_held_back(slots: Mapping[int, Slot], attempt: LocalAttempt, *, slots_max:
     busy = [slot for slot in slots.values() if slot.token and slot.owner is not None and not slot.is_dying]
     taken = sum(slot.width for slot in busy if slot.waits_in in (None, attempt.stage))
     return taken + attempt.start.size.slots > slots_max
-
-
-# --- slot owners -----------------------------------------------------------------------------------------------------
-# Each job normally has its own slots. Tiny jobs with the same code share slots, because such jobs often run back to
-# back and process startup would dominate their run time. As within one job, only stateless slots are reused.
-
-_TINY_TASKS_MAX = 16  # In each stage.
-_UNUSED_S = 5.0  # Idle timeout for shared slots.
-
-
-def is_tiny(plan: JobPlan) -> bool:
-    """Return whether a job has one map and few enough reduces to run in a single slot."""
-    tasks = [stage.tasks for stage in plan.stages]
-    return tasks[0] == 1 and max(tasks) <= _TINY_TASKS_MAX and is_chain(plan.stages)
-
-
-class SlotOwners:
-    """The owner of each job's slots. Tiny jobs with the same code share one, until `is_stale` says so of its import."""
-
-    def __init__(self, *, can_share: bool, is_stale: Callable[[SlotOwner], bool]) -> None:
-        self._can_share = can_share
-        self._is_stale = is_stale
-        self._used_at: dict[SlotOwner, float] = {}  # Shared owners only.
-        self._by_job: dict[JobId, SlotOwner] = {}  # Likewise.
-        self._successors: dict[Hash, SlotOwner] = {}  # By code, if its first owner has become stale.
-
-    def owner(self, plan: JobPlan) -> SlotOwner:
-        """Return the owner of the job's slots, which never changes. Jobs with side files never share slots."""
-        if not (self._can_share and is_tiny(plan)) or plan.brings_files:
-            return plan.job
-        if plan.job not in self._by_job:
-            owner = self._successors.get(plan.code, plan.code)
-            if self._is_stale(owner):
-                owner = self._successors[plan.code] = Hash(f"{plan.code} since {plan.job}")
-            self._by_job[plan.job] = owner
-        return self._by_job[plan.job]
-
-    def forget(self, job: JobId) -> None:
-        self._by_job.pop(job, None)
-
-    def use(self, owner: SlotOwner, now: float) -> None:
-        """Record that a shared owner was used at `now` (monotonic seconds)."""
-        self._used_at[owner] = now
-
-    def take_unused(self, now: float, busy: Callable[[], Container[SlotOwner]]) -> list[SlotOwner]:
-        """Remove and return the shared owners whose idle timeout has expired."""
-        old = [owner for owner, used_at in self._used_at.items() if now - used_at > _UNUSED_S]
-        if not old:
-            return []
-        known = busy()
-        unused = [owner for owner in old if owner not in known]
-        for owner in unused:
-            del self._used_at[owner]
-            self._successors = {code: one for code, one in self._successors.items() if one != owner}
-        return unused

@@ -62,11 +62,10 @@ from jobrunner.support.errors import (
     UnknownJob,
 )
 from jobrunner.support.failpoints import failpoint
-from jobrunner.support.ids import JobId, SlotOwner, Token
+from jobrunner.support.ids import JobId, Token
 from jobrunner.support.system.event_loop import new_event_loop
 from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import USER_KINDS, AttemptTable
-from jobrunner.worker.core.slots import SlotOwners, is_tiny
 from jobrunner.worker.daemon.artifact_cache import ArtifactCache
 from jobrunner.worker.daemon.input_waits import InputWaits
 from jobrunner.worker.daemon.master_session import MasterSession, watch_load
@@ -117,15 +116,14 @@ class Agent:
         self._directory = open_directory(config.directory, config.cluster_id)
         self._blocks = Path(self._directory.below("blocks"))
         self._finished = config.finished or (self._directory.below(FINISHED),)
-        self._pool = Pool(fork_server, self, self._directory.below("trash"))
-        self._owners = SlotOwners(can_share=not fork_server.one_job, is_stale=self._pool.is_import_stale)
+        self._pool = Pool(fork_server, self)
         self._decoder = message_decoder()
         self._early: deque[Instruct] = deque(maxlen=_EARLY_MAX)
         self._stopping: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._was_terminated = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._scratch: dict[int, str] = {}  # Scratch directory of each slot that has run an attempt.
-        self._importing: dict[Token, SlotOwner] = {}
+        self._importing: dict[Token, JobId] = {}
         self._preparing: dict[Token, asyncio.Task[None]] = {}
         self._has_replay_blobs: set[JobId] = set()  # Unfinished jobs whose large blobs are kept for replay.
         self._memory = MemoryWatch()
@@ -291,11 +289,9 @@ class Agent:
         while True:
             self.perform(self._core.tick(time.monotonic()))
             self._watch_memory()
-            for token, owner in self._importing.items():
-                if self._pool.is_installing(owner):
+            for token, job in self._importing.items():
+                if self._pool.is_installing(job):
                     self._core.delayed(token, "its workers: they install its requirements", seconds=2 * _TICK_S)
-            for owner in self._owners.take_unused(time.monotonic(), self._busy_owners):
-                self._end_slots(owner)
             await asyncio.sleep(_TICK_S)
 
     def _watch_memory(self) -> None:
@@ -414,19 +410,15 @@ class Agent:
     def _is_prepared(self, start: Start, plan: JobPlan) -> bool:
         if plan.listing is not None:
             return False
-        if start.kind in USER_KINDS and not self._pool.has_imported(self._owners.owner(plan)):
+        if start.kind in USER_KINDS and not self._pool.has_imported(plan.job):
             return False
         return self._artifacts.cached_outputs(start) is not None
 
     def _on_prepared(self, start: Start, plan: JobPlan) -> None:
         timeout_s = plan.attempt.timeout_ms / 1000
-        owner = self._owners.owner(plan)
         if start.kind not in USER_KINDS:
             timeout_s = max(timeout_s, _COMMIT_TIMEOUT_S)
-        elif owner != plan.job:
-            self._pool.use_plan(owner, blob_file(self._directory, start.plan))
-            self._owners.use(owner, time.monotonic())
-        self.perform(self._core.prepared(start.token, timeout_s, owner))
+        self.perform(self._core.prepared(start.token, timeout_s))
 
     async def _fetch_artifacts(self, start: Start) -> None:
         """Fetch the attempt's artifacts, retrying transient errors. Other errors fail the attempt."""
@@ -469,22 +461,21 @@ class Agent:
         with contextlib.suppress(ImportFailure, JobrunnerError, OSError):
             await self._artifacts.blob(plan.code)
             is_known = self._artifacts.cached_plan(start.plan) is not None  # False if the job has since finished.
-            if is_known and len(self._idle_owners()) < _IDLE_MAX:
+            if is_known and len(self._idle_jobs()) < _IDLE_MAX:
                 await self._import_modules(start, plan)
-                owner = self._owners.owner(plan)
-                if self._pool.can_fork(owner):
+                if self._pool.can_fork(plan.job):
                     first_tasks = sum(stage.tasks for stage in plan.stages if not stage.edges)
-                    self.perform(self._core.expect(owner, first_tasks))
+                    self.perform(self._core.expect(plan.job, first_tasks))
 
     async def _import_modules(self, start: Start, plan: JobPlan) -> None:
         job = start.attempt.job
-        owner = self._owners.owner(plan)
         code = await self._artifacts.blob(plan.code)
         for blob in plan.large_blobs.values():
             await self._artifacts.large_blob(job, blob)
-        if not self._pool.has_imported(owner):
-            for idle in self._idle_owners()[:-_IDLE_MAX]:
-                self._end_slots(idle)
+        if not self._pool.has_imported(job):
+            for idle in self._idle_jobs()[:-_IDLE_MAX]:
+                self.perform(self._core.end_idle(idle))
+                self._pool.forget(idle)
         log = AttemptLog(
             self.config.cluster_dir,
             os.path.join(self.config.cluster_dir, "jobs", job, "logs", "import", f"worker-{self.config.name}"),
@@ -492,25 +483,16 @@ class Agent:
         )
         plan_file = blob_file(self._directory, start.plan)
         request = ipc.ImportModules(code, plan_file, plan.attempt.import_timeout_ms, plan.has_requirements)
-        self._importing[start.token] = owner
+        self._importing[start.token] = job
         try:
-            await self._pool.import_modules(owner, request, log, tiny=is_tiny(plan))
+            await self._pool.import_modules(job, request, log)
         finally:
             self._importing.pop(start.token, None)
 
-    def _busy_owners(self) -> set[SlotOwner]:
-        """Return the owners with unfinished attempts."""
-        plans = map(self._artifacts.cached_plan, self._core.plans_to_run())
-        return {self._owners.owner(plan) for plan in plans if plan is not None}
-
-    def _idle_owners(self) -> list[SlotOwner]:
-        """Return the owners that have processes but no work, oldest first."""
-        busy = self._busy_owners()
-        return [owner for owner in self._pool.owners() if owner not in busy]
-
-    def _end_slots(self, owner: SlotOwner) -> None:
-        self.perform(self._core.end_idle(owner))
-        self._pool.forget(owner)
+    def _idle_jobs(self) -> list[JobId]:
+        """Return the jobs that have processes but no work, oldest first."""
+        busy = self._core.busy_jobs()
+        return [job for job in self._pool.jobs() if job not in busy]
 
     def _fail(self, start: Start, cause: EndCause, message: str, traceback: str = "") -> None:
         logger.warning("%s cannot start: %s", start.attempt, message)
@@ -691,7 +673,6 @@ class Agent:
 
     def _forget(self, job: JobId, *, is_resumable: bool = True) -> None:
         self._pool.forget(job)
-        self._owners.forget(job)
         plan = self._artifacts.plan_of(job)
         if plan is not None and plan.resume is not None:
             self._janitor.job_ended(plan.resume.lineage, is_resumable=is_resumable)
@@ -703,9 +684,9 @@ class Agent:
 
     def forget_all_but(self, jobs: set[JobId]) -> None:
         known = jobs | self._core.jobs()
-        for owner in self._pool.owners():
-            if owner not in known:
-                self._pool.forget(owner)
+        for job in self._pool.jobs():
+            if job not in known:
+                self._pool.forget(job)
         for job in (jobs_left(self._directory) | self._artifacts.jobs()) - known:
             self._forget(job)
 

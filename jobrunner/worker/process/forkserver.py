@@ -25,12 +25,11 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.engine.functions.context import IN_TASK
-from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime import ipc
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system import portability
@@ -69,7 +68,7 @@ def start_fork_server(
 ) -> ForkServerHandle:
     """Start the base fork server, which imports its modules in parallel with the caller.
 
-    Call this before the process has an event loop or threads. With `one_job`, no slot is shared or forked ahead.
+    Call this before the process has an event loop or threads. With `one_job`, no spare is forked for a next job.
     It is a fresh interpreter unless `may_fork`. A fork starts sooner, but has this process's hash seed and modules.
     `preload` names further modules. Raises SpecError if the installed pyarrow and numpy are incompatible.
     """
@@ -327,11 +326,8 @@ def _fork_from_base(server: ForkServer, request: ipc.ForkServerRequest, agent_pi
     else:
         assert isinstance(request, ipc.ForkSlot), request
         fds += server.agent.take_fds(1)
-        if request.waits:
-            main = partial(_waiting_slot_main, request)
-        else:
-            main = partial(_slot_main, request, fresh=True)
-        server.fork(request.child, lambda: main(fds), fds, leaves_orphans=bool(request.imports))
+        main = partial(_slot_main, request, fds, fresh=True)
+        server.fork(request.child, main, fds, leaves_orphans=bool(request.imports))
 
 
 # --- a job's fork server ----------------------------------------------------------------------------------------------
@@ -382,7 +378,7 @@ def _restarted_main(main: Callable[[], None]) -> None:
 
 
 def _import_job(
-    agent: ipc.MessageSocket[Any], request: ipc.ImportModules, again: Callable[[], None] | None = None
+    agent: ipc.MessageSocket[ipc.ToForkServer], request: ipc.ImportModules, again: Callable[[], None]
 ) -> "JobCode | None":
     """Import a job's modules and report the result. Return None if the import failed."""
     from jobrunner.engine.runtime.job_code import load_code
@@ -392,11 +388,10 @@ def _import_job(
     code = None
     try:
         if request.has_requirements:
-            assert again is not None
             _enter_environment(request.code, again=again, on_install=partial(agent.send, ipc.InstallationBegun()))
         _limit_time(request.import_timeout_ms / 1000)
         code = load_code(request.code, request.plan)
-        result = ipc.ModulesImported(portability.thread_count(), code.open_files, opened_files.observer.reads)
+        result = ipc.ModulesImported(portability.thread_count(), code.open_files)
     except BaseException as error:
         failure = describe_failure(error)
         result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)
@@ -419,30 +414,15 @@ def _limit_time(seconds: float) -> None:
 # --- a slot -----------------------------------------------------------------------------------------------------------
 
 
-def _waiting_slot_main(request: ipc.ForkSlot, fds: list[int]) -> None:
-    """Run a spare slot, which waits for a job and then imports its modules."""
-    from jobrunner.worker.process.slot import SlotProcess, warm_up
-
-    sock, attempts = _begin_slot(fds)
-    portability.adopt_orphans()  # Orphans die with the slot, so the base fork server need not track them.
-    open_stdio()
-    if request.warm_up_directory:
-        warm_up(request.warm_up_directory)
-    agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
-    job = agent.receive_one()
-    if job is None:  # The agent no longer needs this slot.
-        return
-    assert isinstance(job, ipc.ImportModules), job
-    code = _import_job(agent, job)
-    if code is not None:
-        SlotProcess(sock, attempts, code=code).serve()
-
-
 def _slot_main(request: ipc.ForkSlot, fds: list[int], code: "JobCode | None" = None, *, fresh: bool = False) -> None:
     """Run a slot. If `fresh`, open new stream objects. A job's fork server has already done so for its slots."""
     from jobrunner.worker.process.slot import SlotProcess
 
-    sock, attempts = _begin_slot(fds)
+    agent_fd, out, err, attempts_fd = fds
+    sock = socket.socket(fileno=agent_fd)
+    attempts = socket.socket(fileno=attempts_fd)
+    take_stdio(out, err)
+    processes.begin_child([sock.fileno(), attempts.fileno()])
     if fresh:
         open_stdio()
     if request.imports and request.imports.has_requirements:
@@ -453,13 +433,3 @@ def _slot_main(request: ipc.ForkSlot, fds: list[int], code: "JobCode | None" = N
 
 def _restarted_slot_main(request: ipc.ForkSlot, sock: socket.socket, attempts: socket.socket) -> None:
     _slot_main(request, [sock.detach(), 1, 2, attempts.detach()], fresh=True)
-
-
-def _begin_slot(fds: list[int]) -> tuple[socket.socket, socket.socket]:
-    """Initialize a slot process and return its agent socket and attempt socket."""
-    agent_fd, out, err, attempts_fd = fds
-    sock = socket.socket(fileno=agent_fd)
-    attempts = socket.socket(fileno=attempts_fd)
-    take_stdio(out, err)
-    processes.begin_child([sock.fileno(), attempts.fileno()])
-    return sock, attempts

@@ -1,10 +1,9 @@
 """Supervision of the agent's child processes: forking, messaging, killing and exit detection.
 
     base fork server ─┬─► spare fork server ─► a job's fork server ─► slots of the job
-                      ├─► spare slot ─► slot for tiny jobs with the same code, which imports their modules itself
                       └─► slots for commit tasks
 
-Spare processes are forked in advance, so that a new job does not have to wait for a fork.
+The spare fork server is forked in advance, so that a new job does not have to wait for a fork.
 A slot is considered dead once its fork server has reported the exit and its messages are drained, so a result sent just
 before the exit is not lost. When a fork server dies, its slots are killed.
 """
@@ -20,10 +19,9 @@ from typing import Protocol
 
 import msgspec
 
-from jobrunner.engine.resume.task.opened_files import ReadSet
 from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.values import EndCause
-from jobrunner.support.ids import SlotOwner
+from jobrunner.support.ids import JobId
 from jobrunner.support.system import portability
 from jobrunner.worker.logs import AttemptLog
 from jobrunner.worker.process import processes
@@ -33,8 +31,6 @@ from jobrunner.worker.process.forkserver import ForkServerHandle
 logger = logging.getLogger(__name__)
 
 _SPARE_SERVER_S = 0.05  # Delay before replacing the spare fork server, to leave the CPU to the job that just started.
-_SPARE_SLOT_S = 0.15  # Delay before replacing the spare slot. Forking it earlier slows down back-to-back jobs.
-_IMPORT_ALONE_S = 0.5  # If a slot's import takes longer, a fork server also imports the modules, for later slots.
 
 
 class PoolEvents(Protocol):
@@ -67,10 +63,10 @@ class ForkServerState(Enum):
 class _SlotChild(msgspec.Struct, eq=False):
     child: int  # Its id in fork server messages.
     owner: ChildLink[ipc.FromForkServer]  # Link to its parent fork server, the only one that can kill it.
-    link: ChildLink[ipc.FromSlot]
+    link: ChildLink[ipc.AttemptEvent]
     output: ChildOutput
     attempts: AttemptSocket
-    number: int | None = None  # The agent's slot number, or None if not yet assigned.
+    number: int  # The agent's slot number.
     pid: int | None = None  # None until reported.
     exited: bool = False
 
@@ -93,15 +89,13 @@ class _ForkServerChild(msgspec.Struct, eq=False):
 
 
 class _LoadedCode(msgspec.Struct, eq=False):
-    """Job code that is imported, or being imported, by a dedicated slot, a fork server, or both."""
+    """Job code that is imported, or being imported, by a fork server."""
 
-    owner: SlotOwner
+    owner: JobId
     request: ipc.ImportModules
     log: AttemptLog
     imported: asyncio.Future[None]  # Resolved when the first import completes.
-    own_slot: _SlotChild | None = None
     fork_server: _ForkServerChild | None = None
-    reads: ReadSet = ReadSet()  # Of the first import.
     installing_since: float | None = None
     install_us: int = 0  # Includes the first import, which compiles the new packages.
 
@@ -109,17 +103,14 @@ class _LoadedCode(msgspec.Struct, eq=False):
 class Pool:
     """All child processes of one agent."""
 
-    def __init__(self, base: ForkServerHandle, events: PoolEvents, trash: str) -> None:
+    def __init__(self, base: ForkServerHandle, events: PoolEvents) -> None:
         self._events = events
-        self._trash = trash
         self._children: dict[int, _SlotChild | _ForkServerChild] = {}  # By child id.
         self._child_last = 0
         self._slots: dict[int, _SlotChild] = {}  # By slot number.
-        self._loaded: dict[SlotOwner, _LoadedCode] = {}
+        self._loaded: dict[JobId, _LoadedCode] = {}
         self._spare_server: _ForkServerChild | None = None
         self._spare_server_timer: asyncio.TimerHandle | None = None
-        self._spare_slot: _SlotChild | None = None
-        self._spare_slot_timer: asyncio.TimerHandle | None = None
         self._closing = False
         self._one_job = base.one_job
         self._base: ChildLink[ipc.FromForkServer] = ChildLink(
@@ -127,15 +118,11 @@ class Pool:
         )
         self._base.send(ipc.AgentHello(os.getpid()))
         self._add_spare_server()
-        if not self._one_job:
-            self._spare_slot_timer = asyncio.get_running_loop().call_later(_SPARE_SLOT_S, self._add_spare_slot)
 
     # --- imports -----------------------------------------------------------------------------------------------------
 
-    async def import_modules(
-        self, owner: SlotOwner, request: ipc.ImportModules, log: AttemptLog, *, tiny: bool
-    ) -> None:
-        """Wait until the owner's modules are imported. A `tiny` job uses a single slot, which imports them itself.
+    async def import_modules(self, owner: JobId, request: ipc.ImportModules, log: AttemptLog) -> None:
+        """Wait until the job's modules are imported.
 
         Raises ImportFailure, in which case the next call retries.
         """
@@ -143,79 +130,42 @@ class Pool:
         if loaded is None:
             loaded = self._loaded[owner] = _LoadedCode(owner, request, log, asyncio.get_running_loop().create_future())
             loaded.imported.add_done_callback(_ignore_failure)
-            if tiny and not self._one_job and not request.has_requirements:
-                self._import_in_slot(loaded)
-            else:
-                self._import_in_fork_server(loaded, lambda: log)
+            self._import_in_fork_server(loaded, lambda: log)
         await asyncio.shield(loaded.imported)
 
-    def forget(self, owner: SlotOwner) -> None:
-        """Terminate the owner's processes, including any that its user code left behind."""
+    def forget(self, owner: JobId) -> None:
+        """Terminate the job's processes, including any that its user code left behind."""
         loaded = self._loaded.pop(owner, None)
         if loaded is None:
             return
-        if loaded.own_slot is not None:
-            self._base.send(ipc.KillChild(loaded.own_slot.child))
-            # The slot's exit can no longer be traced to this import.
-            self._fail_import(loaded, ImportFailure(EndCause.PREEMPTED, "the import was stopped", ""))
         server = loaded.fork_server
         if server is not None and server.state is ForkServerState.IMPORTING:
             self._base.send(ipc.KillChild(server.child))
         elif server is not None:
             server.link.finish()  # It kills all its children, then exits.
 
-    def use_plan(self, owner: SlotOwner, plan: str) -> None:
-        """Use this plan for future imports, because the previous job's plan file is deleted with that job."""
-        loaded = self._loaded.get(owner)
-        if loaded is not None:
-            loaded.request = msgspec.structs.replace(loaded.request, plan=plan)
-
-    def has_imported(self, owner: SlotOwner) -> bool:
+    def has_imported(self, owner: JobId) -> bool:
         loaded = self._loaded.get(owner)
         return loaded is not None and loaded.imported.done() and loaded.imported.exception() is None
 
-    def is_installing(self, owner: SlotOwner) -> bool:
+    def is_installing(self, owner: JobId) -> bool:
         loaded = self._loaded.get(owner)
         return loaded is not None and loaded.installing_since is not None and not loaded.imported.done()
 
-    def install_us(self, owner: SlotOwner) -> int:
+    def install_us(self, owner: JobId) -> int:
         loaded = self._loaded.get(owner)
         return loaded.install_us if loaded else 0
 
-    def is_import_stale(self, owner: SlotOwner) -> bool:
-        """Return whether the owner's modules may remember the old content of a file that their import has read."""
-        loaded = self._loaded.get(owner)
-        return loaded is not None and not loaded.reads.are_current()
-
-    def can_fork(self, owner: SlotOwner) -> bool:
-        """Return whether slots can be forked from the owner's fork server."""
+    def can_fork(self, owner: JobId) -> bool:
+        """Return whether slots can be forked from the job's fork server."""
         loaded = self._loaded.get(owner)
         if loaded is None or loaded.fork_server is None:
             return False
         return loaded.fork_server.state is ForkServerState.READY
 
-    def owners(self) -> list[SlotOwner]:
-        """Return the owners that have processes, oldest first."""
+    def jobs(self) -> list[JobId]:
+        """Return the jobs that have processes, oldest first."""
         return list(self._loaded)
-
-    def _import_in_slot(self, job: _LoadedCode) -> None:
-        job.own_slot = self._spare_slot or self._fork_slot(self._base, waits=True)
-        self._spare_slot = None
-        job.own_slot.output.switch_log(lambda: job.log)
-        job.own_slot.link.send(job.request)
-        loop = asyncio.get_running_loop()
-        loop.call_later(_IMPORT_ALONE_S, self._import_in_parallel, job)
-        if self._spare_slot_timer is not None:
-            self._spare_slot_timer.cancel()
-        self._spare_slot_timer = loop.call_later(_SPARE_SLOT_S, self._add_spare_slot)
-
-    def _import_in_parallel(self, job: _LoadedCode) -> None:
-        """Also import in a fork server if the import is slow, so that later slots start quickly.
-
-        The log has the output of the slot's import. Only the tail of the second import is kept, to explain a failure.
-        """
-        if self._loaded.get(job.owner) is job and not job.imported.done():
-            self._import_in_fork_server(job, job.log.tail_only)
 
     def _import_in_fork_server(self, job: _LoadedCode, make_log: MakeLog) -> None:
         """Assign a fork server to the job, unless it already has one."""
@@ -254,7 +204,6 @@ class Pool:
         if isinstance(result, ipc.ImportFailed):
             self._fail_import(job, ImportFailure(result.cause, result.message, result.traceback))
         elif not job.imported.done():
-            job.reads = result.reads
             if job.installing_since is not None:
                 job.install_us = int((time.monotonic() - job.installing_since) * 1_000_000)
             job.imported.set_result(None)
@@ -272,11 +221,6 @@ class Pool:
         if self._spare_server is None and self._base.open:
             self._spare_server = self._fork_server()
 
-    def _add_spare_slot(self) -> None:
-        self._spare_slot_timer = None
-        if self._spare_slot is None and self._base.open:
-            self._spare_slot = self._fork_slot(self._base, waits=True, warm_up_directory=self._trash)
-
     def _fork_server(self) -> _ForkServerChild:
         self._child_last += 1
         ours, output, fds = _make_pipes()
@@ -288,45 +232,37 @@ class Pool:
         return server
 
     def _fork_slot(
-        self,
-        owner: ChildLink[ipc.FromForkServer],
-        *,
-        imports: ipc.ImportModules | None = None,
-        waits: bool = False,
-        warm_up_directory: str = "",
+        self, number: int, owner: ChildLink[ipc.FromForkServer], imports: ipc.ImportModules | None = None
     ) -> _SlotChild:
         self._child_last += 1
         ours, output, fds = _make_pipes()
         attempts = AttemptSocket()
-        link: ChildLink[ipc.FromSlot] = ChildLink(
+        link: ChildLink[ipc.AttemptEvent] = ChildLink(
             ours,
-            ipc.FromSlot,
+            ipc.AttemptEvent,
             lambda message: self._on_slot_message(slot, message),
-            lambda: self._on_slot_closed(slot),
+            lambda: self.kill_slot(number),  # It can no longer report: it has died, or user code closed its socket.
         )
         slot = self._children[self._child_last] = _SlotChild(
-            child=self._child_last, owner=owner, link=link, output=output, attempts=attempts
+            child=self._child_last, owner=owner, link=link, output=output, attempts=attempts, number=number
         )
-        owner.send(ipc.ForkSlot(slot.child, imports, waits, warm_up_directory), [*fds, attempts.other_end()])
+        owner.send(ipc.ForkSlot(slot.child, imports), [*fds, attempts.other_end()])
         return slot
 
     # --- slots -------------------------------------------------------------------------------------------------------
 
-    def start_slot(self, number: int, owner: SlotOwner | None) -> None:
-        """Start a slot for an owner, or for commit tasks if `owner` is None."""
+    def start_slot(self, number: int, owner: JobId | None) -> None:
+        """Start a slot for a job, or for commit tasks if `owner` is None."""
         loaded = None
         if owner is not None:
             loaded = self._loaded.get(owner)
-        if loaded is not None and loaded.own_slot is not None and loaded.own_slot.number is None:
-            slot = loaded.own_slot
-        elif loaded is None:
-            slot = self._fork_slot(self._base)
+        if loaded is None:
+            slot = self._fork_slot(number, self._base)
         elif loaded.fork_server is not None and loaded.fork_server.state is ForkServerState.READY:
-            slot = self._fork_slot(loaded.fork_server.link)
+            slot = self._fork_slot(number, loaded.fork_server.link)
         else:
             self._import_in_fork_server(loaded, loaded.log.tail_only)  # For later slots.
-            slot = self._fork_slot(self._base, imports=loaded.request)
-        slot.number = number
+            slot = self._fork_slot(number, self._base, imports=loaded.request)
         self._slots[number] = slot
         if not slot.owner.open:
             loop = asyncio.get_running_loop()
@@ -370,26 +306,10 @@ class Pool:
         if slot is not None:
             slot.owner.send(ipc.WarnChild(slot.child))
 
-    def _on_slot_message(self, slot: _SlotChild, message: ipc.FromSlot) -> None:
-        if isinstance(message, ipc.ModulesImported | ipc.ImportFailed):
-            job = self._job_of(slot)
-            if job is not None:
-                slot.output.drain()
-                self._end_import(job, message)
-            return
-        assert slot.number is not None
+    def _on_slot_message(self, slot: _SlotChild, message: ipc.AttemptEvent) -> None:
         if isinstance(message, ipc.AttemptFinished):
             slot.output.drain()
         self._events.on_attempt_event(slot.number, message)
-
-    def _on_slot_closed(self, slot: _SlotChild) -> None:
-        """Kill a slot that can no longer report, because it died or user code closed its socket."""
-        if slot.number is not None:
-            self.kill_slot(slot.number)
-
-    def _job_of(self, slot: _SlotChild) -> _LoadedCode | None:
-        """Return the job that imports its modules in this slot, if any."""
-        return next((job for job in self._loaded.values() if job.own_slot is slot), None)
 
     # --- exits -------------------------------------------------------------------------------------------------------
 
@@ -415,48 +335,38 @@ class Pool:
         server.close()
         if server.job is not None:
             server.job.fork_server = None
-            if server.job.own_slot is None:  # Otherwise the slot reports the import's result.
-                self._fail_import(server.job, _import_failure(exit_, tail))
+            self._fail_import(server.job, _import_failure(exit_, tail))
         self._report_exits_of(server.link, "its fork server was killed")
 
     def _on_slot_exited(self, slot: _SlotChild, exit_: ipc.ChildExited) -> None:
-        if self._spare_slot is slot:
-            self._spare_slot = None
-        slot.link.drain()  # It may have reported a failed import.
-        job = self._job_of(slot)
-        if job is not None:
-            job.own_slot = None
-            self._fail_import(job, _import_failure(exit_, slot.output.tail()))
-        if slot.number is None:
-            slot.close()
-        elif exit_.error:
-            self._report_exit(slot, slot.number, EndCause.PREEMPTED, exit_.error)
+        if exit_.error:
+            self._report_exit(slot, EndCause.PREEMPTED, exit_.error)
         elif exit_.signal:
             name = processes.signal_name(exit_.signal)
             hint = ""
             if exit_.signal == signal.SIGKILL:
                 hint = " (out of memory, or killed externally)"
-            self._report_exit(slot, slot.number, EndCause.SIGNAL, f"the process was killed by {name}{hint}")
+            self._report_exit(slot, EndCause.SIGNAL, f"the process was killed by {name}{hint}")
         else:
             text = f"the process exited with status {exit_.status} before the attempt was finished"
-            self._report_exit(slot, slot.number, EndCause.EXITED, text)
+            self._report_exit(slot, EndCause.EXITED, text)
 
     def _report_exits_of(self, owner: ChildLink[ipc.FromForkServer], message: str) -> None:
         """Report the exits of all slots of a dead fork server, which can no longer do so itself."""
-        for number, slot in list(self._slots.items()):
+        for slot in list(self._slots.values()):
             if slot.owner is owner:
                 self._children.pop(slot.child, None)
-                self._report_exit(slot, number, EndCause.SIGNAL, message)
+                self._report_exit(slot, EndCause.SIGNAL, message)
 
-    def _report_exit(self, slot: _SlotChild, number: int, cause: EndCause, message: str) -> None:
+    def _report_exit(self, slot: _SlotChild, cause: EndCause, message: str) -> None:
         """Deliver a slot's pending messages to the agent, then report its exit."""
         if slot.exited:
             return
         slot.exited = True
         slot.link.drain()  # First, because the agent may react to a message with another attempt.
         slot.output.drain()
-        self._events.on_slot_exited(number, cause, message, has_begun=not slot.attempts.discard_unread())
-        del self._slots[number]
+        self._events.on_slot_exited(slot.number, cause, message, has_begun=not slot.attempts.discard_unread())
+        del self._slots[slot.number]
         slot.close()
 
     def _on_base_closed(self) -> None:
@@ -468,14 +378,13 @@ class Pool:
         self._closing = True
         for number in list(self._slots):
             self.kill_slot(number)
-        for owner in self.owners():
+        for owner in self.jobs():
             self.forget(owner)
         deadline = asyncio.get_running_loop().time() + timeout_s
         while self._base.open and self._slots and asyncio.get_running_loop().time() < deadline:
             await asyncio.sleep(0.001)
-        for timer in (self._spare_server_timer, self._spare_slot_timer):
-            if timer is not None:
-                timer.cancel()
+        if self._spare_server_timer is not None:
+            self._spare_server_timer.cancel()
         for child in self._children.values():
             child.close()
         self._base.close()

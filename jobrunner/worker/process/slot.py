@@ -1,11 +1,9 @@
-"""The slot: a child process that runs one owner's attempts sequentially.
+"""The slot: a child process that runs one job's attempts, or commit tasks, sequentially.
 
 A slot has no session and never contacts a master. It may be killed at any time, or resume after its attempt was
 reassigned. Everything it writes carries the attempt's token and takes effect only if a master accepts that token.
 """
 
-import contextlib
-import io
 import os
 import select
 import signal
@@ -15,29 +13,20 @@ import threading
 import time
 import traceback
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from types import FrameType
 
 import msgspec
 
-from jobrunner.data.formats.textual.text import TextWriter
 from jobrunner.data.storage.retries import report_delays_to
-from jobrunner.data.storage.traffic import REQUEST_THREAD, traffic
+from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.context import PROGRESS_S, task
 from jobrunner.engine.functions.rate_limit import CallLimits, Reservation
-from jobrunner.engine.functions.reducers import Sum
 from jobrunner.engine.functions.slot_state import reserve_calls_with
 from jobrunner.engine.planner.plan import JobPlan, with_own_split
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
 from jobrunner.engine.runtime.user_code import describe_failure, original_error
-from jobrunner.engine.shuffle.files.blocks import BlockReader, block_path
-from jobrunner.engine.shuffle.files.runs import FileRun
-from jobrunner.engine.shuffle.kernels.columns import plain_columns
-from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput, MissingOutputs, OutputTracker
-from jobrunner.engine.shuffle.reduce_side.reduce import reduce_rows
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.map_outputs import ExpectedOwners
 from jobrunner.protocol.secret_masking import sanitize
@@ -55,12 +44,9 @@ from jobrunner.protocol.worker import (
     Start,
 )
 from jobrunner.support.errors import CommitRefused, Fatal, JobrunnerError, Unavailable
-from jobrunner.support.ids import AttemptId, JobId, StageName, Token
+from jobrunner.support.ids import Token
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
-from jobrunner.support.spec.plan_values import ShufflePlan
-from jobrunner.support.system.portability import children
 from jobrunner.worker.core.attempts import USER_KINDS
-from jobrunner.worker.core.slots import is_tiny
 from jobrunner.worker.process.commit_task import ProgressTicker, check_paths, explain_failure, run_commit_task
 from jobrunner.worker.process.processes import flush_stdio, keep_freed_memory, return_freed_memory
 from jobrunner.worker.resources import GRACE_S, MEMORY_SIGNAL, VISIBLE_GPUS, memory_message, tree_bytes
@@ -210,11 +196,8 @@ class SlotProcess:
                 else:
                     self._plan = load_plan(run.plan)
                 return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
-        if self._code is None or self._code.plan_file != run.plan:
-            if self._code is None:
-                self._code = load_code(self._code_file, run.plan)
-            else:
-                self._code = self._code.for_job(run.plan)
+        if self._code is None:
+            self._code = load_code(self._code_file, run.plan)
             self._stages = self._code.by_stage()
         self._plan = self._code.plan
         if refusal := self._check_access(start, self._plan):
@@ -225,17 +208,10 @@ class SlotProcess:
             with open(run.split, "rb") as file:
                 self._plan = with_own_split(stage.plan, file.read())
             stage = msgspec.structs.replace(stage, plan=self._plan)
-        may_share = not self._spent and is_tiny(stage.plan) and not stage.plan.brings_files
-        count_before = 0
-        if may_share:
-            count_before = _count_threads_and_children()
         tracker = OutputTracker(
             wait=partial(self._wait_for_outputs, start.token), moved=partial(self._find_moved, start.token)
         )
-        report = stage.run_attempt(run, progress, tracker)
-        if may_share and _count_threads_and_children() > count_before:  # The next attempt may belong to another job.
-            self._spent = True
-        return report
+        return stage.run_attempt(run, progress, tracker)
 
     def _check_access(self, start: Start, plan: JobPlan) -> AttemptFailure | None:
         """Check the requested paths, unless this slot has just done so.
@@ -283,11 +259,6 @@ def _refuse_without_access(start: Start, plan: JobPlan) -> AttemptFailure | None
     return AttemptFailure(start.attempt, start.token, EndCause.NO_ACCESS, message, denials=denials)
 
 
-def _count_threads_and_children() -> int:
-    """Count this process's threads and child processes, except the threads of the storage layer."""
-    return sum(thread.name != REQUEST_THREAD for thread in threading.enumerate()) + len(children())
-
-
 def _measured(report: Ended, run_us: int) -> Ended:
     """Add the attempt's duration and bytes read to its report."""
     ran_ms = -(-run_us // 1_000)
@@ -312,27 +283,3 @@ def _failed(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> Attem
         record=failure.record,
         ran_ms=ran_ms,
     )
-
-
-def warm_up(directory: str) -> None:
-    """Run a small word count in a spare slot, so that the job's first attempt starts faster.
-
-    A forked process shares its parent's memory copy-on-write, and this triggers the page copies early. Files are
-    written to `directory`, which the agent empties if this process is killed.
-    """
-    plan = ShufflePlan(reducers=1, compression="none")
-    with contextlib.suppress(OSError), TemporaryDirectory(dir=directory) as name:  # A full disk is harmless here.
-        attempt = AttemptId(JobId("warm-up"), StageName("map"), 0, 0)
-        token = Token(1)
-        path = block_path(Path(name), attempt, token)
-        writer = MapOutputWriter(
-            scratch_dir=name, path=path, attempt=attempt, token=token, reducers=1, plan=plan, combine=Sum()
-        )
-        writer.add((f"word{number % 700}", 1) for number in range(2_000))
-        writer.finish()
-        with BlockReader(path) as file:
-            index = file.index()
-        for rows in reduce_rows([FileRun(path, index.offsets[0], index.lengths[0])], Sum(), plan, Path(name)):
-            columns = plain_columns(rows)
-            assert columns is not None
-            TextWriter(io.BytesIO()).write_columns(*columns)

@@ -210,30 +210,6 @@ def test_task_whose_python_child_may_have_read_a_file_runs_again(home: Home, use
     assert home.totals == [(key, total * 2) for key, total in TOTALS]
 
 
-CACHED = """
-import functools
-import jobrunner as jr
-
-@functools.cache
-def factor():
-    with open("factor") as file:
-        return int(file.read())
-
-factor()
-job = jr.Job(map=lambda line: [(int(line) % 2, int(line) * factor())], reduce=jr.Sum())
-"""
-
-
-def test_tiny_jobs_share_an_import_only_until_a_file_that_it_read_changes(home: Home) -> None:
-    (home.path / "job.py").write_text(CACHED.replace('"factor"', repr(str(home.path / "factor"))))
-    with LocalCluster(masters=1, workers=1, slots=1, directory=home.path / ".jobrunner") as cluster:
-        for factor in (1, 2, 3):
-            (home.path / "factor").write_text(str(factor))
-            words = "job.py", "in", "--output", "results/out", "--if-exists", "replace", "--mappers", 1
-            home.run("run", *words, "--dir", cluster.directory)
-            assert home.totals == [(key, total * factor) for key, total in TOTALS]
-
-
 def test_job_whose_tasks_fetch_their_own_splits_is_replayed_resumed_and_published(home: Home) -> None:
     (home.path / "job.py").write_text(JOB.replace("sum(number", "smu(number"))
     with LocalCluster(masters=1, workers=2, slots=1, directory=home.path / ".jobrunner") as cluster:

@@ -5,7 +5,6 @@ import os
 import pkgutil
 import shutil
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,7 @@ from msgspec.structs import replace
 import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that fork servers start quickly
 from jobrunner.commit.directory.paths import staging_paths
 from jobrunner.engine.functions.context import counter, param, task
-from jobrunner.engine.functions.reducers import Count, Each, Sum
+from jobrunner.engine.functions.reducers import Count, Sum
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
@@ -32,18 +31,11 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.ids import SessionId
-from jobrunner.worker.core import slots
 from jobrunner.worker.daemon import agent
 from jobrunner.worker.logs import TAIL_BYTES
 from jobrunner.worker.process import pool
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from tests.support.fakes.scripted_master import Cluster, FakeJob, alive, failed, sealed_text, until
-
-
-@pytest.fixture(params=[3600.0, 0.0], ids=["", "a slot waits"], autouse=True)
-def first_slot(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Start jobs either in newly forked slots or in a spare slot."""
-    monkeypatch.setattr(pool, "_SPARE_SLOT_S", request.param)
 
 
 def words(line: str) -> Any:
@@ -285,15 +277,8 @@ def test_import_error_fails_attempt(tmp_path: Path, fork_server: ForkServerHandl
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("import_s", [0.0, 3600.0])
-def test_hanging_import_times_out(
-    tmp_path: Path, fork_server: ForkServerHandle, monkeypatch: pytest.MonkeyPatch, import_s: float
-) -> None:
-    """A module that waits for a server at import must not block its job forever.
-
-    With a spare slot, the fork server may also import and time out first. The traceback must still be reported.
-    """
-    monkeypatch.setattr(pool, "_IMPORT_ALONE_S", import_s)
+def test_hanging_import_times_out(tmp_path: Path, fork_server: ForkServerHandle) -> None:
+    """A module that waits for a server at import must not block its job forever."""
     (tmp_path / "slow_jobs.py").write_text("while True:\n    pass\n")
 
     async def main() -> None:
@@ -325,8 +310,8 @@ def children(pid: int) -> list[int]:
     return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def test_tiny_job_uses_spare_slot_and_gets_more_on_demand(tmp_path: Path, fork_server: ForkServerHandle) -> None:
-    """The spare slot imports the modules itself, with their output in the import log. Later slots have them too."""
+def test_job_gets_more_slots_on_demand(tmp_path: Path, fork_server: ForkServerHandle) -> None:
+    """The modules are imported once, with their output in the import log."""
     (tmp_path / "loud_jobs.py").write_text("print('loaded')\ndef words(line):\n    return [(line, 1)]\n")
 
     def meet(key: str, values: Any) -> Any:
@@ -337,10 +322,6 @@ def test_tiny_job_uses_spare_slot_and_gets_more_on_demand(tmp_path: Path, fork_s
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            waits = pool._SPARE_SLOT_S == 0
-            waiting = await until(
-                lambda: len(found := children(fork_server.pid)) > waits and found, "the spare processes"
-            )
             step = StageFunctions(ByName("loud_jobs"), meet)
             job = cluster.job(step, ["a\nb\n"], reducers=2, sys_path=[str(tmp_path)])
             await cluster.master.do(job, TaskKind.SETUP)
@@ -348,76 +329,38 @@ def test_tiny_job_uses_spare_slot_and_gets_more_on_demand(tmp_path: Path, fork_s
             both = [cluster.master.do(job, TaskKind.REDUCE, number, version=1) for number in range(2)]
             lines = "".join(sealed_text(job, done) for done in await asyncio.gather(*both)).splitlines()
             pids = {int(line.partition("\t")[2]) for line in lines}
-            assert len(pids) == 2 and pids.isdisjoint(waiting) != waits
+            assert len(pids) == 2
             log = tmp_path / "jobs" / job.id / "logs" / "import" / "worker-1" / "stdout"
             assert log.read_text() == "loaded\n"
 
     asyncio.run(main())
 
 
-def yields_its_pid(line: str) -> Iterator[tuple[str, str]]:
-    yield param("name"), str(os.getpid())
-
-
-def leaves_company(line: str) -> Iterator[tuple[str, str]]:
-    subprocess.Popen(["sleep", "60"], stdin=subprocess.DEVNULL)
-    yield "pid", str(os.getpid())
-
-
-@pytest.mark.parametrize(("function", "shared"), [(yields_its_pid, True), (leaves_company, False)])
-def test_tiny_jobs_with_same_code_share_slot(
-    tmp_path: Path, fork_server: ForkServerHandle, monkeypatch: pytest.MonkeyPatch, function: Any, shared: bool
-) -> None:
-    """Forking would take longer than the job. Leftovers from one job must never reach the next."""
-    monkeypatch.setattr(slots, "_UNUSED_S", 0.5)
-
-    async def main() -> None:
-        async with Cluster(tmp_path, fork_server) as cluster:
-            found = []
-            for name in ("one", "two", "three"):
-                job = cluster.job(StageFunctions(function, Each()), ["a\n"], params={"name": name})
-                for kind in (TaskKind.SETUP, TaskKind.MAP):
-                    await cluster.master.do(job, kind)
-                found.append(sealed_text(job, await cluster.master.do(job, TaskKind.REDUCE)).split())
-                cluster.master.instruct(Forget(job.id))
-                await until(lambda: not cluster.agent._core.jobs(), "the job to finish")
-            assert [name for name, _ in found] == (["one", "two", "three"] if shared else ["pid"] * 3)
-            pids = {int(pid) for _, pid in found}
-            assert len(pids) == (1 if shared else 3)
-            await until(lambda: not cluster.agent._pool.owners(), "the unused slot to exit")
-
-    asyncio.run(main())
-
-
-def test_setup_of_many_jobs_starts_few_processes(
-    tmp_path: Path, fork_server: ForkServerHandle, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_setup_of_many_jobs_starts_few_processes(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """A leader may assign the setup tasks of a whole queue. Not every job may hold processes and pipes."""
-    monkeypatch.setattr(pool, "_IMPORT_ALONE_S", 3600)
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             jobs = [cluster.job(StageFunctions(words, Sum()), ["a\n"]) for _ in range(12)]
             await asyncio.gather(*(cluster.master.do(job, TaskKind.SETUP) for job in jobs))
             assert isinstance(await cluster.master.do(jobs[-1], TaskKind.MAP), MapResult)
-            steps, waiting = 2, 2
+            steps, waiting = 2, 1
             assert len(children(fork_server.pid)) <= steps + waiting + agent._IDLE_MAX + 1
 
     asyncio.run(main())
 
 
-def test_slow_import_runs_once_for_all_later_slots(tmp_path: Path, fork_server: ForkServerHandle) -> None:
+def test_import_runs_once_for_all_slots(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """Later slots of a job with a large library must not each pay for its import."""
-    text = "import os, time\ntime.sleep(0.8)\nopen(f'{os.path.dirname(__file__)}/by-{os.getpid()}', 'w').close()\n"
+    text = "import os\nopen(f'{os.path.dirname(__file__)}/by-{os.getpid()}', 'w').close()\n"
     (tmp_path / "large_jobs.py").write_text(text + "def words(line):\n    raise ValueError(line)\n")
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            job = cluster.job(_step_of("large_jobs"), ["a\n"], sys_path=[str(tmp_path)], brings_files=True)
+            job = cluster.job(_step_of("large_jobs"), ["a\n"], sys_path=[str(tmp_path)])
             for attempt in range(3):  # Each needs a fresh slot.
                 assert failed(await cluster.master.do(job, TaskKind.MAP, attempt=attempt)).cause is EndCause.EXCEPTION
-                await until(lambda: cluster.agent._pool.can_fork(job.id), "the import by the fork server")
-            assert len(list(tmp_path.glob("by-*"))) <= 2
+            assert len(list(tmp_path.glob("by-*"))) == 1
 
     asyncio.run(main())
 
@@ -443,7 +386,6 @@ class ByName:
 def leaves_a_child(line: str) -> Any:
     """Write the pids of this process and a grandchild, then run forever."""
     import os
-    import subprocess
 
     child = subprocess.Popen(["sleep", "600"])
     Path(param("pids") + ".tmp").write_text(f"{os.getpid()} {child.pid}")
@@ -585,13 +527,13 @@ def test_job_that_finished_while_worker_was_lost_is_forgotten(
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
-            job = cluster.job(StageFunctions(words, Sum()), ["a\n"], brings_files=True)
+            job = cluster.job(StageFunctions(words, Sum()), ["a\n"])
             await master.do(job, TaskKind.MAP)
             master.keep, master.session_over = keep, True
             beats = len(master.beats)
             await until(lambda: master.offered and len(master.beats) > beats, "a heartbeat of the new session")
             assert (tmp_path / "worker-1" / "blocks" / job.id).exists() is keep
-            assert (job.id in cluster.agent._pool.owners()) is keep
+            assert (job.id in cluster.agent._pool.jobs()) is keep
 
     asyncio.run(main())
 

@@ -232,15 +232,10 @@ def test_spare_fork_server_is_kept_for_next_job(worker: Worker) -> None:
     """Jobs should not wait for a fork, and a dead spare must not be assigned a job."""
 
     async def test(master: FakeMaster) -> None:
-        waiting = await until(
-            lambda: len(found := children(worker.fork_server)) == 2 and found,
-            "a fork server and a slot before there is a job",
-        )
+        waiting = await until(lambda: children(worker.fork_server), "a fork server before there is a job")
         _, fork_server, *_ = await start_endless(master, worker.root, maps=2)
         assert fork_server == waiting[0]
-        waiting = await until(
-            lambda: len(found := set(children(worker.fork_server)) - {fork_server}) == 2 and found, "more"
-        )
+        waiting = await until(lambda: list(set(children(worker.fork_server)) - {fork_server}), "the next spare")
         for pid in waiting:
             os.kill(pid, signal.SIGKILL)
         await until(lambda: not any(map(alive, waiting)), "the killed processes to exit")

@@ -6,7 +6,6 @@ agent is paused, and sometimes after it has died.
 
 from __future__ import annotations
 
-import zlib
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -42,7 +41,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeatAck,
 )
 from jobrunner.support.errors import JobEnded, JobrunnerError, SessionEnded, UnknownJob
-from jobrunner.support.ids import AttemptId, Hash, JobId, SlotOwner, StageName, Token
+from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core import attempts as core
 from jobrunner.worker.core.attempts import requests_of
@@ -430,9 +429,9 @@ class SimWorker(Actor):
         if not self.core.knows(start.token):
             return
         if question is None:
-            self.perform(self.core.prepared(start.token, self.world.attempt_timeout_s, _owner(start)))
+            self.perform(self.core.prepared(start.token, self.world.attempt_timeout_s))
             if start.kind is TaskKind.SETUP:
-                self.perform(self.core.expect(_owner(start), 2))
+                self.perform(self.core.expect(start.attempt.job, 2))
             return
 
         def answered(answer: msgspec.Struct) -> None:
@@ -524,8 +523,3 @@ class SimWorker(Actor):
                 again()
 
         self.caller.ask(request, answered, lambda error: again(), for_us=500 * MS)
-
-
-def _owner(start: Start) -> SlotOwner:
-    """Return the slot's owner. Half of the jobs share slots, like tiny jobs with the same code."""
-    return Hash("shared") if zlib.crc32(start.attempt.job.encode()) % 2 else start.attempt.job

@@ -103,7 +103,6 @@ class FakeJob:
         memory_bytes: int = 0,
         sys_path: list[str] | None = None,
         params: dict[str, str] | None = None,
-        brings_files: bool = False,
         reuse_processes: bool = False,
         show_record: bool = True,
     ) -> None:
@@ -152,7 +151,6 @@ class FakeJob:
                 show_record=show_record,
             ),
             output_settings=OutputSection(publish_attempts_max=2, retry_ms=10),
-            brings_files=brings_files,
         )
         self.encoded = encode_plan(self.plan)
         committer_for(self.plan).write_sentinel()

@@ -30,7 +30,6 @@ from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName
 from jobrunner.support.system.files import write_atomically
 from jobrunner.worker import directory as files
 from jobrunner.worker.logs import AttemptLog, log_directory, prune_logs, read_log
-from jobrunner.worker.process import slot
 from jobrunner.worker.process.child_io import ChildLink
 
 JOB = JobId("j-" + "0" * 26)
@@ -39,20 +38,6 @@ ATTEMPT = AttemptId(JOB, StageName("map"), 3, 1)
 
 def a_task(**params: str) -> Task:
     return Task(ATTEMPT, params, "/nowhere")
-
-
-def test_warm_up_writes_to_directory_that_is_cleaned_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Spare slots that are killed must not leak directories in /tmp."""
-    plain_columns = slot.plain_columns
-    left = []
-
-    def look(rows: Any) -> Any:
-        left.extend(tmp_path.rglob("*.jrb"))
-        return plain_columns(rows)
-
-    monkeypatch.setattr(slot, "plain_columns", look)
-    slot.warm_up(str(tmp_path))
-    assert left and not list(tmp_path.iterdir())
 
 
 # --- logs ------------------------------------------------------------------------------------------------------------
@@ -416,7 +401,7 @@ def test_message_larger_than_the_socket_buffer_arrives_whole() -> None:
     async def exchange() -> object:
         ours, theirs = socket.socketpair()
         with theirs:
-            link = ChildLink(ours, ipc.FromSlot, lambda message: None, lambda: None)
+            link = ChildLink(ours, ipc.AttemptEvent, lambda message: None, lambda: None)
             link.send(message)
             received = await asyncio.to_thread(ipc.MessageSocket(theirs, ipc.SlotResponse).receive_one)
             link.close()

@@ -1,20 +1,16 @@
 """A worker's processes run briefly after `rm -rf` of the cluster directory, and must not recreate it."""
 
-import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.runtime.ipc import OUTPUTS_BYTES_MAX, EncodedOutputs
-from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.support.ids import AttemptId, JobId, StageName
 from jobrunner.support.system.files import make_directories
 from jobrunner.worker.directory import Directory, delete_leftovers, keep_outputs
 from jobrunner.worker.logs import AttemptLog, keep_for_replay, log_directory
-from jobrunner.worker.process.slot import warm_up
 
 ATTEMPT = AttemptId(JobId("j-1"), StageName("map"), 0, 0)
 
@@ -43,19 +39,6 @@ WRITERS: dict[str, Callable[[str], object]] = {
 def test_writers_do_not_recreate_cluster_directory(tmp_path: Path, name: str) -> None:
     with pytest.raises(FileNotFoundError):
         WRITERS[name](str(tmp_path / "cluster"))
-    assert not list(tmp_path.iterdir())
-
-
-def test_warm_up_does_not_recreate_cluster_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    trash, finish = tmp_path / "cluster" / "worker-0" / "trash", MapOutputWriter.finish
-    trash.mkdir(parents=True)
-
-    def delete_and_finish(writer: MapOutputWriter) -> Any:
-        shutil.rmtree(tmp_path / "cluster")
-        return finish(writer)
-
-    monkeypatch.setattr(MapOutputWriter, "finish", delete_and_finish)
-    warm_up(str(trash))
     assert not list(tmp_path.iterdir())
 
 

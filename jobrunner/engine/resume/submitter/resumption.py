@@ -64,7 +64,7 @@ _FUNCTIONS = {"map function", "reduce function", *_REDUCING}
 # These fields do not affect a task's output, or are covered elsewhere. Any other field is part of the fingerprint.
 _PLAN_IGNORED = {
     "job", "name", "code", "params", "splits", "stages", "sources", "inputs", "input_paths", "seeds", "output",
-    "outputs", "output_settings", "attempt", "storage", "brings_files", "large_blobs", "resume", "merge_files",
+    "outputs", "output_settings", "attempt", "storage", "large_blobs", "resume", "merge_files",
     "has_requirements",
     "listing", "own_split", "is_small_query",
 }  # fmt: skip

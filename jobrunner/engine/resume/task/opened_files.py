@@ -76,10 +76,6 @@ class ReadSet(msgspec.Struct, frozen=True):
     files: tuple[tuple[str, str], ...] = ()
     doubt: str = ""
 
-    def are_current(self) -> bool:
-        """Return whether the files are known to be unchanged."""
-        return not self.doubt and all(file_version(path) == version for path, version in self.files)
-
 
 def file_version(path: str) -> str:
     """Return a value that changes with a file or with the names in a directory, or "" if it cannot be read.

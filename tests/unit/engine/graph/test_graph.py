@@ -12,7 +12,6 @@ from jobrunner.engine.functions.context import task
 from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.engine.planner.locations import with_locations
-from jobrunner.protocol.client import is_chain
 from jobrunner.protocol.locations import decode_locations
 from jobrunner.support.settings.loader import resolve_settings
 from jobrunner.support.spec.plan_values import DataHost, Extent
@@ -93,14 +92,6 @@ def test_each_reading_stage_has_its_own_splits_paths_and_locations(tmp_path: Pat
     built = with_locations(built, extents, bytes_max=1 << 20)
     located = {one.name: decode_locations(built.blobs[one.locations]) for one in built.submit.stages if one.locations}
     assert {name: hosts.of(1)[0].name for name, hosts in located.items()} == {"sales": "host1", "rates": "host5"}
-
-
-def test_chain_is_recognized_by_its_shape(tmp_path: Path) -> None:
-    """Only a chain can run as a tiny job."""
-    (tmp_path / "a").write_text("x\n")
-    graph = GraphBuilder()
-    graph.write(graph.reduce("sums", Sum(), graph.read("words", tmp_path / "a", words)))
-    assert is_chain(planned(Job.from_graph(graph.build()), tmp_path).submit.stages)
 
 
 def test_input_argument_is_refused_with_several_reading_stages(tmp_path: Path) -> None:

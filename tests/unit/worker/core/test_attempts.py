@@ -13,7 +13,7 @@ from jobrunner.protocol.worker import (
     Stop,
     Verdict,
 )
-from jobrunner.support.ids import Epoch, Hash, SessionId
+from jobrunner.support.ids import Epoch, SessionId
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core.attempts import AttemptPhase
 from tests.support.fakes.worker_core import JOB, OTHER, Worker, failed, kinds, map_done, sealable, start
@@ -67,18 +67,6 @@ def test_idle_slot_of_another_job_is_evicted() -> None:
         todo.StartSlot(2, OTHER),
         todo.RunAttempt(2, second),
     ]
-
-
-def test_jobs_with_same_owner_share_slot_that_outlives_them() -> None:
-    """The slot has both jobs' code. Files that a job may still write are deleted after the slot exits."""
-    worker, first, second, code = Worker(slots=1), start(1), start(2, job=OTHER), Hash("c" * 64)
-    worker.instruct(first, second)
-    assert worker.core.prepared(1, 10, code) == [todo.StartSlot(1, code), todo.RunAttempt(1, first)]
-    worker.core.ended(map_done(first))
-    assert worker.core.prepared(2, 10, code) == [todo.RunAttempt(1, second)]
-    assert kinds(worker.instruct(Forget(JOB))) == ["ForgetJob"]
-    assert kinds(worker.instruct(Forget(OTHER))) == ["KillSlot", "DeleteFiles", "ForgetJob"]
-    assert worker.core.slot_exited(1, EndCause.SIGNAL, "killed") == [todo.ForgetJob(OTHER)]
 
 
 def test_prestarted_slots_run_first_attempts() -> None:
