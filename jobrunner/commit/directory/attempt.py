@@ -18,7 +18,7 @@ from jobrunner.commit.directory.disk import Disk, FileSink, WritableFile
 from jobrunner.commit.directory.paths import StagingPaths, hidden_name, is_part_name
 from jobrunner.commit.directory.staging import staging_gone
 from jobrunner.commit.listing import LISTING, summarize
-from jobrunner.data.storage.concurrency import map_requests
+from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.traffic import REQUESTS_MAX
 from jobrunner.protocol.values import OutputFile
 from jobrunner.support.encoding.checksum import crc32
@@ -158,7 +158,7 @@ class AttemptWriters(ABC):
         for _, writer in self._writers.values():
             writer.flush()
         failpoint("commit.attempt.written")
-        map_requests(url, OutputWriter.finish, [writer for _, writer in self._writers.values()])
+        concurrently(url, *(writer.finish for _, writer in self._writers.values()))
         return [writer.describe(output) for _, (output, writer) in sorted(self._writers.items())]
 
     @abstractmethod

@@ -4,11 +4,12 @@ import contextlib
 import errno
 import os
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Protocol, TypeVar
 
 from jobrunner.commit.directory.disk import PosixDisk, WritableFile
 from jobrunner.data.storage.capabilities import open_store
-from jobrunner.data.storage.concurrency import map_requests
+from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.filesystem import raise_unless_absent
 from jobrunner.data.storage.object_store import ManifestStore, create_or_read
 from jobrunner.data.storage.urls import is_local
@@ -194,4 +195,5 @@ class _StoreDirectory:
         self._store.delete_many([f"{self._root}/{path}" for path in paths])
 
     def prune(self, directory: str) -> None:
-        map_requests(self.url, self._store.withdraw, self._store.uploads(f"{self._root}/{directory}"))
+        uploads = self._store.uploads(f"{self._root}/{directory}")
+        concurrently(self.url, *(partial(self._store.withdraw, upload) for upload in uploads))

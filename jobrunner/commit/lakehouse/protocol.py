@@ -59,7 +59,8 @@ from jobrunner.data.formats.lakehouse.table import (
     describe_error,
     table_errors,
 )
-from jobrunner.data.storage.concurrency import concurrently, map_requests
+from jobrunner.data.storage.concurrency import concurrently
+from jobrunner.data.storage.filesystem import map_urls
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.values import BAD_RECORDS, FOOTPRINT
@@ -151,12 +152,12 @@ class TableJob:
 
     def written_files(self) -> list[str]:
         """Return the files of all attempts."""
-        data, kept = map_requests(self.directory.url, self.directory.files, (self.data, self.kept))
+        data, kept = map_urls(self.directory.files, (self.data, self.kept), urls=[self.directory.url])
         return data + kept
 
     def prune(self) -> None:
         """Remove the empty directories and unfinished uploads of all attempts."""
-        map_requests(self.directory.url, self.directory.prune, (self.data, self.kept))
+        concurrently(self.directory.url, *(partial(self.directory.prune, path) for path in (self.data, self.kept)))
 
     def listing_path(self, token: int) -> str:
         return f"{self.staging}/attempts/{token}.files"
@@ -342,7 +343,7 @@ class TableJob:
                 self.directory.url, part.path, target.address.kind, layout, size=part.bytes, records=part.records
             )
 
-        return layout, map_requests(self.directory.url, inspect, manifest.parts)
+        return layout, list(map_urls(inspect, manifest.parts, urls=[self.directory.url]))
 
     def _footprint(self, record: CommitRecord) -> Footprint:
         """Read what the winners of a merge have reported. Raises CorruptData, OSError."""
@@ -358,7 +359,7 @@ class TableJob:
                 raise CorruptData(f"{shown_url(self.directory.url)}/{path} is damaged", url=self.directory.url)
             return data
 
-        return united_footprint(map_requests(self.directory.url, read, list(sizes)))
+        return united_footprint(list(map_urls(read, list(sizes), urls=[self.directory.url])))
 
     def transact(self, commit: Callable[[TableSnapshot | None, JobMark], None], outcome: JobOutcome) -> JobOutcome:
         """Call `commit` on the latest version until the table has a mark of the job, and return that mark."""
@@ -475,7 +476,7 @@ class TableJob:
     def clean_up(self) -> bool:
         """Settle the job, and delete its files other than committed ones. Return True if its sentinel existed."""
         url = self.directory.url
-        had_sentinel, has_manifest = map_requests(url, self.directory.exists, (self.sentinel, self.manifest_path))
+        had_sentinel, has_manifest = map_urls(self.directory.exists, (self.sentinel, self.manifest_path), urls=[url])
         # Nothing is deleted until the outcome is final, or a delayed commit would add missing files to the table.
         if has_manifest:
             self.directory.delete(self.gate)

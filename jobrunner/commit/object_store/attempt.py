@@ -8,6 +8,7 @@ Attempts never release their own files, so a losing attempt's files never become
 
 import threading
 import uuid
+from functools import partial
 
 import msgspec
 
@@ -15,7 +16,8 @@ from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.paths import hidden_name, is_inside, is_part_name
 from jobrunner.commit.listing import LISTING, summarize
 from jobrunner.commit.object_store.paths import StorePaths
-from jobrunner.data.storage.concurrency import map_requests
+from jobrunner.data.storage.concurrency import concurrently
+from jobrunner.data.storage.filesystem import map_urls
 from jobrunner.data.storage.object_store import DeferredSink, ObjectSink, ObjectStore, StagedObject
 from jobrunner.data.storage.urls import scheme_of, shown_url
 from jobrunner.protocol.values import OutputFile
@@ -89,7 +91,8 @@ class StoreAttempt(AttemptWriters):
         return files
 
     def _delete_files(self) -> None:
-        map_requests(self._paths.url, self._store.withdraw, self._begun)  # Cleanup may have deleted their notes.
+        # Cleanup may have deleted their notes.
+        concurrently(self._paths.url, *(partial(self._store.withdraw, staged) for staged in self._begun))
         discard_attempt(self._paths, self._store, **self._identity)
 
 
@@ -138,10 +141,10 @@ def withdraw_begun(paths: StorePaths, store: ObjectStore, notes: list[str]) -> N
         except (FileNotFoundError, msgspec.MsgspecError):
             return []
 
-    batches = map_requests(paths.url, read, [path for path in notes if path.endswith(".begun")])
+    batches = map_urls(read, [path for path in notes if path.endswith(".begun")], urls=[paths.url])
     own = [staged for batch in batches for staged in batch if is_own(paths, store, staged)]
     pending = [staged for staged in own if staged.target != staged.source]  # The others may be committed.
-    map_requests(paths.url, store.withdraw, pending)
+    concurrently(paths.url, *(partial(store.withdraw, staged) for staged in pending))
 
 
 def read_store_listing(paths: StorePaths, store: ObjectStore, winner: Winner) -> bytes:

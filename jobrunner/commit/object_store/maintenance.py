@@ -1,6 +1,7 @@
 """`recover` and `gc` on an object store."""
 
 import contextlib
+from functools import partial
 
 import msgspec
 
@@ -9,7 +10,7 @@ from jobrunner.commit.object_store.paths import ROOT, StorePaths, job_of_staging
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, find_lock_holder, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, read_marker, withdraw_all
 from jobrunner.commit.recovery import RETRY, Leftover, RecoveryOutcome, RecoveryResult, refuse_older
-from jobrunner.data.storage.concurrency import concurrently, map_requests
+from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.object_store import ManifestStore, ObjectStore
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CommitRefused
@@ -50,7 +51,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
         """Withdraw and delete a leftover, whose job must not be running. Raises OSError."""
         if leftover.job:
             clean_up_store(self._paths(leftover.job), self.store)
-        map_requests(self.url, self.store.withdraw, leftover.uploads)
+        concurrently(self.url, *(partial(self.store.withdraw, upload) for upload in leftover.uploads))
 
     def discard(self, job: JobId) -> None:
         def is_undecided() -> bool:

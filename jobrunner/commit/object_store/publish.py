@@ -22,6 +22,7 @@ During a replacement, _SUCCESS is temporarily absent, except with `manifest`.
 
 import contextlib
 import errno
+from functools import partial
 from itertools import compress
 from typing import NamedTuple
 
@@ -49,7 +50,8 @@ from jobrunner.commit.object_store.staging import (
     withdraw_success,
     withdraw_unpublished,
 )
-from jobrunner.data.storage.concurrency import concurrently, map_concurrently, map_requests
+from jobrunner.data.storage.concurrency import concurrently, map_concurrently
+from jobrunner.data.storage.filesystem import map_urls
 from jobrunner.data.storage.object_store import UNKNOWN_REQUEST, ObjectStatus, ObjectStore, StagedObject, create_or_read
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.values import OutputFile
@@ -332,7 +334,7 @@ class StorePublisher:
 
         files = {}
         winners = self._record.winners
-        for winner, sealed in zip(winners, map_requests(paths.url, read, winners), strict=True):
+        for winner, sealed in zip(winners, map_urls(read, winners, urls=[paths.url]), strict=True):
             for file in winner.files:
                 name = kept_path(paths.job, winner, file.file) if self._is_manifest else file.file
                 files[paths.part(name)] = _WinnerFile(winner, file, sealed.get(file.file))
@@ -350,12 +352,12 @@ class StorePublisher:
             failpoint("commit.move.one")
         else:
             free = [target for target in files if target not in present]
-            results = map_requests(url, lambda target: self._release(files[target].staged), free)
+            results = concurrently(url, *(partial(self._release, files[target].staged) for target in free))
             released = set(compress(free, results))
             sizes = self._store.list_sizes(self._paths.output)
             confirmed = {target: size for target, size in sizes.items() if target in released}
         others = [target for target, entry in files.items() if confirmed.get(target) != entry.file.bytes]
-        map_requests(url, lambda target: self._release_file(target, *files[target]), others)
+        concurrently(url, *(partial(self._release_file, target, *files[target]) for target in others))
 
     def _release(self, staged: StagedObject | None) -> bool:
         """Release a file. Return False if its source is gone."""
@@ -546,7 +548,7 @@ def _read_replaced_manifest(paths: StorePaths, store: ObjectStore) -> bytes | No
     except FileNotFoundError:
         return None
     old = decode_manifest(data, where=paths.replaced)
-    heads = map_requests(paths.url, store.head, [paths.part(part.path or part.name) for part in old.files])
+    heads = list(map_urls(store.head, [paths.part(part.path or part.name) for part in old.files], urls=[paths.url]))
     if not all(_is_there(head, part, old.job) for head, part in zip(heads, old.files, strict=True)):
         return None
     return data

@@ -58,13 +58,6 @@ def map_concurrently(action: Callable[[T], R], items: Sequence[T], *, serial_max
     return [results[number] for number in range(len(items))]
 
 
-def map_requests(url: str, action: Callable[[T], R], items: Sequence[T]) -> list[R]:
-    """Like `map_concurrently`, for any number of requests to the store of `url`. Without latency, they run in order."""
-    if scheme_of(url) in ("file", "memory"):
-        return [action(item) for item in items]
-    return map_concurrently(action, items, serial_max=1)
-
-
 @overload
 def concurrently(url: str, a: Callable[[], T], b: Callable[[], U], /) -> tuple[T, U]: ...
 @overload
@@ -72,8 +65,13 @@ def concurrently(url: str, a: Callable[[], T], b: Callable[[], U], c: Callable[[
 @overload
 def concurrently(url: str, /, *steps: Callable[[], object]) -> tuple[Any, ...]: ...
 def concurrently(url: str, /, *steps: Callable[[], object]) -> tuple[Any, ...]:
-    """Like `map_requests`, for different steps. Each must be safe in any order, and even if another one fails."""
-    return tuple(map_requests(url, operator.call, steps))
+    """Like `map_concurrently`, for steps that send requests to the store of `url`. Without latency, they run in order.
+
+    Each step must be safe in any order, and even if another one fails.
+    """
+    if scheme_of(url) in ("file", "memory"):
+        return tuple(step() for step in steps)
+    return tuple(map_concurrently(operator.call, steps, serial_max=1))
 
 
 def _is_io_error(error: BaseException) -> bool:

@@ -68,8 +68,12 @@ def is_file_server(url: str) -> bool:
 
 
 def map_urls(call: Callable[[Item], T], items: Sequence[Item], *, urls: Sequence[str]) -> Iterator[T]:
-    """Like `map`, for calls that access `urls`. They are concurrent if that helps, and the stores allow it."""
-    if len(items) < 2 or all(map(is_local, urls)) or any(map(is_file_server, urls)):
+    """Like `map`, for calls that access `urls`. They are concurrent if that helps, and the stores allow it.
+
+    An error does not wait for the other calls, so they should only read. To change a store, see `concurrency.py`.
+    """
+    has_latency = any(scheme_of(url) not in ("file", "memory") for url in urls)
+    if len(items) < 2 or not has_latency or any(map(is_file_server, urls)):
         return map(call, items)
     return map_in_background(call, items)
 

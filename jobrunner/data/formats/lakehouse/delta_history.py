@@ -9,8 +9,7 @@ from collections.abc import Callable
 import msgspec
 
 from jobrunner.data.formats.lakehouse.table import BrokenHistoryError, HistoryEntry
-from jobrunner.data.storage.concurrency import map_requests
-from jobrunner.data.storage.filesystem import open_input
+from jobrunner.data.storage.filesystem import map_urls, open_input
 from jobrunner.support.spec.plan_values import TablePosition
 
 
@@ -47,7 +46,7 @@ def read_history(log: str, start: TablePosition, end: int, url_of: Callable[[str
     if end < start.version or len(digests) > 1:
         raise BrokenHistoryError("was rolled back, or replaced by a copy with another history")
     versions = range(start.version + 1, end + 1)
-    return map_requests(log, lambda version: _summarize(log, version, url_of), versions)
+    return list(map_urls(lambda version: _summarize(log, version, url_of), versions, urls=[log]))
 
 
 def _read_entry(log: str, version: int) -> bytes:

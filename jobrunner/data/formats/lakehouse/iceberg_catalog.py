@@ -72,8 +72,7 @@ from jobrunner.data.formats.lakehouse.table import (
     TransactionState,
 )
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, has_bounds
-from jobrunner.data.storage.concurrency import map_requests
-from jobrunner.data.storage.filesystem import exists
+from jobrunner.data.storage.filesystem import exists, map_urls
 from jobrunner.data.storage.listing import list_names
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.support.errors import SpecError
@@ -353,7 +352,7 @@ class _IcebergSnapshot(TableSnapshot):
             return {}
         io = self._table.io
         manifests = [listed for listed in self._snapshot.manifests(io) if listed.content == content]
-        fetched = map_requests(self.location, lambda listed: listed.fetch_manifest_entry(io), manifests)
+        fetched = map_urls(lambda listed: listed.fetch_manifest_entry(io), manifests, urls=[self.location])
         return dict(zip(manifests, fetched, strict=True))
 
     @cached_property

@@ -13,14 +13,14 @@ from pyiceberg.table.snapshots import Operation, Snapshot
 
 from jobrunner.data.formats.lakehouse.iceberg_io import url_of
 from jobrunner.data.formats.lakehouse.table import BrokenHistoryError, HistoryEntry
-from jobrunner.data.storage.concurrency import map_requests
+from jobrunner.data.storage.filesystem import map_urls
 
 
 def read_history(table: Table, start: int) -> list[HistoryEntry]:
     """See `TableSnapshot.history_since`. `start` is a snapshot id."""
     try:
         snapshots = _snapshots_after(table, start)
-        entries = map_requests(url_of(table.location()), partial(_summarize, table), snapshots)
+        entries = list(map_urls(partial(_summarize, table), snapshots, urls=[url_of(table.location())]))
     except FileNotFoundError as error:
         raise BrokenHistoryError(f"has lost a file of its history ({error})") from error
     # pyiceberg commits an overwrite or an upsert as two snapshots: a deletion and an append.

@@ -21,7 +21,7 @@ from pyiceberg.utils.bin_packing import ListPacker
 from pyiceberg.utils.properties import property_as_bool
 
 from jobrunner.data.formats.lakehouse.iceberg_io import StorageFileIO, url_of
-from jobrunner.data.storage.concurrency import map_requests
+from jobrunner.data.storage.filesystem import map_urls
 
 ListedFiles = Mapping[ManifestFile, set[manifest.DataFile]]  # Files, by the manifest that lists them.
 
@@ -104,7 +104,7 @@ class IcebergSnapshotWriter:
         self, spec_id: int, *, added: Iterable[manifest.DataFile] = (), old: Sequence[ManifestFile] = ()
     ) -> ManifestFile:
         path = self._locations.new_metadata_location(f"{self._transaction}-m{next(self._numbers)}.avro")
-        fetched = map_requests(url_of(path), lambda one: one.fetch_manifest_entry(self._io), old)
+        fetched = list(map_urls(lambda one: one.fetch_manifest_entry(self._io), old, urls=[url_of(path)]))
         version = self._metadata.format_version
         spec = self._metadata.specs()[spec_id]
         output = self._io.new_output(path)

@@ -15,8 +15,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.formats.lakehouse.formats import load_snapshot
 from jobrunner.data.formats.lakehouse.table import BrokenHistoryError, HistoryEntry, TableAddress, TableSnapshot
-from jobrunner.data.storage.concurrency import map_requests
-from jobrunner.data.storage.filesystem import exists
+from jobrunner.data.storage.filesystem import exists, map_urls
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import SpecError
@@ -58,7 +57,7 @@ def scan_appended(
             earlier = load_snapshot(address, entry.version).scan()
             known.update((file.url, file) for file in earlier.files_named_as(latest))
     urls = sorted(url for entry in history for url in entry.added)
-    for url, is_stored in zip(urls, map_requests(snapshot.location, exists, urls), strict=True):
+    for url, is_stored in zip(urls, map_urls(exists, urls, urls=[snapshot.location]), strict=True):
         if not is_stored:
             raise BrokenHistoryError(f"has lost the file {shown_url(url)}, as after a vacuum")
     # Deletions are ignored, so the result does not depend on whether a run came before them.
