@@ -21,7 +21,6 @@ _MODULE_HEAD = '''\
 Do not edit: `python .ci/generate_settings.py` writes this module from `models.py`.
 """
 
-# ruff: noqa: E501
 # fmt: off
 
 from typing import Literal
@@ -130,11 +129,7 @@ def _module_text() -> str:
     for model in vars(models).values():
         if model in Section.__subclasses__():
             lines += ["", "", *_struct_lines(model)]
-    lines += ["", "", "DESCRIPTIONS = {  # The comments in cluster.toml."]
-    for section, fields in _sections().items():
-        for name, field in fields.items():
-            lines.append(f'    "{section}.{name}": {json.dumps(_description(name, field))},')
-    return "\n".join([*lines, "}", ""])
+    return "\n".join([*lines, ""])
 
 
 def _struct_lines(model: type[Section]) -> list[str]:

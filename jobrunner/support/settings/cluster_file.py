@@ -11,9 +11,9 @@ import zlib
 import msgspec
 
 import jobrunner
-from jobrunner.support.settings.structs import DESCRIPTIONS, Settings
+from jobrunner.support.settings.structs import Settings
 
-_INTRO = "# Resolved settings of this cluster; its daemons read them at start."
+_INTRO = "# Resolved settings of this cluster; its daemons read them at start. See docs/reference/settings.md."
 
 
 def dump_toml(settings: Settings) -> str:
@@ -50,13 +50,7 @@ def toml_line(name: str, value: object) -> str:
 
 
 def _table_lines(table: str, values: dict[str, object]) -> list[str]:
-    lines = ["", f"[{table}]"]
-    for name, value in values.items():
-        description = DESCRIPTIONS.get(f"{table}.{name}")
-        if description:
-            lines.append(f"# {description}")
-        lines.append(toml_line(name, value))
-    return lines
+    return ["", f"[{table}]", *(toml_line(name, value) for name, value in values.items())]
 
 
 def _checksum_line(body: str) -> str:

@@ -10,7 +10,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.settings import models
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import checked_settings, load_settings, read_settings
-from jobrunner.support.settings.structs import DESCRIPTIONS, RaftSection, Settings, StorageSection
+from jobrunner.support.settings.structs import RaftSection, Settings, StorageSection
 
 REPOSITORY = Path(__file__).parents[4]
 
@@ -138,9 +138,10 @@ def test_generated_files_are_current() -> None:
 def test_uncommented_conf_text_yields_defaults(tmp_path: Path) -> None:
     """Users uncomment these lines, so each must be valid as written."""
     lines = [line.removeprefix("# ") for line in (REPOSITORY / "conf/local.toml").read_text().splitlines()]
-    sections, names = map(set, zip(*(path.split(".") for path in DESCRIPTIONS), strict=True))
+    sections = [table for table in msgspec.to_builtins(Settings()).values() if table]
+    names = [name for table in sections for name in table]
     values = [line for line in lines if line.startswith("[") or line.split(" = ")[0] in names]
-    assert len(values) == len(DESCRIPTIONS) + len(sections)
+    assert len(values) == len(names) + len(sections)
     assert load_settings(written(tmp_path, "\n".join(values)), [], {}) == Settings()
 
 
