@@ -12,6 +12,7 @@ import msgspec
 
 from jobrunner.cluster.daemons import run_master
 from jobrunner.cluster.directory import free_ports
+from jobrunner.master.leader import leases
 from jobrunner.master.service.server import MasterServer
 from jobrunner.support.settings.structs import Settings
 
@@ -76,7 +77,7 @@ def run_probed_master(directory: Path, number: int, *, finds_stalls: bool) -> in
 def start_masters(directory: Path, *, stretch: int, finds_stalls: bool) -> list[subprocess.Popen[bytes]]:
     """Start three masters whose intervals and timeouts are `stretch` times their defaults."""
     defaults = Settings()
-    options = [f"--set=session.heartbeats_per_s_max={defaults.session.heartbeats_per_s_max // stretch}"]
+    options = []
     for section, names in STRETCHED.items():
         for name in names:
             options.append(f"--set={section}.{name}={getattr(getattr(defaults, section), name) * stretch}")
@@ -86,10 +87,11 @@ def start_masters(directory: Path, *, stretch: int, finds_stalls: bool) -> list[
     masters = []
     for number in range(3):
         with open(directory / f"master-{number}.log", "w") as log:
-            command = [sys.executable, "-m", __name__, str(directory), str(number), str(finds_stalls)]
+            command = [sys.executable, "-m", __name__, str(directory), str(number), str(finds_stalls), str(stretch)]
             masters.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log))
     return masters
 
 
 if __name__ == "__main__":
+    leases.HEARTBEATS_PER_S_MAX //= int(sys.argv[4])
     sys.exit(run_probed_master(Path(sys.argv[1]), int(sys.argv[2]), finds_stalls=sys.argv[3] == "True"))

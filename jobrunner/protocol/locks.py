@@ -8,6 +8,10 @@ from jobrunner.protocol.values import Message, Time, Value
 from jobrunner.support.ids import ClientId, Token
 
 OUTPUT_PREFIX = "output:"  # "output:URL" is the lock on a job's output. Clients can acquire it too.
+# The session TTLs and lock delays that a client may request.
+TTL_MS_MIN = 500
+TTL_MS_MAX = 3_600_000
+DELAY_MS_MAX = 60_000
 
 
 class TransactionStep(Value, frozen=True, array_like=True):

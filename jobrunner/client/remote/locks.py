@@ -22,6 +22,9 @@ from jobrunner.client.remote.cluster_connection import ClusterConnection
 from jobrunner.client.remote.lease import LeaseState
 from jobrunner.client.remote.sessions import LockSession, Sessions, lease_now
 from jobrunner.protocol.locks import (
+    DELAY_MS_MAX,
+    TTL_MS_MAX,
+    TTL_MS_MIN,
     Acquire,
     AnyOutcome,
     AwaitGrant,
@@ -218,12 +221,12 @@ def make_lock_handle(
         delay_ms = section.delay_ms
     else:
         delay_ms = round(delay * 1000)
-    if not section.ttl_ms_min <= ttl_ms <= section.ttl_ms_max:
-        low = section.ttl_ms_min / 1000
-        high = section.ttl_ms_max / 1000
+    if not TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
+        low = TTL_MS_MIN / 1000
+        high = TTL_MS_MAX / 1000
         raise SpecError(f"ttl: found {ttl_ms / 1000:g}, allowed: seconds from {low:g} to {high:g}")
-    if not 0 <= delay_ms <= section.delay_ms_max:
-        raise SpecError(f"delay: found {delay_ms / 1000:g}, allowed: seconds from 0 to {section.delay_ms_max / 1000:g}")
+    if not 0 <= delay_ms <= DELAY_MS_MAX:
+        raise SpecError(f"delay: found {delay_ms / 1000:g}, allowed: seconds from 0 to {DELAY_MS_MAX / 1000:g}")
     if wait is not None and not wait >= 0:
         raise SpecError(f"wait: found {wait!r}, allowed: seconds from 0, or None")
     return LockHandle(sessions, name, ttl_ms=ttl_ms, shared=shared, wait_s=wait, delay_ms=delay_ms)

@@ -182,7 +182,7 @@ def prepare(
     built = msgspec.structs.replace(built, submit=submit)
     refuse_read_outside(request.params)  # Planning has called the methods of custom formats.
     _warn_about(request, plan)
-    if settings.input.locality and not one_host:
+    if not one_host:
         return _located(built, settings)
     return built
 

@@ -40,6 +40,7 @@ from jobrunner.cluster.ray.head import (
     import_ray,
 )
 from jobrunner.cluster.ray.placement import (
+    MASTER_MILLI_CPUS,
     actors_of,
     alive_nodes,
     check_section,
@@ -140,7 +141,7 @@ def size_for(settings: Settings, *, workers: int | None, slots: int | None) -> W
     if section.worker_labels or section.worker_resources or section.worker_memory_bytes:  # Not every node qualifies.
         workers = workers or 1
         slots = slots or 1
-    masters_milli_cpus = settings.cluster.masters * section.master_milli_cpus
+    masters_milli_cpus = settings.cluster.masters * MASTER_MILLI_CPUS
     return fit_workers(free_cpus(), masters_milli_cpus, workers=workers, slots=slots)
 
 
@@ -222,7 +223,7 @@ def _record_head(ref: RayClusterRef, address: str, pid: int) -> None:
 
 
 def cpus_needed(settings: Settings, *, workers: int, slots: int) -> int:
-    return math.ceil(settings.cluster.masters * settings.ray.master_milli_cpus / 1000 + workers * slots)
+    return math.ceil(settings.cluster.masters * MASTER_MILLI_CPUS / 1000 + workers * slots)
 
 
 def new_cluster(directory: Path, ref: RayClusterRef, settings: Settings, slots: int) -> ClusterDir:

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from ray.util.placement_group import PlacementGroup
 
 _CALL_TIMEOUT_S = 60.0  # Timeout for calls to a placed actor.
+MASTER_MILLI_CPUS = 100  # Reserved for each master.
+_MASTER_CPUS = MASTER_MILLI_CPUS / 1000
 _CHECK_S = 1.0  # Interval for checking for lost nodes while a placement group is pending.
 _DROP_S = 20.0  # Time for the actors of a removed placement group to exit.
 _POLL_S = 0.05
@@ -133,7 +135,7 @@ def _options(cluster: ClusterDir, role: str) -> dict[str, Any]:
     if role == "scaler":
         return {"num_cpus": 0}
     if role == "master":
-        return {"num_cpus": section.master_milli_cpus / 1000, "memory": section.master_memory_bytes or None}
+        return {"num_cpus": _MASTER_CPUS}
     resources = _json_of(section, "worker_resources") or {}
     options: dict[str, Any] = {
         "num_cpus": _worker_cpus(cluster),
@@ -242,7 +244,7 @@ def masters_group(cluster: ClusterDir) -> tuple["PlacementGroup", list[str]]:
                 "`cluster down` and `cluster up --ray` place a new master elsewhere"
             )
         cluster.write()
-    nodes = _nodes_for_masters(cluster)
+    nodes = _nodes_for_masters()
     if nodes < count:
         warnings.append(
             f"{nodes} nodes for {count} masters: the loss of one node may stop the cluster until it is back"
@@ -326,49 +328,31 @@ def _bound_group(
     return _new_group(cluster, count, selectors)
 
 
-def _master_bundle(cluster: ClusterDir) -> dict[str, float]:
-    section = cluster.settings().ray
-    bundle = {"CPU": section.master_milli_cpus / 1000}
-    if section.master_memory_bytes:
-        bundle["memory"] = section.master_memory_bytes
-    return bundle
-
-
-def _nodes_for_masters(cluster: ClusterDir) -> int:
+def _nodes_for_masters() -> int:
     """Count the nodes that are large enough for a master, which excludes a head without CPUs."""
-    needs = _master_bundle(cluster).items()
-    count = 0
-    for node in alive_nodes():
-        if all(node["Resources"].get(name, 0) >= amount for name, amount in needs):
-            count += 1
-    return count
+    return sum(node["Resources"].get("CPU", 0) >= _MASTER_CPUS for node in alive_nodes())
 
 
 def _new_group(cluster: ClusterDir, count: int, selectors: list[dict[str, str]]) -> "PlacementGroup":
     from ray.util import placement_group
 
-    section = cluster.settings().ray
-    bundle = _master_bundle(cluster)
+    bundle = {"CPU": _MASTER_CPUS}
     more: dict[str, Any] = {"lifetime": _lifetime(cluster)}
     if selectors:
         more["bundle_label_selector"] = selectors
     timeout_s = cluster.settings().cluster.start_timeout_ms / 1000
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
-        strict = _nodes_for_masters(cluster) >= count and not selectors
+        strict = _nodes_for_masters() >= count and not selectors
         strategy = "STRICT_SPREAD" if strict else "SPREAD"
         group: PlacementGroup = placement_group([bundle] * count, strategy, name=group_name(cluster), **more)
         while (left_s := deadline - time.monotonic()) > 0:
-            if strict and _nodes_for_masters(cluster) < count:
+            if strict and _nodes_for_masters() < count:
                 break
             if group.wait(min(left_s, _CHECK_S)):
                 return group
         _drop_group(cluster, group)  # Timed out, or too few nodes remain for a strict spread.
-    memory = ""
-    if section.master_memory_bytes:
-        memory = f" and {section.master_memory_bytes} bytes"
-    size = f"{section.master_milli_cpus / 1000:g} CPUs{memory} each"
-    raise Unavailable(f"Ray has no capacity for {count} masters of {size} after {timeout_s:g} s")
+    raise Unavailable(f"Ray has no capacity for {count} masters after {timeout_s:g} s")
 
 
 def _drop_group(cluster: ClusterDir, group: "PlacementGroup") -> None:

@@ -42,6 +42,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import Hash, StageName
 from jobrunner.support.settings.structs import InputSection, LimitsSection, Settings
 from jobrunner.support.spec.plan_values import (
+    FETCH_BYTES_MAX,
     FileRange,
     FormatEntry,
     InputPlan,
@@ -414,7 +415,7 @@ class _StagePlanner:
             compression = "none" if self._is_in_memory else "lz4"
         resolved: dict[str, Any] = asdict(section) | {
             "buffer_bytes_max": self._buffer_bytes,
-            "fetch_bytes_max": _fitting(section.fetch_bytes_max, self._settings.attempt.memory_bytes),
+            "fetch_bytes_max": _fitting(FETCH_BYTES_MAX, self._settings.attempt.memory_bytes),
             "compression": compression,
         }
         return ShufflePlan(reducers=reducers, sort_values=sort_values, cuts=cuts, **resolved)

@@ -16,15 +16,17 @@ from jobrunner.master.state.commands import AnyCommand, EndClient, EndDelay, Set
 from jobrunner.support.ids import ClientId, SessionId, Token
 from jobrunner.support.settings.structs import SessionSection
 
+HEARTBEATS_PER_S_MAX = 500  # From all workers together.
+
 
 def heartbeat_ms_of(times: SessionSection, workers: int) -> int:
     """Return the worker heartbeat interval, which grows with the number of workers to limit the leader's load."""
-    return max(times.heartbeat_ms, workers * 1000 // times.heartbeats_per_s_max)
+    return max(times.heartbeat_ms, workers * 1000 // HEARTBEATS_PER_S_MAX)
 
 
 def beacon_ms_of(times: SessionSection, workers: int) -> int:
     """Return the interval of the leader's announcements to a worker. They are limited to the rate of heartbeats."""
-    return max(times.beacon_ms, workers * 1000 // times.heartbeats_per_s_max)
+    return max(times.beacon_ms, workers * 1000 // HEARTBEATS_PER_S_MAX)
 
 
 class Leases:

@@ -83,7 +83,7 @@ class KvStore:
             staged[step.key] = None
             return before
         if len(step.value) > limits.value_bytes_max:
-            limit = f"locks.value_bytes_max is {limits.value_bytes_max}"
+            limit = f"the limit is {limits.value_bytes_max}"
             raise Refused(f"value of {step.key}: {len(step.value)} bytes; {limit}")
         revision = self.revision + 1
         item = KeyValue(

@@ -5,6 +5,7 @@ The result of `apply` must not depend on a master's local settings, so the leade
 
 import msgspec
 
+from jobrunner.protocol.locks import DELAY_MS_MAX, TTL_MS_MAX, TTL_MS_MIN
 from jobrunner.support.settings.structs import LocksSection
 
 _DEFAULT = LocksSection()
@@ -13,15 +14,15 @@ _DEFAULT = LocksSection()
 class LockLimits(msgspec.Struct, frozen=True, array_like=True):
     """The limits that decide whether an operation is refused."""
 
-    sessions_max: int = _DEFAULT.sessions_max
+    sessions_max: int = 10_000
     unacknowledged_max: int = 1_024  # Responses per session.
-    locks_max: int = _DEFAULT.locks_max
-    waiters_max: int = _DEFAULT.waiters_max
+    locks_max: int = 100_000  # Held, awaited or in their lock delay.
+    waiters_max: int = 1_000  # For one lock.
     name_bytes_max: int = 1_024  # A lock's name, a key or an owner.
-    ttl_ms_min: int = _DEFAULT.ttl_ms_min
-    ttl_ms_max: int = _DEFAULT.ttl_ms_max
-    delay_ms_max: int = _DEFAULT.delay_ms_max
-    value_bytes_max: int = _DEFAULT.value_bytes_max
+    ttl_ms_min: int = TTL_MS_MIN
+    ttl_ms_max: int = TTL_MS_MAX
+    delay_ms_max: int = DELAY_MS_MAX
+    value_bytes_max: int = 65_536
     kv_bytes_max: int = _DEFAULT.kv_bytes_max
     history_bytes_max: int = _DEFAULT.history_bytes_max
     steps_max: int = 64  # In one transaction.

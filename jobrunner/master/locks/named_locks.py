@@ -112,7 +112,7 @@ class NamedLocks:
         if not operation.wait:
             return LockConflict(lock.owner())
         if len(lock.waiters) >= limits.waiters_max:
-            raise Refused(f"lock {operation.name}: {len(lock.waiters)} clients are waiting: locks.waiters_max")
+            raise Refused(f"lock {operation.name}: {len(lock.waiters)} clients are waiting, which is the limit")
         lock.waiters[client, ticket] = request
         self.of_client.setdefault(client, {})[client, ticket] = operation.name
         return QueuePosition(len(lock.waiters) - 1)
@@ -123,7 +123,7 @@ class NamedLocks:
         if not 0 <= operation.delay_ms <= limits.delay_ms_max:
             raise Refused(f"delay: found {operation.delay_ms} ms, allowed: 0 to {limits.delay_ms_max} ms")
         if operation.name not in self.locks and len(self.locks) >= limits.locks_max:
-            raise Refused(f"there are {len(self.locks)} locks: locks.locks_max")
+            raise Refused(f"there are {len(self.locks)} locks, which is the limit")
 
     def outcome(self, client: ClientId, name: str, ticket: int) -> LockGrant | QueuePosition | None:
         """Return the current state of a request, or None if there is none."""

@@ -162,7 +162,7 @@ class ClientTable:
         if not key or max(len(key.encode()), len(owner.encode())) > limits.name_bytes_max:
             raise Refused(f"a session's key or owner is empty or longer than {limits.name_bytes_max} bytes")
         if len(self.live) >= limits.sessions_max:
-            raise Refused(f"{len(self.live)} sessions are open: locks.sessions_max")
+            raise Refused(f"{len(self.live)} sessions are open, which is the limit")
 
     def open(self, session: ClientSession) -> None:
         self.live[session.id] = session

@@ -117,12 +117,6 @@ class RaftSection(Section):
 class SessionSection(Section):
     ttl_ms: int = Field(default=5_000, ge=200, description="time without a heartbeat after which a worker is lost")
     heartbeat_ms: int = Field(default=1_000, ge=20, description="worker heartbeat interval in a small cluster")
-    heartbeats_per_s_max: int = Field(
-        default=500,
-        ge=1,
-        description="cluster-wide rate of heartbeats, and of beacons to workers; above it, their intervals and ttl_ms "
-        "are scaled up",
-    )
     beacon_ms: int = Field(
         default=200, ge=20, description="interval of the leader's announcements to clients and workers"
     )
@@ -170,14 +164,6 @@ class ShuffleSection(Section):
         "small",
     )
     batch_rows_max: int = Field(default=16_384, ge=16, description="rows in one record batch")
-    record_bytes_max: int = Field(
-        default=268_435_456,
-        ge=65_536,
-        le=1_073_741_824,
-        description="largest encoded pair; a larger one fails the attempt with an error that names its key",
-    )
-    fetch_bytes_max: int = Field(default=50_331_648, ge=65_536, description="bytes of map output in flight per reducer")
-    fetch_retries_max: int = Field(default=4, ge=1, description="fetch attempts before map output is reported as lost")
     fetch_timeout_ms: int = Field(
         default=10_000, ge=100, description="time without data from a block server before a fetch is retried"
     )
@@ -203,7 +189,6 @@ class InputSection(Section):
         "to 4 times for batch functions with a built-in reducer, provided that 4 remain per slot",
     )
     split_files_max: int = Field(default=10_000, ge=1, description="small files combined into one split")
-    locality: bool = Field(default=True, description="prefer to run maps on the hosts that store their input")
     directory_checks: Literal["fail", "warn"] = Field(
         default="fail",
         description="policy for directories that are incomplete, belong to a Delta, Iceberg or Hudi table, or do not "
@@ -371,15 +356,6 @@ class LocksSection(Section):
     delay_ms: int = Field(
         default=1_000, ge=0, description="default lock delay: how long a lock stays unavailable after its holder fails"
     )
-    ttl_ms_min: int = Field(default=500, ge=100, description="minimum TTL that a client may request")
-    ttl_ms_max: int = Field(default=3_600_000, ge=1_000, description="maximum TTL that a client may request")
-    delay_ms_max: int = Field(default=60_000, ge=0, description="maximum lock delay that a client may request")
-    sessions_max: int = Field(default=10_000, ge=1, description="open client sessions")
-    locks_max: int = Field(default=100_000, ge=1, description="locks that are held, awaited or in their lock delay")
-    waiters_max: int = Field(default=1_000, ge=1, description="length of one lock's wait queue")
-    value_bytes_max: int = Field(
-        default=65_536, ge=16, le=262_144, description="size of one value in the key-value store"
-    )
     kv_bytes_max: int = Field(default=67_108_864, ge=4096, description="total size of the key-value store")
     history_bytes_max: int = Field(
         default=8_388_608, ge=4096, description="size of the change history retained for watches"
@@ -393,8 +369,6 @@ class RaySection(Section):
         description="data directory of the daemons on each node, which other users must not be able to change; {node} "
         "is the Ray node id, and {uid} the user's id",
     )
-    master_milli_cpus: int = Field(default=100, ge=0, description="CPU reserved for a master")
-    master_memory_bytes: int = Field(default=0, ge=0, description="memory reserved for a master; 0: none")
     worker_memory_bytes: int = Field(default=0, ge=0, description="memory reserved for a worker; 0: none")
     runtime_env: str = Field(
         default="", description="runtime environment of the actors, as JSON: working_dir, pip, env_vars"
@@ -443,7 +417,6 @@ class WebSection(Section):
         description="certificate file for web.listen, from a CA that browsers trust; required except on loopback",
     )
     tls_key: str = Field(default="", description="private key file for tls_cert")
-    metric_names_max: int = Field(default=200, ge=0, description="job names in metrics; all others count as `other`")
     stalled_ms: int = Field(
         default=600_000, ge=1_000, description="a running job counts as stalled if no task finishes for this long"
     )

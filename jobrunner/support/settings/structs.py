@@ -43,7 +43,6 @@ class RaftSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 class SessionSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     ttl_ms: int = 5_000
     heartbeat_ms: int = 1_000
-    heartbeats_per_s_max: int = 500
     beacon_ms: int = 200
 
 
@@ -62,9 +61,6 @@ class AttemptSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 class ShuffleSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     buffer_bytes_max: int = 67_108_864
     batch_rows_max: int = 16_384
-    record_bytes_max: int = 268_435_456
-    fetch_bytes_max: int = 50_331_648
-    fetch_retries_max: int = 4
     fetch_timeout_ms: int = 10_000
     compression: Literal["auto", "lz4", "zstd", "none"] = "auto"
     coalesce_bytes: int = 262_144
@@ -73,7 +69,6 @@ class ShuffleSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 class InputSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     split_bytes: int = 33_554_432
     split_files_max: int = 10_000
-    locality: bool = True
     directory_checks: Literal["fail", "warn"] = "fail"
     errors: Literal["surrogateescape", "replace", "strict"] = "surrogateescape"
     encoding: str = ""
@@ -127,13 +122,6 @@ class SharingSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 class LocksSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     ttl_ms: int = 10_000
     delay_ms: int = 1_000
-    ttl_ms_min: int = 500
-    ttl_ms_max: int = 3_600_000
-    delay_ms_max: int = 60_000
-    sessions_max: int = 10_000
-    locks_max: int = 100_000
-    waiters_max: int = 1_000
-    value_bytes_max: int = 65_536
     kv_bytes_max: int = 67_108_864
     history_bytes_max: int = 8_388_608
 
@@ -141,8 +129,6 @@ class LocksSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 class RaySection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     namespace: str = "jobrunner"
     directory: str = "/var/tmp/jobrunner-{uid}"
-    master_milli_cpus: int = 100
-    master_memory_bytes: int = 0
     worker_memory_bytes: int = 0
     runtime_env: str = ""
     worker_resources: str = ""
@@ -161,7 +147,6 @@ class WebSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     hosts: str = ""
     tls_cert: str = ""
     tls_key: str = ""
-    metric_names_max: int = 200
     stalled_ms: int = 600_000
 
 

@@ -216,6 +216,9 @@ class OutputPlan(PlanValue, frozen=True):
     new_files: NewFiles | None = None  # Set if the job has an incremental source.
 
 
+FETCH_BYTES_MAX = 48 << 20  # The map output that a reducer holds in memory while it fetches.
+
+
 class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):
     """The job's `shuffle` settings, with buffers that fit an attempt's memory, and the partitioning of one step."""
 
@@ -224,6 +227,9 @@ class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):
     sort_values: bool = False
     cuts: list[bytes] | None = None  # Encoded first keys of reducers 1, 2 ... None: hash partitioning.
     merge_runs_max: int = 64  # Sorted runs merged at once.
+    record_bytes_max: int = 256 << 20  # The largest encoded pair.
+    fetch_bytes_max: int = FETCH_BYTES_MAX
+    fetch_retries_max: int = 4  # Tries before map output is reported as lost.
 
     @property
     def buffer_bytes(self) -> int:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, fields, replace
 from random import Random
 
 from jobrunner.consensus.core.interfaces import ConsensusSettings
+from jobrunner.master.locks.limits import LockLimits
 from jobrunner.support.settings.structs import (
     LimitsSection,
     LocksSection,
@@ -144,9 +145,12 @@ QUEUES = {"etl": QueueSection(share=0.5), "web": QueueSection(share=0.2, share_m
 
 
 class TightLocksSection(LocksSection, frozen=True, kw_only=True):
-    """Also sets a field of LockLimits that users cannot."""
+    """Also sets fields of LockLimits that users cannot."""
 
-    unacknowledged_max: int
+    ttl_ms_min: int = 100
+    sessions_max: int = LockLimits().sessions_max
+    waiters_max: int = LockLimits().waiters_max
+    unacknowledged_max: int = LockLimits().unacknowledged_max
 
 
 def draw_settings(rng: Random) -> Settings:
@@ -157,7 +161,7 @@ def draw_settings(rng: Random) -> Settings:
         worker=WorkerSection(queue_max=rng.choice((0, 1, 4))),
         limits=LimitsSection(jobs_kept_max=rng.choice((1, 3, 1000)), jobs_running_max=rng.choice((2, 1000))),
         locks=TightLocksSection(
-            ttl_ms=rng.choice((400, 700)), ttl_ms_min=100, sessions_max=rng.choice((3, 1000)),
+            ttl_ms=rng.choice((400, 700)), sessions_max=rng.choice((3, 1000)),
             waiters_max=rng.choice((1, 2, 1000)), unacknowledged_max=rng.choice((1, 2, 1024)),
             history_bytes_max=rng.choice((200, 1_000, 1_000_000)), kv_bytes_max=rng.choice((60, 1_000_000)),
         ),

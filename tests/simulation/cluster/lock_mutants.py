@@ -16,8 +16,8 @@ from jobrunner.master.state import snapshot
 from jobrunner.protocol.locks import AnyOutcome, KeepAlive, KeepAliveResponse, KeyPage, ReadKeys
 from jobrunner.support.errors import SessionEnded
 from jobrunner.support.ids import ClientId, Token
-from jobrunner.support.settings.structs import LocksSection, Settings
-from tests.simulation.cluster.faults import ControlFaults, Load
+from jobrunner.support.settings.structs import Settings
+from tests.simulation.cluster.faults import ControlFaults, Load, TightLocksSection
 from tests.simulation.cluster.mutants import Mutant, Patch, Profile
 from tests.simulation.consensus.world import MS
 
@@ -40,13 +40,13 @@ USERS = Profile(
 CROWD = Profile(
     ControlFaults(loss=0.05, user_crashes=3, user_pauses=1),
     Load(jobs=(0, 0), users=(5, 5), locks=("a",), sharing=0, locking=0.9), ("user_crashes",),
-    Settings(locks=LocksSection(ttl_ms=400, ttl_ms_min=100)), members=1,
+    Settings(locks=TightLocksSection(ttl_ms=400)), members=1,
 )  # fmt: skip
 # A deposed leader that has not yet failed its quorum check, and clients that still use it.
 DEPOSED = Profile(
     ControlFaults(delay_us=(50, 2_000), cuts=1, cut_us=(600 * MS, 1_200 * MS), half_open=1, drift=0.045),
     Load(jobs=(0, 0), users=(9, 9), locks=("a", "b", "c"), delays_ms=(0,), sharing=0, holds=30, locking=0.9),
-    ("cuts", "cut_us", "half_open"), Settings(locks=LocksSection(ttl_ms=400, ttl_ms_min=100)), members=3,
+    ("cuts", "cut_us", "half_open"), Settings(locks=TightLocksSection(ttl_ms=400)), members=3,
     play_ms=8_000,
 )  # fmt: skip
 READERS = Profile(
@@ -57,7 +57,7 @@ READERS = Profile(
 SLOW = Profile(
     ControlFaults(late=0.6, late_us=170_000, user_pauses=6, user_crashes=0.5, drift=0.045),
     Load(jobs=(0, 0), users=(5, 5), locks=("a",), delays_ms=(0,), sharing=0, holds=14, locking=0.9),
-    ("late", "user_pauses", "drift"), Settings(locks=LocksSection(ttl_ms=400, ttl_ms_min=100)), members=1,
+    ("late", "user_pauses", "drift"), Settings(locks=TightLocksSection(ttl_ms=400)), members=1,
     play_ms=10_000,
 )  # fmt: skip
 LINE = Profile(

@@ -23,6 +23,7 @@ from jobrunner.support.system.clock import DurationCounts
 # Batch sizes between yields to the event loop.
 _JOBS_BATCH = 25
 _LOCKS_BATCH = 1_000
+_NAMES_MAX = 200
 _OTHER = "other"
 
 
@@ -59,7 +60,7 @@ async def _of_cluster(parts: MasterParts, controller: Controller) -> Iterable[Me
     metrics = [*_workers(parts, controller), *_notifications(state), *_ended(state)]
     metrics += await _jobs(state, totals, parts.master.wall_ms() - settings.stalled_ms)
     metrics += await _locks(state)
-    return chain(metrics, _attempts(totals), _names(totals, settings.metric_names_max))
+    return chain(metrics, _attempts(totals), _names(totals))
 
 
 async def _jobs(state: MasterState, totals: EndedTotals, stalled_before_ms: int) -> list[Metric]:
@@ -154,12 +155,12 @@ def _attempts(totals: EndedTotals) -> Iterator[Metric]:
     yield histogram("attempt_duration_seconds", "Duration of successful attempts.", times, bounds, ("kind",))
 
 
-def _names(totals: EndedTotals, names_max: int) -> Iterator[Metric]:
-    """Yield metrics per job name. Beyond `names_max`, the least recently finished names are merged into "other"."""
+def _names(totals: EndedTotals) -> Iterator[Metric]:
+    """Yield metrics per job name. Beyond `_NAMES_MAX`, the least recently finished names are merged into "other"."""
     names = list(totals.names.items())
     found: dict[tuple[str, ...], NameTotals] = {}
     for position, (name, states) in enumerate(names):
-        if len(names) - position <= names_max:
+        if len(names) - position <= _NAMES_MAX:
             shown = name
         else:
             shown = _OTHER

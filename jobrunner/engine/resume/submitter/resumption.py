@@ -73,7 +73,7 @@ _STAGE_IGNORED = {
     "first_part", "balancing",
 }  # fmt: skip
 _INPUT_IGNORED = {
-    "format", "split_bytes", "split_files_max", "locality", "directory_checks", "bad_records", "bad_records_max",
+    "format", "split_bytes", "split_files_max", "directory_checks", "bad_records", "bad_records_max",
     "on_error", "retries", "max_error_rate",
 }  # fmt: skip
 

@@ -273,7 +273,7 @@ class MapOutputWriter:
         self._held_bytes += size
 
     def _check_largest(self, rows: pa.RecordBatch) -> None:
-        """Raise BadPair if any row is larger than shuffle.record_bytes_max."""
+        """Raise BadPair if any row is larger than the plan's `record_bytes_max`."""
         row, size = largest_row(rows)
         if size > self._plan.record_bytes_max:
             keys = keys_of(rows)
@@ -282,7 +282,7 @@ class MapOutputWriter:
                 row = keys.encoded.index(keys.encoded[row]).as_py()
             (key,) = keys.take(number_column(np.array([row]))).to_list()
             raise BadPair(
-                f"the pair with key {key!r:.200} is {size} bytes, more than shuffle.record_bytes_max = "
+                f"the pair with key {key!r:.200} is {size} bytes, more than the limit of "
                 f"{self._plan.record_bytes_max} bytes"
             )
 

@@ -37,7 +37,7 @@ def tasks_of(
     request = make_request(
         job or Job(map=words, reduce=Sum()), input=directory / "in", output=directory / "out", **options
     )
-    built = prepare(request, resolve_settings({"input.locality": False}), slots=lambda: slots)
+    built = prepare(request, resolve_settings({}), slots=lambda: slots, one_host=True)
     return [stage.tasks for stage in built.submit.stages]
 
 

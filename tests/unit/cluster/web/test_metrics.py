@@ -22,14 +22,14 @@ from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, MasterInfo, WorkerInfo
 from jobrunner.support.errors import NotLeader
 from jobrunner.support.ids import Epoch, JobId, MemberId
-from jobrunner.support.settings.structs import ClusterSection, Settings, WebSection
+from jobrunner.support.settings.structs import ClusterSection, Settings
 from jobrunner.support.system.clock import DurationCounts
 from tests.support.masters.fake_cluster import JOB, FakeCluster
 
 UNITS = ("_seconds", "_bytes", "_info", "_index", "_total", "_count", "_sum", "_bucket")
 
 
-def parts_of(cluster: FakeCluster, *, leads: bool = True, names_max: int = 200) -> Any:
+def parts_of(cluster: FakeCluster, *, leads: bool = True) -> Any:
     """Return a stand-in for the parts of a master that the metrics read."""
 
     def leading() -> Any:
@@ -45,7 +45,7 @@ def parts_of(cluster: FakeCluster, *, leads: bool = True, names_max: int = 200) 
     return SimpleNamespace(
         driver=SimpleNamespace(status=lambda: status, usage=lambda: ConsensusUsage(3, 4096, times)),
         roster=SimpleNamespace(connected=lambda: {1: True, 2: False}),
-        config=SimpleNamespace(settings=Settings(web=WebSection(metric_names_max=names_max))),
+        config=SimpleNamespace(settings=Settings()),
         master=SimpleNamespace(state=cluster.state, leading=leading, wall_ms=lambda: 10_000_000, suspects=set),
     )
 
@@ -115,7 +115,7 @@ def test_series_count_is_bounded() -> None:
         totals.add_end(job, number)
     assert len(totals.names) == NAMES_MAX
     cluster.state.totals = totals
-    found = samples(parts_of(cluster, names_max=200))
+    found = samples(parts_of(cluster))
     assert len(found) < 1_000
     assert found["job_runs_total{name=other,state=committed}"] == NAMES_MAX - 200
     assert f"job_runs_total{{name=n{NAMES_MAX + 499},state=committed}}" in found

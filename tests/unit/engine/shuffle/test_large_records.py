@@ -65,7 +65,7 @@ def give(made: MapOutputWriter, how: str) -> None:
 def test_oversized_pair_error_names_key(tmp_path: Path, how: str) -> None:
     """One oversized pair among a billion is hard to find by hand."""
     made = writer(tmp_path, combine=Count() if how == "keys" else None, sort_values=how == "sorted")
-    with pytest.raises(BadPair, match=r"shuffle\.record_bytes_max = 200000 bytes") as caught:
+    with pytest.raises(BadPair, match=r"the limit of 200000 bytes") as caught:
         give(made, how)
     assert "'heavy" in str(caught.value) and len(str(caught.value)) < 400
 

@@ -132,7 +132,7 @@ def test_session_end_deletes_ephemeral_keys_in_one_revision(bench: LockHarness) 
 def test_exceeding_limit_rejects_whole_transaction(bench: LockHarness) -> None:
     """Masters hold every value in memory."""
     a = bench.client()
-    assert "value_bytes_max" in refused(bench, a, Put("x", b""), Put("k", b"v" * 101))
+    assert "the limit is 100" in refused(bench, a, Put("x", b""), Put("k", b"v" * 101))
     assert "key" in refused(bench, a, Put("", b""))
     assert "key" in refused(bench, a, Get("k" * 21))
     assert "at most 4 steps" in refused(bench, a, *[Get("k")] * 5)

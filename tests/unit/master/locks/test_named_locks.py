@@ -216,15 +216,15 @@ def test_output_lock_excludes_both_jobs_and_clients(bench: LockHarness) -> None:
 def test_exceeding_limit_is_rejected_without_side_effects(bench: LockHarness) -> None:
     """A client in a loop must not fill the masters' memory."""
     clients = [bench.client(name) for name in "abcde"]
-    with pytest.raises(Refused, match="sessions_max"):
+    with pytest.raises(Refused, match="5 sessions are open"):
         bench.client("f")
     for client in clients[:4]:
         bench.lock(client)
     refused = bench.lock(clients[4])[1]
-    assert isinstance(refused, OperationRefusal) and "waiters_max" in refused.reason
+    assert isinstance(refused, OperationRefusal) and "3 clients are waiting" in refused.reason
     for name in ("y", "z", "u"):
         bench.lock(clients[4], name)
-    assert "locks_max" in bench.lock(clients[4], "v")[1].reason
+    assert "there are 4 locks" in bench.lock(clients[4], "v")[1].reason
     for name, delay in (("", 0), ("n" * 1025, 0), ("x", -1), ("x", 10**9)):
         assert isinstance(bench.lock(clients[0], name, delay=delay)[1], OperationRefusal)
     for ttl_ms in (1, 10**9):

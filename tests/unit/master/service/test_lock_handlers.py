@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from jobrunner.master.leader.controller import Controller, LeaderLimits
-from jobrunner.master.locks.limits import LockLimits, limits_of
+from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.locks.named_locks import OWNERS_SHOWN_MAX
 from jobrunner.master.service.lock_handlers import begin
 from jobrunner.master.state.commands import EndAttempts, EndClient, Kill, RunOperation
@@ -38,7 +38,6 @@ from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.protocol.worker import CommitOutcome, CommitTaskResult
 from jobrunner.support.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, Unavailable
 from jobrunner.support.ids import Epoch, Token
-from jobrunner.support.settings.structs import LocksSection
 from tests.support.masters.fake_cluster import JOB
 from tests.support.masters.lock_cluster import LockCluster, MasterStub, run
 
@@ -114,13 +113,11 @@ def test_expiry_from_deposed_leader_is_rejected(cluster: LockCluster) -> None:
 
 def test_leaders_lock_limits_are_replicated(cluster: LockCluster) -> None:
     """Masters with different settings would otherwise reject different requests and diverge."""
-    cluster.leader = Controller(
-        Epoch(cluster.epoch), 0.0, LeaderLimits(5, 4, 3, locks=limits_of(LocksSection(sessions_max=1)))
-    )
+    cluster.leader = Controller(Epoch(cluster.epoch), 0.0, LeaderLimits(5, 4, 3, locks=LockLimits(sessions_max=1)))
     cluster.open("a")
     cluster.ticks(0.1)
     assert cluster.state.service.limits == LockLimits(sessions_max=1)
-    with pytest.raises(Refused, match="sessions_max"):
+    with pytest.raises(Refused, match="sessions are open"):
         cluster.open("b")
     assert not [p for p in cluster.leader.tick(cluster.state, cluster.now)[0] if p.key == "lock limits"]
 

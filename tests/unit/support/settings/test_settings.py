@@ -75,7 +75,7 @@ def test_unknown_key_is_rejected_with_suggestion() -> None:
         ("raft.election_ms=3", "found '3', allowed: an integer, at least 50 (ms)"),
         ("cluster.masters=9", "found '9', allowed: an integer from 1 to 7"),
         ("shuffle.compression=gz", "found 'gz', allowed: one of auto, lz4, zstd, none"),
-        ("input.locality=maybe", "found 'maybe', allowed: true or false"),
+        ("attempt.show_record=maybe", "found 'maybe', allowed: true or false"),
         ("election=3", "allowed: section.key=value"),
         ("raft.election_ms", "allowed: section.key=value"),
     ],
