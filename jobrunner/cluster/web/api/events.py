@@ -129,11 +129,7 @@ def _json(data: object) -> str:
 
 
 def events_of(changes: Changes, job: JobId | None = None) -> Iterator[tuple[str, object]]:
-    """Yield each event's kind and data.
-
-    Clients use the last event's id as the minimum index for responses, so `jobs`, which every page listens to, comes
-    last.
-    """
+    """Yield each event's kind and data."""
     if changes.reset:
         yield "reset", {}
         return
