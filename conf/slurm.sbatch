@@ -112,7 +112,7 @@ up_on_daemons() {
 }
 
 are_workers_live() {
-    [ "$(jobrunner workers list --json --dir "$client" | grep -c '"state": "live"')" = "${#nodes[@]}" ]
+    [ "$(jobrunner cluster status --json --dir "$client" | grep -c '"state": "live"')" = "${#nodes[@]}" ]
 }
 
 up_on_ray() {

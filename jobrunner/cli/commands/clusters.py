@@ -93,6 +93,9 @@ def _check_slots(slots: int | None) -> None:
 def status(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = False) -> None:
     """Show masters, quorums, workers and job counts.
 
+    A suspect worker has missed heartbeats. A draining worker receives no new tasks. An avoided worker temporarily
+    receives none because tasks failed or ran too slowly on it.
+
     \b
     Examples:
       jobrunner cluster status

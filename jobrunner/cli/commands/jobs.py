@@ -183,7 +183,6 @@ def priority(
         print(f"job {current.id} is {current.state.value}: it was too late to change its priority", file=sys.stderr)
 
 
-LOCK_PREFIX = "lock:"
 CLUSTER = "cluster"
 
 
@@ -193,14 +192,14 @@ def history(
     what: Annotated[
         str,
         typer.Argument(
-            metavar="JOB|TASK|ATTEMPT|lock:NAME|cluster",
-            help="For example j-06f0, j-06f0/map/17, j-06f0/map/17/2, lock:NAME or cluster.",
+            metavar="JOB|TASK|ATTEMPT|cluster",
+            help="For example j-06f0, j-06f0/map/17, j-06f0/map/17/2 or cluster.",
             show_default=False,
         ),
     ],
     as_json: JsonOpt = False,
 ) -> None:
-    """Show the event history of a job, task, lock or cluster.
+    """Show the event history of a job, task or cluster.
 
     The cluster's history lists workers and masters joining and leaving.
 
@@ -210,7 +209,6 @@ def history(
     Examples:
       jobrunner history j-06f0
       jobrunner history j-06f0/reduce/3
-      jobrunner history lock:warehouse/orders
       jobrunner history cluster                  worker and leadership changes
     """
     from jobrunner.cli.output import formatting
@@ -220,11 +218,6 @@ def history(
         if what == CLUSTER:
             value = client.cluster_history()
             text = formatting.cluster_history_text(value)
-        elif what.startswith(LOCK_PREFIX):
-            name = what.removeprefix(LOCK_PREFIX)
-            locks = client.locks(name)
-            value = formatting.lock_history_object(name, locks)
-            text = formatting.lock_history_text(name, locks)
         else:
             value, text = _job_history(client, what)
     print(formatting.to_json(value) if as_json else text)

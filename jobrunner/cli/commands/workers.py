@@ -1,4 +1,4 @@
-"""The `workers` subcommands: `list`, `drain`, `resume` and `forget`."""
+"""The `workers` subcommands: `drain`, `resume` and `forget`."""
 
 import time
 from typing import TYPE_CHECKING, Annotated
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from jobrunner.cli.discovery import ClusterOptions, open_client
-from jobrunner.cli.options import JsonOpt, StaleOpt, takes_cluster
+from jobrunner.cli.options import takes_cluster
 from jobrunner.protocol.status import WorkerState
 from jobrunner.support.errors import SpecError, Unavailable
 
@@ -15,33 +15,14 @@ if TYPE_CHECKING:
     from jobrunner.protocol.cluster import DrainStatus
 
 workers = typer.Typer(
-    help="List, drain, resume and forget workers.\n\n\b\nExample:\n  jobrunner workers list",
+    help="Drain, resume and forget workers.\n\n\b\nExample:\n  jobrunner workers drain 3",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
-WorkerArg = Annotated[int, typer.Argument(metavar="N", help="Worker id, from `workers list`.")]
-OptionalWorkerArg = Annotated[int | None, typer.Argument(metavar="N", help="Worker id, from `workers list`.")]
+WorkerArg = Annotated[int, typer.Argument(metavar="N", help="Worker id, from `cluster status`.")]
+OptionalWorkerArg = Annotated[int | None, typer.Argument(metavar="N", help="Worker id, from `cluster status`.")]
 AllOpt = Annotated[bool, typer.Option("--all", help="All workers that are not lost, instead of N.")]
 _POLL_S = 0.2
-
-
-@workers.command("list")
-@takes_cluster
-def list_workers(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = False) -> None:
-    """List workers with their state and load.
-
-    A suspect worker has missed heartbeats. A draining worker receives no new tasks. An avoided worker temporarily
-    receives none because tasks failed or ran too slowly on it.
-
-    \b
-    Example:
-      jobrunner workers list
-    """
-    from jobrunner.cli.output.formatting import to_json, workers_text
-
-    with open_client(where) as client:
-        info = client.cluster(stale=stale)
-    print(to_json({"workers": info.workers}) if as_json else workers_text(info))
 
 
 @workers.command("drain")
@@ -54,7 +35,7 @@ def drain(
         float | None,
         typer.Option("--wait", metavar="S", help="Wait up to S seconds for the drain; exit 3 on timeout."),
     ] = None,
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason, shown by `workers list`.")] = "",
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason, shown by `cluster status`.")] = "",
 ) -> None:
     """Stop assigning new tasks to a worker.
 

@@ -369,8 +369,7 @@ def jobs_text(jobs: Sequence[JobStatus], *, long: bool = False, now_ms: int | No
     return "\n".join(parts)
 
 
-def workers_text(info: ClusterInfo) -> str:
-    """Return the table of `jobrunner workers list`."""
+def _workers_text(info: ClusterInfo) -> str:
     workers = [("WORKER", "STATE", "ADDRESS", "PID", "HOST", "RUNNING")]
     for worker in info.workers:
         running = f"{worker.running}/{worker.slots}"
@@ -394,7 +393,7 @@ def cluster_text(info: ClusterInfo, ray: "RayStatus | None" = None) -> str:
         masters_text(info),
         consensus_text(info.consensus),
         *_election_warning(info),
-        workers_text(info),
+        _workers_text(info),
         f"jobs: {jobs}",
     ]
     if ray is not None:
@@ -591,42 +590,6 @@ def cluster_history_text(found: ClusterHistory) -> str:
             line += f": {event.cause}"
         lines.append(line)
     return "\n".join(lines) or "no events yet"
-
-
-def lock_history_object(name: str, found: LockList) -> dict[str, object]:
-    return {"of": f"lock:{name}", **public_fields(_filter_lock(name, found))}
-
-
-def lock_history_text(name: str, found: LockList) -> str:
-    """Describe a lock's holders, waiters, lock delays and forced releases."""
-    own = _filter_lock(name, found)
-    lines = [f"lock {name}"]
-    for forced in own.forced:
-        lines.append(f"{forced.at}  force-released from {forced.owner} (token {forced.token}): {forced.reason}")
-    mode = "free"
-    for info in own.locks:
-        lines += _state_lines(info)
-        mode = info.mode
-    lines.append(f"now: {mode}")
-    return "\n".join(lines)
-
-
-def _filter_lock(name: str, found: LockList) -> LockList:
-    locks = [info for info in found.locks if info.name == name]
-    forced = [one for one in found.forced if one.name == name]
-    return LockList(locks, forced)
-
-
-def _state_lines(info: LockInfo) -> Iterator[str]:
-    if info.job:
-        yield f"held by job {info.job}: its output is written there"
-    for holder in info.holders:
-        mode = "shared" if holder.shared else "exclusive"
-        yield f"{holder.since}  held ({mode}, token {holder.token}) by {holder.owner}, for {holder.age_s:.1f} s"
-    for failed in info.delayed_by:
-        yield f"{failed.since}  in lock delay: its holder {failed.owner} failed"
-    for position, waiter in enumerate(info.waiters, 1):
-        yield f"{waiter.since}  {waiter.owner} is waiting, position {position} of {info.waiting}"
 
 
 def _is_chain(stages: Sequence[StageStatus]) -> bool:

@@ -96,8 +96,8 @@ def test_commands_find_attempts_and_locks(cluster: WebCluster) -> None:
     for path, query in (("", ""), ("/map/0", ""), ("/map/0/0", "&attempt=map/0/0")):
         assert f"/?job={job}{query}#t=" in output_of("ui", job + path, "--no-browser")
         assert json.loads(output_of("history", job + path, "--json"))["of"] == job + path
-    (lock,) = json.loads(output_of("history", "lock:warehouse/<orders>", "--json"))["locks"]
-    assert lock["mode"] == "exclusive"
+    modes = {lock["name"]: lock["mode"] for lock in json.loads(output_of("locks", "--json"))["locks"]}
+    assert modes["warehouse/<orders>"] == "exclusive"
 
 
 def test_local_ui_reads_logs_as_a_client(cluster: WebCluster) -> None:

@@ -2,18 +2,16 @@
 
 import pytest
 
-from jobrunner.cli.output.formatting import history_text, lock_history_text, of_attempt
+from jobrunner.cli.output.formatting import history_text, of_attempt
 from jobrunner.master.state.commands import EndSession, Kill
 from jobrunner.master.state.jobs import JobEventLog
 from jobrunner.master.views.jobs import cluster_events, job_history
 from jobrunner.protocol.client import GetClusterEvents, GetHistory, HistoryEvent
-from jobrunner.protocol.locks import ForcedRelease, LockInfo, LockList, LockOwner
 from jobrunner.protocol.status import JobHistory
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import AttemptFailure
 from jobrunner.support.errors import Refused
-from jobrunner.support.ids import AttemptId, ClientId, TaskId, Token
-from jobrunner.support.system.clock import rfc3339
+from jobrunner.support.ids import AttemptId, TaskId
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job
 
 
@@ -98,17 +96,6 @@ def test_attempt_history_shows_its_own_outcome(cluster: FakeCluster) -> None:
     assert (
         "this attempt is unknown" in of_attempt(job_history(cluster.state, GetHistory(JOB, unknown.task)), unknown).now
     )
-
-
-def test_lock_history_includes_reason_for_forced_release() -> None:
-    """The former holder must be able to see that an operator released the lock, and why."""
-    holder = LockOwner("me@here", ClientId(4), Token(9), False, rfc3339(1000), 3.0)
-    forced = ForcedRelease("a/b", "old@there", Token(7), "host is gone", rfc3339(500))
-    found = LockList([LockInfo("a/b", "exclusive", None, [holder], 0, [], [])], [forced])
-    text = lock_history_text("a/b", found)
-    assert "force-released from old@there (token 7): host is gone" in text
-    assert "held (exclusive, token 9) by me@here, for 3.0 s" in text and "now: exclusive" in text
-    assert lock_history_text("a", found) == "lock a\nnow: free"
 
 
 def test_task_history_says_why_an_open_task_does_not_run(cluster: FakeCluster) -> None:
