@@ -16,6 +16,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.functions.context import NAME_CHARS_MAX, SplitInfo, Task, task
 from jobrunner.protocol.values import TaskKind
 from jobrunner.support.errors import Fatal
+from jobrunner.support.spec.plan_values import InputFile
 
 _TAIL_CHARS = 1_500  # Fits in a failure message.
 _LINE_BYTES_MAX = 1 << 16  # A longer line on stderr is logged in parts.
@@ -66,7 +67,8 @@ class Workspace(contextlib.ExitStack):
         """The path or URL of a map task's file, as it was listed: a symbolic link is not resolved."""
         plan = self.task.plan
         file = plan.split(plan.split_of(self.task.attempt_id)).files[0]
-        url: str = file.link or file.url
+        is_link = isinstance(file, InputFile) and file.link
+        url: str = file.link if is_link else file.url
         return url
 
     def make_executable(self, path: str) -> None:

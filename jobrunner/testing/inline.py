@@ -1,57 +1,47 @@
-"""In-process job execution, for fast unit tests of job functions.
+"""`run_inline`, for unit tests of job functions. It wraps the runner of `inline=True`.
 
-    Job ──► client-side validation and planning ──► JobPlan ──► map and reduce attempts, run sequentially
-
-Only the I/O differs from a real run: splits are lists of records, and output parts are lists of pairs.
+Lists of records replace the job's inputs. The parts are staged in a temporary directory, and never published.
 """
 
 import dataclasses
 import logging
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from jobrunner.client.job import Job
-from jobrunner.client.launch.inline import LocalJob
-from jobrunner.client.submission.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
+from jobrunner.client.launch.inline import LocalJob, plan_in_process
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.preparation import make_request
-from jobrunner.commit.committer import AttemptFiles
-from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
-from jobrunner.data.columns.object_reuse import copy_if_mutable
+from jobrunner.cluster.run_directory import held_directory
+from jobrunner.commit.registry import committer_for
 from jobrunner.data.columns.rows import field_names
-from jobrunner.data.formats.bad_records import BadRecords
-from jobrunner.data.formats.inputs import RecordReader
-from jobrunner.data.formats.outputs import as_pair
-from jobrunner.data.formats.values.batches import batches_of
-from jobrunner.data.formats.values.row_buffer import RowBuffer
-from jobrunner.data.formats.values.spool import WriterContext
-from jobrunner.data.storage.blobs import BlobSpools
-from jobrunner.engine.functions.context import SplitInfo, Task, is_built_in
+from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
+from jobrunner.data.storage.urls import canonical_url
+from jobrunner.engine.functions.context import is_built_in
 from jobrunner.engine.functions.keys import UnsupportedKey, encode_key
-from jobrunner.engine.functions.random_numbers import advance_generators, draw_seeds
-from jobrunner.engine.graph.stages import JobGraph
-from jobrunner.engine.planner.build import ShippedCode, ShuffleParameters, build_plan, input_plans
+from jobrunner.engine.functions.random_numbers import advance_generators, generators_borrowed
+from jobrunner.engine.functions.slot_state import random_state_kept
+from jobrunner.engine.graph.stages import JobGraph, Source
 from jobrunner.engine.planner.plan import JobPlan
-from jobrunner.engine.planner.splits import InputDivision, Split
-from jobrunner.engine.runtime.inputs import MapInput, TaskStorage
-from jobrunner.engine.shipping.packing.pickling import pack_snapshot, snapshot_of
-from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
-from jobrunner.protocol.worker import Start
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.engine.runtime.outputs import OutputObserver
+from jobrunner.engine.runtime.user_code import UserCodeError
+from jobrunner.engine.shipping.packing.pickling import snapshot_of
+from jobrunner.protocol.values import MAIN_OUTPUT
+from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import SpecError
-from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.ids import AttemptId
 from jobrunner.support.settings.structs import OutputSection, Settings
 from jobrunner.support.spec.params import unread_warnings
-from jobrunner.support.spec.plan_values import FileRange, InputFile, OutputTarget
+from jobrunner.support.spec.plan_values import OutputTarget
 
 logger = logging.getLogger(__name__)
 
-Pairs = list[tuple[Any, Any]]
 
 _URL = "<records>"
-_JOB = job_id_from_number(0)
 _SETTINGS = Settings(output=OutputSection(regroup_bytes=0))
 
 
@@ -88,18 +78,16 @@ def run_inline(
     """
     if job.graph.logical_plan is not None:
         job = dataclasses.replace(job, _given_graph=job.graph.compiled(reducers=reducers))
-    graph = job.graph
-    splits = _cut_splits(graph, records, max(1, mappers))
-    snapshot = snapshot_of(graph)
-    spools = BlobSpools(_SETTINGS.limits.job_data_bytes_max)
-    packed = pack_snapshot(graph, snapshot, spools, bytes_max=_SETTINGS.limits.job_bytes_max)
-    lists = _ListStorage([split for _, split in splits])
-    local = LocalJob(graph, snapshot, packed)
-    with local.entered():
-        with local.isolated():
-            plan = _plan(job, [source for source, _ in splits], lists, params, 2 if reducers is None else reducers)
-        local.run(plan, lists)
-    advance_generators(snapshot.values())
+    graph = _with_records(job.graph, records, max(1, mappers))
+    reduce_tasks = 2 if reducers is None else reducers
+    request = make_request(
+        job,
+        input=_URL if graph.has_uniform_inputs else (),
+        output=_URL,
+        reducers=reduce_tasks if graph.has_reduce else None,
+        params=params,
+    )
+    local, written = _run(msgspec.structs.replace(request, graph=graph, is_printed=job.output_format == "text"))
     totals = local.tally.counters
     notes = local.tally.notes
     for warning in unread_warnings(notes.params_read, notes.params_unset):
@@ -107,167 +95,84 @@ def run_inline(
     if counters is not None:
         counters.update({name: counters.get(name, 0) + n for name, n in totals.items() if not is_built_in(name)})
     if outputs is not None:
-        outputs.update({name: lists.rows_of(name) for name in job.outputs})
-    if rows := lists.rows_of(MAIN_OUTPUT):
-        return rows
-    pairs = [pair for _, part in sorted(lists.parts.items()) for pair in part]
-    if reducers is None and graph.stages[-1].is_reduce:
+        outputs.update({name: written.records(name) for name in job.outputs})
+    results = written.records(MAIN_OUTPUT)
+    if reducers is None and graph.stages[-1].is_reduce and not _are_rows(results):
         with suppress(UnsupportedKey):  # Output keys may have any type.
-            return sorted(pairs, key=lambda pair: encode_key(pair[0]))
-    return pairs
+            return sorted(results, key=lambda pair: encode_key(pair[0]))
+    return results
 
 
-def _cut_splits(job: JobGraph, records: Iterable[Any], mappers: int) -> list[tuple[int, list[Any]]]:
-    """Return (input index, records) for each split. Raises SpecError."""
+def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
+    snapshot = snapshot_of(request.graph)
+    with held_directory() as home:
+        # Planning advances the generators, but workers would get the states that they had before.
+        with random_state_kept(), generators_borrowed(snapshot.generators.values()):
+            built = plan_in_process(request, _SETTINGS, slots=1, target=OutputTarget(canonical_url(f"{home}/output")))
+        committer = committer_for(built.plan)
+        committer.write_sentinel()
+        committer.set_up()
+        local = LocalJob(built)
+        written = _WrittenRecords(built.plan)
+        try:
+            with local.entered(), written.observing(request.job):
+                local.run(built.plan)
+        except UserCodeError as located:
+            raise located.error from located.error.__cause__
+    advance_generators(snapshot.values())
+    return local, written
+
+
+def _with_records(job: JobGraph, records: Iterable[Any], mappers: int) -> JobGraph:
+    """Return the graph that reads `records` instead of its inputs. Raises SpecError."""
     if job.has_uniform_inputs:
-        inputs = [list(records)]
-    else:
-        inputs = [list(some) for some in records]
-    if not job.has_uniform_inputs and len(inputs) != len(job.sources):
+        job = job.with_source(job.sources[0])
+        records = [records]
+    inputs = [list(some) for some in records]
+    if len(inputs) != len(job.sources):
         raise SpecError(f"records: found {len(inputs)} lists, allowed: {len(job.sources)}, one for each of Job.inputs")
-    splits = []
-    for source, some in enumerate(inputs):
-        size = -(-len(some) // mappers) or 1
-        splits += [(source, some[start : start + size]) for start in range(0, size * mappers, size)]
-    return splits
+    return job.with_sources(lambda source: Source(_URL, _RecordList(source.format, inputs.pop(0), mappers), source.map))
 
 
-def _plan(
-    job: Job, sources: list[int], lists: "_ListStorage", params: Mapping[str, object] | None, reducers: int
-) -> JobPlan:
-    """Plan the job as a client does, with one file for each split. Raises SpecError."""
-    graph = job.graph
-    request = make_request(
-        job,
-        input=_URL if graph.has_uniform_inputs else (),
-        output=_URL,
-        reducers=reducers if graph.has_reduce else None,
-        params=params,
-    )
-    request = msgspec.structs.replace(request, job=_JOB, is_printed=job.output_format == "text")
-    cuts = None
-    if graph.samples_input:
-        reading = input_plans(graph, _SETTINGS.input)[0]
-        first = graph.stages[0].functions
-        cuts = cuts_of_sample(first, reading, lists.open_sample, reducers=reducers, job=_JOB, params=request.params)
-    files = tuple(InputFile(_URL, bytes=1, mtime_ns=0, source=source) for source in sources)
-    splits = [list[Split]() for _ in request.input]
-    for number, source in enumerate(sources):
-        splits[source].append([FileRange(number, 0, 1)])
-    division = InputDivision(files=files, splits=splits, section=_SETTINGS.input)
-    code = ShippedCode(bundle=b"", seeds=draw_seeds())
-    return build_plan(request, _SETTINGS, OutputTarget(_URL), division, code, ShuffleParameters(reducers, cuts))
+class _RecordList(InputFormat):
+    """An input that stands in for `format`. Unlike `Items`, it has exactly `mappers` splits, and pickles no record."""
+
+    def __init__(self, format: InputFormat, records: Sequence[Any] = (), mappers: int = 0) -> None:
+        self._format = format
+        self._records = records
+        self._mappers = mappers
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _RecordList, (self._format,)  # A real run would have to ship the format.
+
+    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
+        return [InputSplit(_URL, b"%d" % number) for number in range(self._mappers)]
+
+    def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[Any]:
+        size = divide_up(len(self._records), self._mappers)
+        start = int(split.data) * size
+        return self._records[start : start + size]
 
 
-class _ListStorage(TaskStorage):
-    """In-memory task storage that reads splits from lists, collects output pairs in `parts` and discards the bytes."""
+class _WrittenRecords(OutputObserver):
+    """The pairs or rows of each output. A task that runs again replaces its earlier ones."""
 
-    def __init__(self, splits: list[list[Any]]) -> None:
-        self.parts: dict[int, Pairs] = {}
-        self._rows: dict[str, dict[int, list[dict[str, Any]]]] = {}  # By output and partition.
-        self._splits = splits
+    def __init__(self, plan: JobPlan) -> None:
+        self._plan = plan
+        self._parts: dict[str, dict[int, list[Any]]] = {}  # By output and partition.
 
-    def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
-        split = plan.split_of(task.attempt_id)
-        return _ListInput(self._splits[split], task, bad)
+    def copies_for(self, output: str, attempt: AttemptId) -> list[Any]:
+        copies: list[Any] = []
+        self._parts.setdefault(output, {})[self._plan.output_partition(attempt)] = copies
+        return copies
 
-    def open_sample(self, task: Task, bad: BadRecords) -> MapInput:
-        """Return the sample that a client would take of small files: the first records of each."""
-        records = [record for split in self._splits for record in split[:SAMPLE_ROWS_MAX]]
-        return _ListInput(records, task, bad)
-
-    def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
-        return _DroppedFiles()
-
-    @contextmanager
-    def write_part(self, plan: JobPlan, start: Start, file: OutputWriter, workspace: WriterContext) -> Iterator[Any]:
-        with super().write_part(plan, start, file, workspace) as writer:
-            keeping = _KeepingWriter(writer)
-            yield keeping
-        if plan.stage(start.attempt.stage).output == MAIN_OUTPUT:
-            self.parts[plan.output_partition(start.attempt)] = keeping.pairs
-
-    def buffer_rows(self, plan: JobPlan, start: Start, output: str, buffer: RowBuffer) -> RowBuffer:
-        buffer.copies = self._rows.setdefault(output, {})[plan.output_partition(start.attempt)] = []
-        return buffer
-
-    def rows_of(self, output: str) -> list[dict[str, Any]]:
-        rows = [row for _, part in sorted(self._rows.get(output, {}).items()) for row in part]
-        blank = dict.fromkeys(field_names(rows) if rows else ())
-        return [blank | row for row in rows]
+    def records(self, output: str) -> list[Any]:
+        records = [record for _, part in sorted(self._parts.get(output, {}).items()) for record in part]
+        if not _are_rows(records):
+            return records
+        blank = dict.fromkeys(field_names(records))
+        return [blank | row for row in records]
 
 
-class _ListInput(MapInput):
-    """A list of records as the input of a map attempt."""
-
-    bytes = 0
-
-    def __init__(self, records: list[Any], task: Task, bad: BadRecords) -> None:
-        self.bad = bad
-        self._records = list(map(copy_if_mutable, records))  # Functions may mutate records that are read twice.
-        task.split = SplitInfo(_URL, 0, 0)
-
-    def records(self) -> Iterator[Any]:
-        if self._records:
-            yield _ListSource([self._records])
-
-    def batches(self) -> Iterator[Any]:
-        if self._records:
-            yield _ListSource(batches_of(self._records))
-
-
-class _ListSource(RecordReader):
-    """An in-memory source of record lists or batches."""
-
-    def __init__(self, parts: Iterable[Any]) -> None:
-        self._parts = parts
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self._parts)
-
-    batches = __iter__
-
-
-class _KeepingWriter:
-    """A writer that records a copy of each pair and forwards it to the real format writer for validation."""
-
-    accepts_cells = False
-
-    def __init__(self, writer: Any) -> None:
-        self.pairs: Pairs = []
-        self._writer = writer
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._writer, name)
-
-    def write_pairs(self, pairs: Iterable[Any]) -> None:
-        self._writer.write_pairs(map(self._keep, pairs))
-
-    def write_columns(self, keys: Any, values: Any) -> bool:
-        """Decline columnar output, so that the caller falls back to pairs."""
-        return False
-
-    def _keep(self, pair: Any) -> Any:
-        key, value = as_pair(pair)
-        self.pairs.append((copy_if_mutable(key), copy_if_mutable(value)))
-        return pair
-
-
-class _DroppedFiles(AttemptWriters):
-    """Attempt output files whose metadata is tracked but whose contents are discarded."""
-
-    def create(self, file_name: str, output: str = "main") -> OutputWriter:
-        writer = OutputWriter(_NullSink(), file_name)
-        self._writers[file_name] = (output, writer)
-        return writer
-
-    def seal(self) -> list[OutputFile]:
-        return self._finish_files()
-
-    def _delete_files(self) -> None: ...
-
-
-class _NullSink:
-    def write(self, data: memoryview) -> None: ...
-    def sync(self) -> None: ...
-    def close(self) -> None: ...
+def _are_rows(records: list[Any]) -> bool:
+    return bool(records) and isinstance(records[0], dict)

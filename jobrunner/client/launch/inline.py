@@ -3,7 +3,7 @@
     Job ──► the plan of a real run ──► attempts, stage by stage ──► the output committer
 
 There are no masters and no retries. The input, the shuffle and the commit are those of a real run.
-`testing.run_inline` uses the same functions with lists in place of files.
+`testing.run_inline` wraps this runner, and publishes nothing.
 """
 
 import bdb
@@ -11,7 +11,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 
 import msgspec
 
@@ -31,7 +31,6 @@ from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.engine.runtime.inputs import FILES, TaskStorage
 from jobrunner.engine.runtime.job_code import JobCode
 from jobrunner.engine.runtime.replay import LocalAttempts
 from jobrunner.engine.runtime.user_code import describe_failure, original_error
@@ -49,6 +48,7 @@ from jobrunner.protocol.worker import CommitOutcome, MapResult, OutputResult, Wi
 from jobrunner.support.errors import CommitRefused, Fatal, SpecError, StorageFailed
 from jobrunner.support.ids import AttemptId, StageName
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.plan_values import OutputTarget
 from jobrunner.support.system.clock import rfc3339
 
 logger = logging.getLogger(__name__)
@@ -62,11 +62,11 @@ class LocalJob:
     After `run`, `tally` has the job's counters and notes, and `sealed` the winner of each partition of the output.
     """
 
-    def __init__(self, job: JobGraph, snapshot: JobSnapshot, code: bytes) -> None:
-        self._job = job
-        self._snapshot = snapshot
-        self._code = code
-        self._isolation = Isolation(snapshot)
+    def __init__(self, built: BuiltJob) -> None:
+        self._job = built.graph
+        self._snapshot = snapshot_of(built.graph)
+        self._code = built.blobs[built.plan.code]
+        self._isolation = Isolation(self._snapshot)
         self.tally = JobTally()
         self.sealed: dict[AttemptId, OutputResult] = {}
         self.done: Counter[str] = Counter()  # Finished tasks, by stage.
@@ -85,19 +85,13 @@ class LocalJob:
         ):
             yield
 
-    def isolated(self) -> AbstractContextManager[None]:
-        """Return a context for what a cluster would run in a process of its own."""
-        if self._job.keeps_processes:
-            return self._isolation.process()
-        return self._isolation.task()
-
-    def run(self, plan: JobPlan, storage: TaskStorage = FILES) -> None:
+    def run(self, plan: JobPlan) -> None:
         """Run all tasks, and propagate their errors.
 
         Raises Fatal where the masters would fail the job, and SpecError if a task leaves state behind.
         """
         with held_directory() as home:
-            attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), home, storage=storage)
+            attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), home)
             if plan.is_small_query:  # Isolation would also undo what the user's other threads do meanwhile.
                 register_classes(())  # Those of an earlier job would change how rows are pickled.
                 with new_slot():
@@ -177,16 +171,22 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
             raise SpecError(f"inline: given together with {name}, allowed: one of them")
     if settings.output.external_lock:
         raise SpecError("inline: found output.external_lock, which only masters can hold, allowed: one of them")
+    return run_planned(plan_in_process(request, settings, slots=slots), settings)
+
+
+def plan_in_process(
+    request: JobRequest, settings: Settings, *, slots: int, target: OutputTarget | None = None
+) -> BuiltJob:
+    """Plan the same tasks as a real run, which keep no finished work. `target` is as in `prepare`."""
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
     with unless_repeated(request, settings), _sample_isolated(request.graph):
-        built = prepare(request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
-    return run_planned(built, settings)
+        return prepare(request, settings, slots=lambda: slots, one_host=True, target=target)
 
 
 @exclusive()
 def run_planned(built: BuiltJob, settings: Settings) -> JobStatus:
     """Run a job that keeps no finished work, and return its final status. Raises the errors of a commit."""
-    local = LocalJob(built.graph, snapshot_of(built.graph), built.blobs[built.plan.code])
+    local = LocalJob(built)
     traffic_before = traffic.counts()
     committer = committer_for(built.plan)
     # On a cluster, the masters repeat a step that raises OSError.

@@ -7,8 +7,7 @@ The sample grows with the number of reducers.
 
 import math
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any
 
@@ -65,27 +64,14 @@ def sample_cuts(
     sizes = [abs(file_bytes(file)) for file in files]  # UNSIZED is -1.
     ranges = plan_samples(sizes, whole_files=whole_files, reducers=reducers)
     rows_max = max(SAMPLE_ROWS_MAX, _PART_KEYS * reducers // max(1, len(ranges)))
-    open_sample = partial(_SampledInput, plan, files, ranges, rows_max)
-    return cuts_of_sample(functions, plan, open_sample, reducers=reducers, job=job, params=params)
-
-
-def cuts_of_sample(
-    functions: StageFunctions,
-    plan: InputPlan,
-    open_sample: Callable[[Task, BadRecords], MapInput],
-    *,
-    reducers: int,
-    job: JobId,
-    params: Params,
-) -> list[bytes]:
-    """Map a sample in one task, and return the cut points of its keys. Raises SpecError."""
     try:
         with tempfile.TemporaryDirectory(prefix="jobrunner-sample-") as scratch:
             task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
             task.write_named = lambda name, row: None  # The tasks write these rows.
             with running(task), new_slot():
                 bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
-                mapped = MapRunner(open_sample(task, bad), prepare_map(functions), task, name="sample")
+                sample = _SampledInput(plan, files, ranges, rows_max, task, bad)
+                mapped = MapRunner(sample, prepare_map(functions), task, name="sample")
                 keys = _thinned(_mapped_keys(mapped), reducers)
     except Exception as caught:
         error = original_error(caught)

@@ -124,11 +124,13 @@ def prepare(
     slots: Callable[[], int],
     one_host: bool = False,
     kept: "Callable[[str, str], KeptWork] | None" = None,
+    target: "OutputTarget | None" = None,
 ) -> "BuiltJob":
     """Check a run's output, list its input, pack its code and plan it.
 
     `slots` returns the cluster's slot count and is called only if the plan depends on it. `one_host` means that all
     workers run on this machine. `kept` returns the cluster's finished work for a user and an output, to resume from.
+    A `target` replaces the output, which is then not accessed.
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
@@ -140,7 +142,7 @@ def prepare(
 
     request = _with_final_stages(request, settings)
     graph = request.graph
-    target = _check_output(request, settings)
+    target = target or _check_output(request, settings)
     resumption = _resumption(request, target.url, settings, kept)
     planned_slots = resumption.planned_slots(slots)
     if request.limit:

@@ -390,6 +390,7 @@ class PartWriter:
     def __init__(self, writer: Any) -> None:
         self.records = 0
         self.stats = FileStats()
+        self.copies: list[Any] | None = None  # If set, it receives every pair too, so columns are declined.
         self.accepts_cells = isinstance(writer, RecordWriter) and writer.accepts_cells
         self._writer = writer
 
@@ -402,13 +403,15 @@ class PartWriter:
 
     def write_pairs(self, pairs: Iterable[Any]) -> None:
         """Write (key, value) pairs (tuples or lists). Raises BadOutput, OSError."""
+        if self.copies is not None:
+            pairs = _copied_to(self.copies, pairs)
         self.records += self._writer.write_pairs(pairs)
 
     def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
-        return self._count(self._writer.write_columns(keys, values), len(keys))
+        return self.copies is None and self._count(self._writer.write_columns(keys, values), len(keys))
 
     def write_cells(self, keys: Any, values: Any) -> bool:
-        return self._count(self._writer.write_cells(keys, values), len(keys))
+        return self.copies is None and self._count(self._writer.write_cells(keys, values), len(keys))
 
     def close(self) -> None:
         stats = self._writer.close()
@@ -423,6 +426,12 @@ class PartWriter:
         if is_written:
             self.records += pairs
         return is_written
+
+
+def _copied_to(copies: list[Any], pairs: Iterable[Any]) -> Iterator[Any]:
+    for pair in pairs:
+        copies.append(tuple(map(object_reuse.copy_if_mutable, as_pair(pair))))
+        yield pair
 
 
 def writing(

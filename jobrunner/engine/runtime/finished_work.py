@@ -15,13 +15,11 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
-from types import TracebackType
 
 import msgspec
 from msgspec.structs import replace
 
 import jobrunner
-from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter, finishing_in_background
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.data.formats.binary.whole_files import Files
@@ -34,12 +32,12 @@ from jobrunner.engine.resume.records import Environment, FinishedTask, digest, e
 from jobrunner.engine.resume.stores import WORKER, WorkStore, checkpoint_store, file_chunks, open_store
 from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime import ipc
-from jobrunner.engine.runtime.inputs import TaskStorage
+from jobrunner.engine.runtime.outputs import OutputObserver, open_files
 from jobrunner.engine.shipping.distributions import installed_distributions
 from jobrunner.engine.shuffle.files.blocks import ROWS_VERSION, adopt_block, block_file
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput
 from jobrunner.protocol.values import OutputFile
-from jobrunner.protocol.worker import EarlierAttempt, LossKind, MapOutputs, MapResult, OutputResult, Start
+from jobrunner.protocol.worker import EarlierAttempt, LossKind, MapOutputs, MapResult, OutputResult
 from jobrunner.support.errors import CorruptData, StorageFailed
 from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.spec import params
@@ -62,7 +60,7 @@ class _ReuseError(Exception):
 
 
 def run_or_reuse(
-    run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None], compute: Callable[[TaskStorage], Done]
+    run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None], compute: Callable[[], Done]
 ) -> Done:
     """Return a copy of the task's finished work, or else the result of `compute`, and keep it.
 
@@ -92,8 +90,8 @@ def _free_disk(root: str, error: BaseException) -> None:
                 retention.prune(root, ResumeSection(bytes_max=1))
 
 
-class _RecordedAttempt(TaskStorage):
-    """One attempt. As its storage, it notes where the attempt's output files are."""
+class _RecordedAttempt(OutputObserver):
+    """One attempt. It notes where the attempt's output files are."""
 
     def __init__(self, run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None]) -> None:
         resume = plan.resume
@@ -116,7 +114,7 @@ class _RecordedAttempt(TaskStorage):
         if run.start.schema:
             self._schemas[stage.output] = run.start.schema
 
-    def finish(self, compute: Callable[[TaskStorage], Done]) -> Done:
+    def finish(self, compute: Callable[[], Done]) -> Done:
         if self._start.earlier is not None:
             return self._take_over(self._start.earlier)
         stage = self._start.attempt.stage
@@ -127,15 +125,19 @@ class _RecordedAttempt(TaskStorage):
                 done = self._copy(store, record)
             except _ReuseError as reason:
                 rerun_reason = str(reason)[:TEXT_CHARS_MAX]
+                self.close()  # A copy that turned out to be damaged has created files.
             else:
                 self._keep(replace(record, report=done), store)
                 return done
         named = {path for one in self._resume.fingerprints if one.stage == stage for path in one.files}
         opens_input = any(isinstance(source.format, Files) for source in self._plan.sources)
-        with opened_files.observer.observing(
-            self._run.directory, named=named, input=self._input_files, opens_input=opens_input
+        with (
+            opened_files.observer.observing(
+                self._run.directory, named=named, input=self._input_files, opens_input=opens_input
+            ),
+            self.observing(self._plan.job),
         ):
-            done = compute(self)
+            done = compute()
         observed = opened_files.observer.reads
         record = FinishedTask(
             run="",
@@ -156,6 +158,8 @@ class _RecordedAttempt(TaskStorage):
         for copy in self._files.values():
             if isinstance(copy, _LocalCopy):
                 copy.delete()
+        self._writers = []
+        self._files = {}
 
     # --- finding a record ---
 
@@ -282,10 +286,11 @@ class _RecordedAttempt(TaskStorage):
         for output_name, schema in self._schemas.items():
             if _is_narrow(schema, [file for file in files if file.output == output_name]):
                 raise _ReuseError("other parts have wider column types")
-        with self.open_attempt(self._plan, self._start) as output:
+        with open_files(self._plan, self._start) as output:
             with finishing_in_background() as finish:
                 for file, kept in zip(files, record.parts, strict=True):
                     writer = output.create(self._renumbered(file), file.output)
+                    self.on_file(file.output, writer)
                     for chunk in self._chunks(store, kept):
                         writer.write(chunk)
                     writer.records = file.records
@@ -309,13 +314,7 @@ class _RecordedAttempt(TaskStorage):
 
     # --- keeping ---
 
-    def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
-        self.close()  # A copy that turned out to be damaged has created the same files.
-        self._writers = []
-        self._files = {}
-        return _WatchedFiles(super().open_attempt(plan, start), self._watch)
-
-    def _watch(self, output: str, writer: OutputWriter) -> None:
+    def on_file(self, output: str, writer: OutputWriter) -> None:
         """Note the path of an output file, or copy it to the scratch directory if it is not local."""
         self._writers.append((output, writer))
         if writer.path:
@@ -445,30 +444,6 @@ class _RecordedAttempt(TaskStorage):
             if is_local(store.url) and isinstance(error, FileNotFoundError):
                 hint = "; it must be storage that the submitter and all workers share"
             raise StorageFailed(f"cannot write to the checkpoint: {error}{hint}") from None
-
-
-class _WatchedFiles:
-    """The output files of an attempt, with a callback for each new one."""
-
-    def __init__(self, files: AttemptFiles, on_create: Callable[[str, OutputWriter], None]) -> None:
-        self._files = files
-        self._on_create = on_create
-        self.seal = files.seal
-        self.discard = files.discard
-
-    def create(self, file_name: str, output: str = "main") -> OutputWriter:
-        writer = self._files.create(file_name, output)
-        self._on_create(output, writer)
-        return writer
-
-    def __enter__(self) -> "_WatchedFiles":
-        self._files.__enter__()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._files.__exit__(kind, error, trace)
 
 
 class _LocalCopy:

@@ -1,17 +1,13 @@
-"""Task input (an input split or upstream task output) and the storage interface used by attempts."""
+"""Task input: an input split, or the output of upstream tasks."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Protocol, cast
+from typing import Any, Protocol
 
 import msgspec
 import pyarrow as pa
 
-from jobrunner.commit.committer import AttemptFiles
-from jobrunner.commit.directory.attempt import OutputWriter
-from jobrunner.commit.registry import committer_for
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.inputs import (
     ByteRange,
@@ -22,10 +18,7 @@ from jobrunner.data.formats.inputs import (
     reading_ranges,
 )
 from jobrunner.data.formats.limit import RecordBudget
-from jobrunner.data.formats.outputs import PartWriter, writing
 from jobrunner.data.formats.values.batches import BatchConversionError, batches_of
-from jobrunner.data.formats.values.row_buffer import RowBuffer
-from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.data.storage.urls import is_local, local_path, shown_url
 from jobrunner.engine.functions.context import SharedSplit, SplitInfo, StoredBatches, Task
 from jobrunner.engine.planner.plan import JobPlan, TaskSplit
@@ -37,7 +30,7 @@ from jobrunner.engine.shuffle.kernels.columns import plain_columns
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker, PartitionFetch, fetch_runs
 from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.engine.shuffle.timing import stopwatch
-from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests
+from jobrunner.protocol.worker import EdgeInput, MapOutputs, combine_digests
 from jobrunner.support.errors import TaskError
 from jobrunner.support.spec.file_counts import UNDECODABLE, count_file
 from jobrunner.support.spec.plan_values import FileRange, InputFile, OpaqueSplit, PlannedInput, ShufflePlan
@@ -278,30 +271,3 @@ def _read_pairs(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Iter
         for rows in run.batches():
             progress()
             yield from pairs_of(rows)
-
-
-class TaskStorage:
-    """Access to an attempt's input split and output part. `run_inline` substitutes in-memory lists for these files."""
-
-    def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
-        split = plan.split(plan.split_of(task.attempt_id))
-        return SplitInput(
-            plan=plan, split=split, task=task, bad=bad, limit=dict(plan.split_limits).get(split.number, 0)
-        )
-
-    def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
-        return committer_for(plan).open_attempt(
-            plan.output_partition(start.attempt), start.attempt.attempt, start.token
-        )
-
-    def write_part(
-        self, plan: JobPlan, start: Start, file: OutputWriter, workspace: WriterContext
-    ) -> AbstractContextManager[PartWriter]:
-        return writing(plan.output_of(start.attempt), cast("BinaryIO", file), start.schema, workspace)
-
-    def buffer_rows(self, plan: JobPlan, start: Start, output: str, buffer: RowBuffer) -> RowBuffer:
-        """Return the buffer through which an attempt writes rows to an output."""
-        return buffer
-
-
-FILES = TaskStorage()

@@ -24,7 +24,6 @@ from jobrunner.engine.planner.plan import JobPlan, StagePlan, decode_plan, with_
 from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.finished_work import environment_of, run_or_reuse
-from jobrunner.engine.runtime.inputs import FILES, TaskStorage
 from jobrunner.engine.runtime.map_task import run_map
 from jobrunner.engine.runtime.reduce_task import run_reduce
 from jobrunner.engine.runtime.user_code import coroutines_awaited
@@ -60,14 +59,13 @@ class StageCode(msgspec.Struct, frozen=True):
         run: ipc.ExecuteAttempt,
         progress: Callable[[], None],
         tracker: OutputTracker | None,
-        storage: TaskStorage = FILES,
     ) -> MapResult | OutputResult:
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
         if not self.plan.is_small_query:
             seed_task(run.start.attempt.task, self.plan.seeds)
         pickle_by_value(is_on=self.reuse_processes)
-        if self.plan.resume is None or storage is not FILES:
-            return self._compute(run, progress, tracker, storage)
+        if self.plan.resume is None:
+            return self._compute(run, progress, tracker)
         try:
             return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, tracker))
         finally:
@@ -79,12 +77,11 @@ class StageCode(msgspec.Struct, frozen=True):
         run: ipc.ExecuteAttempt,
         progress: Callable[[], None],
         tracker: OutputTracker | None,
-        storage: TaskStorage,
     ) -> MapResult | OutputResult:
         function_times.begin()
         run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
         with coroutines_awaited():
-            done = run_task(run, self.plan, self.functions, progress, tracker, storage=storage)
+            done = run_task(run, self.plan, self.functions, progress, tracker)
         notes = msgspec.structs.replace(
             done.notes,
             phase_us=stopwatch.spent_us(),

@@ -24,7 +24,7 @@ from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.adapters import InputReader, map_results
-from jobrunner.engine.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, fetch_input
+from jobrunner.engine.runtime.inputs import MapInput, SplitInput, StepOutput, fetch_input
 from jobrunner.engine.runtime.results import write_results
 from jobrunner.engine.runtime.user_code import UserCodeError, name_function_in_errors
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
@@ -45,8 +45,6 @@ def run_map(
     code: StageFunctions,
     progress: Callable[[], None],
     tracker: OutputTracker | None,
-    *,
-    storage: TaskStorage = FILES,
 ) -> MapResult | OutputResult:
     """Run a map attempt. If it reads the previous step's output, `tracker` follows what is lost of that.
 
@@ -59,10 +57,10 @@ def run_map(
     if code.maps and stage.reads_splits:
         code = code.for_source(plan.split(plan.split_of(run.start.attempt)).source)
     try:
-        records, input_digest = _open_input(run, plan, stage, task, tracker, storage)
+        records, input_digest = _open_input(run, plan, stage, task, tracker)
         with running(task):
             mapper = MapRunner(records, prepare_map(code), task, name=_name_of_map(code, stage))
-            done = write_results(run, plan, code, mapper, input_digest, storage)
+            done = write_results(run, plan, code, mapper, input_digest)
         stopwatch.moved("read", records.bytes)
         return done
     finally:
@@ -90,19 +88,23 @@ def _open_input(
     stage: StagePlan,
     task: Task,
     tracker: OutputTracker | None,
-    storage: TaskStorage,
 ) -> tuple[MapInput, int]:
     """Return the attempt's records, and the digest of the map output that it reads."""
     bad = BadRecords(plan.input)
     if not run.outputs:
-        return storage.open_split(plan, task, bad), 0
+        return _open_split(plan, task, bad), 0
     fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
     stopwatch.switch("map")
     if stage.reads_splits:
-        records = storage.open_split(plan, task, bad)
+        records = _open_split(plan, task, bad)
     else:
         records = StepOutput(fetched, bad)
     return records, fetched.input_digest
+
+
+def _open_split(plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
+    split = plan.split(plan.split_of(task.attempt_id))
+    return SplitInput(plan=plan, split=split, task=task, bad=bad, limit=dict(plan.split_limits).get(split.number, 0))
 
 
 class MapRunner:

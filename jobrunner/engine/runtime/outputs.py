@@ -22,10 +22,11 @@ import pyarrow as pa
 from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter, finishing_in_background
 from jobrunner.commit.directory.paths import part_name
+from jobrunner.commit.registry import committer_for
 from jobrunner.data.columns.object_reuse import MIXED_RESULTS, is_pair, is_row
 from jobrunner.data.columns.rows import capture_rows, capture_table
 from jobrunner.data.formats.bad_records import KeptRecordFormat
-from jobrunner.data.formats.outputs import BadOutput, PartWriter, writing_rows
+from jobrunner.data.formats.outputs import BadOutput, PartWriter, writing, writing_rows
 from jobrunner.data.formats.registry import row_output
 from jobrunner.data.formats.values.file_sizes import FileDivision
 from jobrunner.data.formats.values.row_buffer import Parcel, RowBuffer, as_bad_output
@@ -34,7 +35,6 @@ from jobrunner.engine.functions.context import Task
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.runtime import ipc
-from jobrunner.engine.runtime.inputs import TaskStorage
 from jobrunner.engine.runtime.user_code import name_function_in_errors
 from jobrunner.engine.shuffle.files.blocks import block_path
 from jobrunner.engine.shuffle.kernels.columns import make_rows, plain_cells, plain_columns, value_column
@@ -45,6 +45,7 @@ from jobrunner.engine.shuffle.timing import phase, stopwatch
 from jobrunner.protocol.values import FOOTPRINT, MAIN_OUTPUT, RESERVED_OUTPUTS
 from jobrunner.protocol.worker import MapResult, OutputResult, Start
 from jobrunner.support.errors import Fatal
+from jobrunner.support.ids import AttemptId, JobId
 from jobrunner.support.spec.column_types import NO_PAIRS, is_row_schema
 from jobrunner.support.spec.notes import TallyFunction
 from jobrunner.support.spec.plan_values import OutputPlan
@@ -54,6 +55,30 @@ _NAMED_ROWS = 256  # Rows of a named output that are captured before they are co
 _SIDE_KEY = ""  # All rows of a side partition have the same key, so the merge keeps their order.
 
 Chunk: TypeAlias = list[dict[str, Any]] | pa.RecordBatch | Parcel  # The rows in a list are captured.
+
+
+class OutputObserver:
+    """A listener to what attempts write. `resume` keeps their files, and `run_inline` their records."""
+
+    def on_file(self, output: str, writer: OutputWriter) -> None:
+        """Handle a new file, which is still empty."""
+
+    def copies_for(self, output: str, attempt: AttemptId) -> list[Any] | None:
+        """Return the list that receives a copy of each pair or row of an attempt, or None."""
+        return None
+
+    @contextmanager
+    def observing(self, job: JobId) -> Iterator[None]:
+        """Observe the job's attempts that run in this block. A job has at most one observer."""
+        assert job not in _observers, job
+        _observers[job] = self
+        try:
+            yield
+        finally:
+            del _observers[job]
+
+
+_observers: dict[JobId, OutputObserver] = {}  # By job, because a task may itself run a job inline.
 
 
 class NamedRows:
@@ -173,13 +198,11 @@ class FinalOutputs:
     Methods raise BadOutput, OSError, and any error of the code that produces the results.
     """
 
-    def __init__(
-        self, plan: JobPlan, run: ipc.ExecuteAttempt, task: Task, storage: TaskStorage, files: AttemptFiles
-    ) -> None:
+    def __init__(self, plan: JobPlan, run: ipc.ExecuteAttempt, task: Task, files: AttemptFiles) -> None:
         self._plan = plan
         self._task = task
-        self._storage = storage
         self._files = files
+        self._observer = _observers.get(plan.job, OutputObserver())
         self._start = run.start
         self._blocks = Path(run.directory, "blocks")
         self._stage = plan.stage(run.start.attempt.stage)
@@ -273,7 +296,8 @@ class FinalOutputs:
     @contextmanager
     def _writing_part(self) -> Iterator[tuple[OutputWriter, PartWriter]]:
         file = self._create(self._stage.output, "", self._output.extension)
-        with self._storage.write_part(self._plan, self._start, file, _workspace(self._task)) as writer:
+        with writing(self._output, cast("BinaryIO", file), self._start.schema, _workspace(self._task)) as writer:
+            writer.copies = self._observer.copies_for(self._stage.output, self._start.attempt)
             yield file, writer
         file.records = writer.records
         file.types = writer.stats.types
@@ -357,7 +381,8 @@ class FinalOutputs:
         buffer = RowBuffer(
             output.format, schema, planned=output.schema, workspace=_workspace(self._task), bytes_max=bytes_max
         )
-        return self._storage.buffer_rows(self._plan, self._start, name, buffer)
+        buffer.copies = self._observer.copies_for(name, self._start.attempt)
+        return buffer
 
     def _create(self, name: str, directory: str, extension: str) -> OutputWriter:
         """Create a part. In a job with several outputs, it is in its output's subdirectory."""
@@ -365,7 +390,9 @@ class FinalOutputs:
         number = plan.part_number(self._start.attempt, name)
         if plan.outputs or name in RESERVED_OUTPUTS:
             directory = f"{name}/{directory}"
-        return self._files.create(directory + part_name(number, extension), name)
+        file = self._files.create(directory + part_name(number, extension), name)
+        self._observer.on_file(name, file)
+        return file
 
     def _write_parts(self, name: str, buffer: RowBuffer) -> None:
         output = self._row_output(name)
@@ -434,13 +461,18 @@ def block_report(
 
 
 @contextmanager
-def open_outputs(plan: JobPlan, run: ipc.ExecuteAttempt, task: Task, storage: TaskStorage) -> Iterator[FinalOutputs]:
+def open_outputs(plan: JobPlan, run: ipc.ExecuteAttempt, task: Task) -> Iterator[FinalOutputs]:
     """Open the outputs of an attempt whose stage `has_results`. Its files are discarded unless it finishes."""
     if plan.stage(run.start.attempt.stage).regroup_bytes:
-        yield _RegroupedOutputs(plan=plan, run=run, task=task, storage=storage, files=cast(AttemptFiles, None))
+        yield _RegroupedOutputs(plan=plan, run=run, task=task, files=cast(AttemptFiles, None))
         return
-    with storage.open_attempt(plan, run.start) as files:
-        yield FinalOutputs(plan=plan, run=run, task=task, storage=storage, files=files)
+    with open_files(plan, run.start) as files:
+        yield FinalOutputs(plan=plan, run=run, task=task, files=files)
+
+
+def open_files(plan: JobPlan, start: Start) -> AttemptFiles:
+    """Open the staged files of an attempt."""
+    return committer_for(plan).open_attempt(plan.output_partition(start.attempt), start.attempt.attempt, start.token)
 
 
 def _files_of(buffer: RowBuffer, bytes_max: int | None) -> Iterator[tuple[str, str, FileDivision]]:

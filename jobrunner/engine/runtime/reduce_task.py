@@ -24,7 +24,7 @@ from jobrunner.engine.functions.user_function import BadPair, function_name, pre
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
-from jobrunner.engine.runtime.inputs import FILES, FetchedInput, TaskStorage, fetch_input
+from jobrunner.engine.runtime.inputs import FetchedInput, fetch_input
 from jobrunner.engine.runtime.outputs import open_outputs
 from jobrunner.engine.runtime.results import write_results
 from jobrunner.engine.runtime.user_code import StepTimer, name_function_in_errors, raised_by_user
@@ -42,13 +42,13 @@ from jobrunner.support.system.files import empty_directory
 
 
 def _write_side_partition(
-    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, tracker: OutputTracker | None, storage: TaskStorage
+    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, tracker: OutputTracker | None
 ) -> OutputResult | MapResult:
     """Write the rows that the previous stage has stored for a side stage. Raises BadOutput, LostOutput, OSError."""
     stage = plan.stage(run.start.attempt.stage)
     fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
     stopwatch.switch("reduce")
-    with open_outputs(plan, run, task, storage) as outputs:
+    with open_outputs(plan, run, task) as outputs:
         for rows in merge_all(_watched(fetched.runs, stage.shuffle, task), stage.shuffle, Path(run.scratch), None):
             outputs.write_side_partition(pairs_of(rows))
         return outputs.finish(fetched.input_digest, empty_tally)
@@ -60,8 +60,6 @@ def run_reduce(
     code: StageFunctions,
     progress: Callable[[], None],
     tracker: OutputTracker | None,
-    *,
-    storage: TaskStorage = FILES,
 ) -> OutputResult | MapResult:
     """Run a reduce attempt. `tracker` follows what is lost of its input.
 
@@ -75,13 +73,13 @@ def run_reduce(
     try:
         if stage.is_side:
             with running(task):  # A custom format may use task() and param().
-                return _write_side_partition(run, plan, task, tracker, storage)
+                return _write_side_partition(run, plan, task, tracker)
         fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
         failpoint("reduce.fetched")
         stopwatch.switch("reduce")
         with running(task):
             reducer = ReduceRunner(fetched, code.reduce, stage, task, scratch)
-            return write_results(run, plan, code, reducer, fetched.input_digest, storage)
+            return write_results(run, plan, code, reducer, fetched.input_digest)
     finally:
         empty_directory(run.scratch)
 

@@ -14,7 +14,6 @@ import msgspec
 from jobrunner.commit.registry import committer_for
 from jobrunner.engine.planner.plan import JobPlan, blob_hash
 from jobrunner.engine.runtime import ipc
-from jobrunner.engine.runtime.inputs import FILES, TaskStorage
 from jobrunner.engine.runtime.job_code import JobCode, load_code, load_whole_plan
 from jobrunner.protocol.balancing import PartitionSizes, Slice, choose_slices, shares_of
 from jobrunner.protocol.client import EdgeKind, StageSpec
@@ -77,13 +76,10 @@ class Replay(msgspec.Struct):
 class LocalAttempts:
     """An in-process substitute for a slot, for one job. Map output is stored in the directory `home`."""
 
-    def __init__(
-        self, code: JobCode, home: Path, *, storage: TaskStorage = FILES, log: Callable[[str], None] = lambda text: None
-    ) -> None:
+    def __init__(self, code: JobCode, home: Path, *, log: Callable[[str], None] = lambda text: None) -> None:
         self.plan_file = code.plan_file
         self.home = home
         self.log = log
-        self._storage = storage
         self.finished: tuple[str, ...] = ()  # This attribute and the next two are as in ExecuteAttempt.
         self.cluster_token = ""
         self.certificates: Certificates | None = None
@@ -123,7 +119,7 @@ class LocalAttempts:
             outputs=outputs,
             finished=self.finished,
         )
-        done = self._code[spec.name].run_attempt(run, lambda: None, None, self._storage)
+        done = self._code[spec.name].run_attempt(run, lambda: None, None)
         if isinstance(done, MapResult):
             self._done[attempt] = done
         return done

@@ -23,7 +23,6 @@ from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
-from jobrunner.engine.runtime.inputs import TaskStorage
 from jobrunner.engine.runtime.outputs import FinalOutputs, SidePartitions, block_report, open_outputs
 from jobrunner.engine.runtime.user_code import ProgressMeter, StepTimer
 from jobrunner.engine.shuffle.files.blocks import block_file
@@ -70,12 +69,11 @@ def write_results(
     code: StageFunctions,
     runner: TaskRunner,
     input_digest: int,
-    storage: TaskStorage,
 ) -> MapResult | OutputResult:
     """Write all results of an attempt, and return its report. Propagates errors from user code and I/O."""
     stage = plan.stage(run.start.attempt.stage)
     if stage.has_results:
-        with open_outputs(plan, run, runner.task, storage) as outputs:
+        with open_outputs(plan, run, runner.task) as outputs:
             runner.bad.store = partial(outputs.named.write_reserved, BAD_RECORDS)
             with runner.locate_errors():
                 results = ProgressMeter(runner.task.progress).watch(runner.results())

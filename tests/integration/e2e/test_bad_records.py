@@ -76,7 +76,7 @@ def test_run_inline_skips_same_records_as_cluster(capsys: pytest.CaptureFixture[
     """Regression test: one bad record failed the whole job, but only inline."""
     rows = [{"price": text} for text in ("1", "n/a", "3")]
     assert run_inline(Job(map=prices, reduce=Sum(), on_error="skip"), rows) == [("seen", 2), ("sum", 4)]
-    assert "skipped: a record without a source file: ValueError" in capsys.readouterr().err
+    assert "skipped: a record of <records>: ValueError" in capsys.readouterr().err
     with pytest.raises(ValueError, match="invalid literal"):
         run_inline(Job(map=prices, reduce=Sum()), rows)
 

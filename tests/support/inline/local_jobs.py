@@ -12,7 +12,6 @@ from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.commit.registry import committer_for
 from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.engine.planner.plan import decode_plan
-from jobrunner.engine.shipping.packing.pickling import snapshot_of
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.settings.structs import InputSection, Settings
 
@@ -29,7 +28,7 @@ def run_locally(job: Job, directory: Path, source: str | list[str], name: str = 
     request = make_request(job, input=source, output=output, **options)
     built = prepare(request, Settings(input=InputSection(split_files_max=1)), slots=lambda: 1, one_host=True)
     plan = decode_plan(built.blobs[built.submit.plan])
-    local = LocalJob(request.graph, snapshot_of(request.graph), built.blobs[plan.code])
+    local = LocalJob(built)
     committer = committer_for(plan)
     committer.write_sentinel()
     try:

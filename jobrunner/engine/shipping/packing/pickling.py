@@ -50,17 +50,7 @@ def pack_job(
     Raises SpecError naming any unpicklable function or global, or code that exceeds `bytes_max`.
     """
     snapshot = snapshot or snapshot_of(job)
-    packed = pack_snapshot(job, snapshot, spools or BlobSpools(sys.maxsize), bytes_max=bytes_max)
-    advance_generators(snapshot.values())
-    return packed
-
-
-def snapshot_of(job: JobGraph) -> JobSnapshot:
-    return JobSnapshot(shipped_functions(job), job.module)
-
-
-def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: BlobSpools, *, bytes_max: int) -> bytes:
-    """Serialize a job as `pack_job` does, without side effects."""
+    spools = spools or BlobSpools(sys.maxsize)
     if not job.keeps_processes:  # Such a job declares that its output does not depend on what earlier tasks leave.
         refuse_leftover_state(snapshot)
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
@@ -117,7 +107,12 @@ def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: BlobSpools, *, b
         named = ", ".join(f"{name} of {sizes[name] / (1 << 20):.1f} MiB" for name in largest)
         allowed = f"{bytes_max} bytes of modules and packages, compressed (limits.job_bytes_max)"
         raise SpecError(f"the job ships {len(packed)} bytes, mostly in {named}; allowed: {allowed}")
+    advance_generators(snapshot.values())
     return packed
+
+
+def snapshot_of(job: JobGraph) -> JobSnapshot:
+    return JobSnapshot(shipped_functions(job), job.module)
 
 
 def _is_run(module: ModuleSource, snapshot: JobSnapshot) -> bool:
