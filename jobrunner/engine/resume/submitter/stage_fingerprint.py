@@ -1,7 +1,7 @@
 """The fingerprint of the code that one stage runs: everything that its functions can reach, and nothing else.
 
     functions ─► globals, closures, defaults, classes and modules, as `snapshot.py` finds them
-              ─► top-level statements that configure a library, or that create a value which cannot be compared
+              ─► top-level statements that are run for their effect, or that create a value which cannot be compared
               ─► the source of modules that only tasks import, and installed packages (`file_digests.py`)
 
 The result has one hash for each of these parts, under a name that tells the user what has changed. Comments and line
@@ -49,7 +49,6 @@ _LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
 _TEXTS_MAX = 500
 _TEXT_CHARS_MAX = 20_000
 _WITHOUT_EFFECT = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calling these changes no output.
-_ALWAYS_USED = frozenset({"codecs", "_codecs", "copyreg"})  # Python itself reads their registries.
 _HOOKS = frozenset({"setup", "setup_slot", "close"})
 _SETTER = re.compile(r"_?(set|init|configure|register|patch|install)(up|ialize|attr)?(_|$)")  # Called for its effect.
 _WRITE_MODE = re.compile(r"[awx][bt+]{0,2}")
@@ -154,8 +153,14 @@ class _Statement(msgspec.Struct, frozen=True, eq=False):
 
     node: ast.stmt
     binds: frozenset[str]  # The globals that it assigns.
-    calls: frozenset[str]  # `a` for each call `a.b.c(...)` in it whose result is dropped, or that looks like a setter.
-    modifies: frozenset[str]  # `a` for each assignment to `a.b` or `a[b]` in it.
+    # `a` for each assignment to `a.b` or `a[b]`, and each call `a.b(...)` that drops its result or looks like a setter.
+    affects: frozenset[str]
+
+    def has_effect(self, namespace: dict[str, Any]) -> bool:
+        """Return whether it may change a module, class or function. It then counts for every stage."""
+        values = (namespace[name] for name in self.affects & namespace.keys())
+        code = (value for value in values if callable(value) or isinstance(value, ModuleType))
+        return not _WITHOUT_EFFECT.issuperset(map(_package_of, code))
 
 
 @lru_cache(maxsize=256)
@@ -169,29 +174,28 @@ def _statements(source: bytes) -> list[_Statement]:
 
 def _statement(statement: ast.stmt) -> _Statement:
     binds: set[str] = set()
-    calls: set[str] = set()
-    modifies: set[str] = set()
+    affects: set[str] = set()
     nodes: list[ast.AST] = [statement]
     for node in nodes:
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 binds.add(node.name)
-                calls.update(_root(one) for one in node.decorator_list if "register" in _called(one))
+                affects.update(_root(one) for one in node.decorator_list if "register" in _called(one))
                 continue
             case ast.alias():
                 binds.add(node.asname or node.name)
             case ast.Name(ctx=ast.Store()):
                 binds.add(node.id)
             case ast.Expr(value=ast.Call()):
-                calls.add(_root(node.value))
+                affects.add(_root(node.value))
             case ast.Call(func=ast.Name(id="setattr"), args=[target, *_]):
-                modifies.add(_root(target))
+                affects.add(_root(target))
             case ast.Call() if _SETTER.match(_called(node)):
-                calls.add(_root(node))
+                affects.add(_root(node))
             case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
-                modifies.add(_root(node))
+                affects.add(_root(node))
         nodes += ast.iter_child_nodes(node)
-    return _Statement(statement, binds=frozenset(binds), calls=frozenset(calls), modifies=frozenset(modifies))
+    return _Statement(statement, binds=frozenset(binds), affects=frozenset(affects))
 
 
 def _root(node: ast.expr) -> str:
@@ -375,7 +379,7 @@ class _StageSnapshot(JobSnapshot):
             for one in statements:
                 if one in self._included or module not in sys.modules:
                     continue
-                if own_handles & (one.binds | one.calls | one.modifies) or self._configures(module, one):
+                if own_handles & (one.binds | one.affects) or one.has_effect(vars(sys.modules[module])):
                     self._include(module, one)
         return len(self._included) > count
 
@@ -385,28 +389,6 @@ class _StageSnapshot(JobSnapshot):
         if isinstance(owner, int):
             return self.classes[owner].__module__, self.classes[owner].__qualname__.partition(".")[0]
         return owner, name.partition(".")[0]
-
-    def _configures(self, module: str, statement: _Statement) -> bool:
-        """Return whether a statement may change the behavior of a library that the functions use."""
-        namespace = vars(sys.modules[module])
-        for name in namespace.keys() & (statement.calls | statement.modifies):
-            value = namespace[name]
-            package = _package_of(value)
-            if self.is_own(package) and name in statement.calls and isinstance(value, FunctionType | ModuleType):
-                return True  # A function of the job may configure anything.
-            if self._may_use(package) and (callable(value) or isinstance(value, ModuleType)):
-                return True
-        return False
-
-    def _may_use(self, package: str) -> bool:
-        """Return whether the functions may use a library. Any third-party package may use any other."""
-        if package in _WITHOUT_EFFECT or self.is_own(package):
-            return False
-        used = self._packages | self._imported | _ALWAYS_USED
-        if package in sys.stdlib_module_names:
-            return package in used
-        others = {name.partition(".")[0] for name in used} - sys.stdlib_module_names - _WITHOUT_EFFECT - {""}
-        return not all(map(self.is_own, others))
 
     def _include(self, module: str, statement: _Statement) -> None:
         self._included[statement] = module
@@ -421,8 +403,6 @@ class _StageSnapshot(JobSnapshot):
         namespace = vars(sys.modules[module])
         home = os.path.dirname(namespace.get("__file__") or "")
         for call in (node for node in ast.walk(statement.node) if isinstance(node, ast.Call)):
-            if _root(call) in statement.calls and self.is_own(_package_of(namespace.get(_root(call)))):
-                continue
             nodes = list(ast.walk(call))
             values = [node.value for node in nodes if isinstance(node, ast.Constant)]
             values += [namespace.get(node.id) for node in nodes if isinstance(node, ast.Name)]

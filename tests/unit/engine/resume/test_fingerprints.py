@@ -234,6 +234,7 @@ LARGE = {f"site-packages/lib/{number}.txt": "" for number in range(200)} | {
             "import lib, deep\ndeep.SIZE = 111", "lib", {"site-packages/lib.py": "", "site-packages/deep.py": ""},
             id="setting of another package",
         ),
+        pytest.param("string.size = 111", "line", {}, id="setting of a module that no function names"),
         pytest.param("class Model:\n    size = 111", "pickle.loads(line)", {}, id="class in a pickle"),
         pytest.param("", "'{0.SIZE}'.format(helper)", {"helper.py": "SIZE = 111"}, id="module as an argument"),
         pytest.param("__doc__ = '111'", "__doc__", {}, id="docstring"),
