@@ -1,10 +1,17 @@
 """What a plan asks of its sources, as far as that is known before their schemas are.
 
-It lets a source skip partitions without opening them. The optimizer finds more later, when it has the schemas.
+It lets a source skip partitions without opening them, and a load choose its new files.
+The optimizer finds more later, when it has the schemas.
 """
+
+import operator
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import reduce
 
 from jobrunner.dataset.expressions.tree import Column, Expression, conjuncts, substitute
 from jobrunner.dataset.plan import (
+    HIDDEN,
     AggregateNode,
     FilterNode,
     JoinNode,
@@ -16,19 +23,59 @@ from jobrunner.dataset.plan import (
 )
 from jobrunner.dataset.scans.interface import Demand
 
+UNKNOWN_COLUMN = Column(f"{HIDDEN}unknown")  # No directory has it, so it may have any value.
+
+
+def trace_filters(root: Node, origin: Callable[[Node, int, str], Expression]) -> Mapping[Node, Expression]:
+    """Return for each node the condition that later filters put on its rows.
+
+    `origin` gives a node's column in terms of its input at a position, or UNKNOWN_COLUMN if filters must stop there.
+    """
+    conditions: dict[Node, Expression] = {root: UNKNOWN_COLUMN}
+    for node in reversed(topological(root)):
+        later = conditions[node]
+        if isinstance(node, FilterNode):
+            later = reduce(operator.and_, map(without_functions, conjuncts(node.condition)), later)
+        for position, source in enumerate(node.inputs):
+            origins = {name: origin(node, position, name) for name in later.columns if name != UNKNOWN_COLUMN.name}
+            condition = substitute(later, origins)
+            if source in conditions:
+                condition = condition | conditions[source]
+            if set(condition.columns) == {UNKNOWN_COLUMN.name}:
+                condition = UNKNOWN_COLUMN
+            conditions[source] = condition
+    return conditions
+
+
+def without_functions(expression: Expression) -> Expression:
+    if expression.functions:
+        return UNKNOWN_COLUMN
+    return expression
+
 
 def find_demands(root: Node, *, needs_result: bool) -> dict[Node, Demand]:
     """Return the demand on each node. A node with several consumers must give everything."""
     ordered = ordered_nodes(root, is_ordered=needs_result)
+    uses = Counter(source for node in topological(root) for source in node.inputs)
+
+    def origin(node: Node, position: int, name: str) -> Expression:
+        if node.functions or uses[node.inputs[position]] > 1:
+            return UNKNOWN_COLUMN
+        match node:
+            case FilterNode() | SortNode():
+                return Column(name)
+            case JoinNode() if position == 0 and node.spec.how != "outer" and node not in ordered:
+                return Column(name)  # The order of a join depends on the size of its sides.
+            case ProjectNode(projection=projection) if copied := projection.copied_column(name):
+                return Column(copied)
+        return UNKNOWN_COLUMN
+
+    conditions = trace_filters(root, origin)
     demands = {root: Demand(columns=None if needs_result else frozenset())}
     for node in reversed(topological(root)):
         columns = _named_columns(node, demands[node].columns)
-        for position, source in enumerate(node.inputs):
-            conditions = _conditions(node, position, demands[node].conditions, is_ordered=node in ordered)
-            if source in demands:
-                demands[source] = Demand()
-            else:
-                demands[source] = Demand(columns, conditions)
+        for source in node.inputs:
+            demands[source] = Demand(columns if uses[source] == 1 else None, tuple(conjuncts(conditions[source])))
     return demands
 
 
@@ -43,27 +90,3 @@ def _named_columns(node: Node, later: frozenset[str] | None) -> frozenset[str] |
     if reads is None or later is None:
         return None
     return later.union(reads)
-
-
-def _conditions(
-    node: Node, position: int, later: tuple[Expression, ...], *, is_ordered: bool
-) -> tuple[Expression, ...]:
-    """Return conditions that a row of an input must meet to affect the result, if the input has their columns."""
-    if node.functions:
-        return ()
-    match node:
-        case FilterNode():
-            return (*conjuncts(node.condition), *later)
-        case SortNode():
-            return later
-        case JoinNode() if position == 0 and node.spec.how != "outer" and not is_ordered:
-            return later  # The order of a join depends on the size of its sides.
-        case ProjectNode(projection=projection):
-            passed = []
-            for condition in later:
-                sources = {name: projection.copied_column(name) for name in condition.columns}
-                copies = {name: Column(source) for name, source in sources.items() if source is not None}
-                if len(copies) == len(sources):
-                    passed.append(substitute(condition, copies))
-            return tuple(passed)
-    return ()

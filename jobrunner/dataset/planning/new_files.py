@@ -4,15 +4,13 @@ A load reads exactly the files that it records. So the files that filters rule o
 compiled, by rules that depend neither on the optimizer nor on the columns of those files.
 """
 
-import operator
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial, reduce
+from functools import partial
 
 from jobrunner.data.storage.urls import canonical_url
-from jobrunner.dataset.expressions.tree import Column, Expression, conjuncts, substitute
+from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.dataset.plan import (
-    HIDDEN,
     AggregateNode,
     DistinctNode,
     ExplodeNode,
@@ -30,12 +28,11 @@ from jobrunner.dataset.plan import (
     UnionNode,
     topological,
 )
+from jobrunner.dataset.planning.demands import UNKNOWN_COLUMN, trace_filters, without_functions
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
-
-_UNKNOWN = Column(f"{HIDDEN}unknown")  # No directory has it, so it may have any value.
 
 
 def refuse_limits(root: Node) -> None:
@@ -72,35 +69,15 @@ def refuse_joins(root: Node) -> None:
 
 def row_conditions(root: Node, settings: Settings) -> Mapping[Node, Expression]:
     """Return for each node a condition that its rows must meet to affect the output, in any of their uses."""
-    conditions: dict[Node, Expression] = {root: _UNKNOWN}
-    for node in reversed(topological(root)):
-        later = conditions[node]
-        if isinstance(node, FilterNode):
-            later = reduce(operator.and_, map(_without_functions, conjuncts(node.condition)), later)
-        for position, source in enumerate(node.inputs):
-            origin_of = partial(_origin, node, position, settings)
-            origins = {name: origin_of(name) for name in later.columns if name != _UNKNOWN.name}
-            condition = substitute(later, origins)
-            if source in conditions:
-                condition = condition | conditions[source]
-            if set(condition.columns) == {_UNKNOWN.name}:
-                condition = _UNKNOWN
-            conditions[source] = condition
-    return conditions
+    return trace_filters(root, partial(_origin, settings))
 
 
-def _without_functions(expression: Expression) -> Expression:
-    if expression.functions:
-        return _UNKNOWN
-    return expression
-
-
-def _origin(node: Node, position: int, settings: Settings, name: str) -> Expression:
+def _origin(settings: Settings, node: Node, position: int, name: str) -> Expression:
     """Return a column of a node in terms of one input, if filtering that input by it changes no other row."""
     source = None
     match node:
         case ProjectNode(projection=projection) if name in projection.computed:
-            return _without_functions(projection.computed[name])
+            return without_functions(projection.computed[name])
         case ProjectNode(projection=projection):
             source = projection.copied_column(name)
         case FilterNode() | SortNode() | SampleNode() | UnionNode() | MapNode(method="filter"):
@@ -114,7 +91,7 @@ def _origin(node: Node, position: int, settings: Settings, name: str) -> Express
         case JoinNode():
             source = _joined_column(node, position, settings, name)
     if source is None:
-        return _UNKNOWN
+        return UNKNOWN_COLUMN
     return Column(source)
 
 
