@@ -234,7 +234,7 @@ class RecordPlanner:
         joined = []
         for branch in left:
             receiving, edges = stages.with_broadcasts(branch, [*right_stages, *summary_stages])
-            join = BroadcastJoin(spec, edges[: len(right_stages)], edges[len(right_stages) :], self._used(node) or ())
+            join = BroadcastJoin(spec, edges[: len(right_stages)], edges[len(right_stages) :])
             joined.append(receiving.then(join, node.call))
         return joined
 

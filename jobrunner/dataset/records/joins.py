@@ -545,14 +545,12 @@ class BroadcastJoin(Operator, frozen=True):
     """A join with records that every task holds in memory, or for a semi or an anti join their keys. It is not outer.
 
     `edges` are the positions, among the stage's broadcast edges, of those that carry the right records. With a suffix,
-    `summary_edges` carry the left side's `Summarize`, since a name clashes if any left row has it. If later
-    operators read only certain fields, they are `wanted`, and the results may lack the others.
+    `summary_edges` carry the left side's `Summarize`, since a name clashes if any left row has it.
     """
 
     spec: JoinSpec
     edges: tuple[int, ...]
     summary_edges: tuple[int, ...] = ()
-    wanted: tuple[str, ...] = ()
     copies: bool = False  # As in `Join`.
 
     @property
@@ -580,16 +578,11 @@ class BroadcastJoin(Operator, frozen=True):
         table = _JoinTable(self)
         reader = KeyReader(self.spec.left)
         items = reader.prepare(items)
-        first = list(islice(items, 1))
-        example = None
-        if first:
-            example = as_row(first[0])
-        table.index(example)
         find = table.rows.get
         is_confirmed = False
         keeps_unmatched = self.spec.how == "left"
         has_no_clash = table.merger.added_names.isdisjoint
-        for run in reader.runs(chain(first, items)):
+        for run in reader.runs(items):
             read = reader.read
             for record in run:
                 try:
@@ -645,43 +638,10 @@ class _JoinTable:
         self.keys = keys
         self.records = records
         self.rows: dict[object, list[Fields]] = {}
-
-    def index(self, left_example: Fields | None) -> None:
-        """Fill `rows`. It keeps all fields if a wanted one may be a mistake, because the error lists them."""
-        if self._right.has_other_records:
-            return
-        wanted = self._join.wanted
-        added = self.merger.added_names
-        if wanted and left_example and all(name in left_example or name in added for name in wanted):
-            self.rows = self._narrow_rows([name for name in wanted if name in added])
-        if not self.rows:
+        if not self._right.has_other_records:
             self.rows = self._by_key(self._added_fields)
-        if self._join.copies:
-            needs_copies = any(len(rows) > 1 or not _is_flat(rows[0]) for rows in self.rows.values())
-            if needs_copies:
-                self.rows = {}
-
-    def _narrow_rows(self, names: list[str]) -> dict[object, list[Fields]]:
-        """Return a table in which equal rows are one object, so that it fits the CPU's cache. Empty if unsuitable."""
-        records = self.records
-        if self._join.spec.suffix is not None or not {dict}.issuperset(map(type, records)):
-            return {}
-        columns = [[record.get(name) for record in records] for name in names]
-        if not _PLAIN_KEYS.issuperset(map(type, chain.from_iterable(columns))):
-            return {}
-        if names:
-            rows = list(zip(*columns, strict=True))
-        else:
-            rows = [()] * len(records)
-        shared: dict[tuple[object, ...], list[Fields]] = {
-            row: [dict(zip(names, row, strict=True))] for row in set(rows)
-        }
-        table = dict(zip(self.keys, map(shared.__getitem__, rows), strict=True))
-        table.pop(None, None)
-        keys_repeat = len(table) + self.keys.count(None) != len(records)
-        if keys_repeat:
-            return {}
-        return table
+        if join.copies and any(len(rows) > 1 or not _is_flat(rows[0]) for rows in self.rows.values()):
+            self.rows = {}
 
     def join(self, key: object, left: object) -> Iterable[object]:
         """Return the results for any left record."""
