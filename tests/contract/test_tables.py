@@ -19,14 +19,8 @@ from jobrunner.data.formats.textual.text import Text
 from jobrunner.engine.functions.decorators import is_batch
 from jobrunner.engine.functions.keys import encode_key, encode_keys
 from jobrunner.engine.functions.reducers import BuiltinReducer
-from jobrunner.engine.shuffle.kernels.columns import concat_rows, rows_bytes
 from jobrunner.engine.shuffle.map_side.batch_rows import (
-    BareRows,
-    bare_rows,
     column_keys,
-    join_rows,
-    rows_of,
-    table_chunks,
 )
 from jobrunner.engine.shuffle.map_side.buffer import BadPair
 from jobrunner.support.errors import BadInput
@@ -116,28 +110,6 @@ def test_column_encoding_matches_value_encoding(made: list[pa.Table]) -> None:
             assert column_keys(keys).encoded.to_pylist() == encode_keys(keys.to_pylist()).to_pylist()
 
 
-bare = st.tuples(
-    st.sampled_from([pa.binary(1), pa.binary(3), pa.binary(), pa.string(), pa.int64(), pa.null()]),
-    st.sampled_from([pa.binary(2), pa.binary(300), pa.binary(), pa.string(), pa.int64(), pa.null()]),
-    st.integers(1, 6),
-)
-
-
-@settings(max_examples=60)
-@given(st.lists(bare, min_size=1, max_size=5))
-def test_fixed_width_rows_concatenate_with_any_others(shapes: list[tuple[Any, Any, int]]) -> None:
-    """They are encoded on concatenation, and the result must not depend on their neighbors."""
-    held, encoded = [], []
-    for number, (key_type, value_type, count) in enumerate(shapes):
-        keys, values = (sample(kind, count, number) for kind in (key_type, value_type))
-        ((keys, values),) = table_chunks(pa.table({"key": keys, "value": values}), bytes_max=1 << 20, keys_only=False)
-        encoded.append(rows_of(keys, values, None))
-        held.append(bare_rows(keys, values) or encoded[-1])
-        if isinstance(held[-1], BareRows):
-            assert held[-1].bytes == rows_bytes(encoded[-1])
-    assert join_rows(held).equals(concat_rows(encoded))
-
-
 def test_fixed_width_rows_are_captured_from_reused_memory() -> None:
     memory = np.zeros(2, np.uint8)
 
@@ -148,16 +120,6 @@ def test_fixed_width_rows_are_captured_from_reused_memory() -> None:
             yield pa.table({"key": column, "value": column})
 
     assert run([tables()], 1, collect, tables=True)[0] == [[(key, [key]) for key in (b"aa", b"bb", b"cc")]]
-
-
-def sample(kind: Any, count: int, seed: int) -> Any:
-    """Return `count` values of an Arrow type. Strings and bytes have a fixed length."""
-    if pa.types.is_null(kind):
-        return pa.nulls(count)
-    if pa.types.is_integer(kind):
-        return pa.array(range(seed, seed + count), kind)
-    width = kind.byte_width if pa.types.is_fixed_size_binary(kind) else 2
-    return pa.array([bytes([65 + (seed + i) % 26]) * width for i in range(count)], pa.binary()).cast(kind)
 
 
 def test_several_tables_form_one_map_output(tmp_path: Path) -> None:

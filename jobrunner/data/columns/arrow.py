@@ -92,17 +92,6 @@ def batch_of(
     return pa.RecordBatch.from_arrays(columns, schema=schema)
 
 
-def copy_cells(source: Bytes, target: Bytes) -> Bytes:
-    """Copy a byte matrix into another of the same shape, and return that. Each row of both must be contiguous.
-
-    numpy copies rows with gaps between them twice as fast if each is a single element.
-    """
-    if source.size:
-        row = np.dtype((np.void, source.shape[1]))
-        target.view(row)[:] = source.view(row)
-    return target
-
-
 def text_column(values: Sequence[str | None]) -> pa.Array:
     """Convert strings to a string column.
 

@@ -70,12 +70,7 @@ class FileStats(msgspec.Struct, frozen=True):
 
 
 class RecordWriter:
-    """Base class for writers of one part file. A subclass must implement only `write`.
-
-    accepts_cells: True if the writer implements `write_cells`.
-    """
-
-    accepts_cells: ClassVar[bool] = False
+    """Base class for writers of one part file. A subclass must implement only `write`."""
 
     def write(self, key: Any, value: Any) -> None:
         """Write one pair. The writer may keep both objects: mutable ones are copies."""
@@ -96,10 +91,6 @@ class RecordWriter:
 
     def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
         """Write two Arrow arrays (string, binary, int64, float64 or null), or return False to receive them as pairs."""
-        return False
-
-    def write_cells(self, keys: Any, values: Any) -> bool:
-        """Like `write_columns`, for fixed-length keys and values as two-dimensional uint8 numpy arrays."""
         return False
 
 
@@ -391,7 +382,6 @@ class PartWriter:
         self.records = 0
         self.stats = FileStats()
         self.copies: list[Any] | None = None  # If set, it receives every pair too, so columns are declined.
-        self.accepts_cells = isinstance(writer, RecordWriter) and writer.accepts_cells
         self._writer = writer
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
@@ -408,10 +398,10 @@ class PartWriter:
         self.records += self._writer.write_pairs(pairs)
 
     def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
-        return self.copies is None and self._count(self._writer.write_columns(keys, values), len(keys))
-
-    def write_cells(self, keys: Any, values: Any) -> bool:
-        return self.copies is None and self._count(self._writer.write_cells(keys, values), len(keys))
+        if self.copies is not None or not self._writer.write_columns(keys, values):
+            return False
+        self.records += len(keys)
+        return True
 
     def close(self) -> None:
         stats = self._writer.close()
@@ -421,11 +411,6 @@ class PartWriter:
     def release(self) -> None:
         """Drop the last reference to the writer."""
         del self._writer
-
-    def _count(self, is_written: bool, pairs: int) -> bool:
-        if is_written:
-            self.records += pairs
-        return is_written
 
 
 def _copied_to(copies: list[Any], pairs: Iterable[Any]) -> Iterator[Any]:

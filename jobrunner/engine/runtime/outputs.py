@@ -37,7 +37,7 @@ from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.user_code import name_function_in_errors
 from jobrunner.engine.shuffle.files.blocks import block_path
-from jobrunner.engine.shuffle.kernels.columns import make_rows, plain_cells, plain_columns, value_column
+from jobrunner.engine.shuffle.kernels.columns import make_rows, plain_columns, value_column
 from jobrunner.engine.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.engine.shuffle.map_side.writer import BlockSummary, write_partitions
 from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
@@ -270,10 +270,6 @@ class FinalOutputs:
             return self._write_nothing()
         with self._writing_pairs() as writer:
             for rows in chain((first,), rest):
-                if writer.accepts_cells:
-                    cells = plain_cells(rows)
-                    if cells and writer.write_cells(*cells):
-                        continue
                 columns = plain_columns(rows)
                 if columns is None or not writer.write_columns(*columns):
                     writer.write_pairs(pairs_of(rows))

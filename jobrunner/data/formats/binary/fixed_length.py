@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import msgspec
 
 from jobrunner.data.formats.inputs import ByteRange, RecordReader, SeekingFormat
-from jobrunner.data.formats.lazy_imports import arrow, np, pa
+from jobrunner.data.formats.lazy_imports import np, pa
 from jobrunner.data.formats.outputs import (
     BadOutput,
     ChunkedWriter,
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
 BLOCK_BYTES = 1 << 22
-_CELLS_BYTES = 1 << 18
 
 
 class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
@@ -122,21 +121,16 @@ def _fixed(cells: npt.NDArray[np.uint8]) -> pa.Array:
     if width == 0:
         return pa.array([b""] * rows, pa.binary())
     if not cells.flags.c_contiguous:
-        cells = arrow.copy_cells(cells, np.empty(cells.shape, np.uint8))
-        cells.flags.writeable = False  # The shuffle then need not copy them.
+        cells = np.ascontiguousarray(cells)
     return pa.Array.from_buffers(pa.binary(width), rows, [None, pa.py_buffer(cells)])
 
 
 class RecordsWriter(ChunkedWriter):
     """A writer of one fixed-length record per pair: the key's bytes followed by the value's."""
 
-    accepts_cells = True
-
     def __init__(self, file: BinaryIO, length: int) -> None:
         super().__init__(file)
         self._length = length
-        self._rows_max = -(-_CELLS_BYTES // length)
-        self._cells = np.empty((self._rows_max, length), np.uint8)  # Sized to fit in the CPU cache.
 
     def _form(self, key: Any, value: Any) -> bytes:
         record = as_bytes(key) + as_bytes(value)
@@ -153,18 +147,9 @@ class RecordsWriter(ChunkedWriter):
         value_cells = _cells(values)
         if key_cells is None or value_cells is None:
             return False
-        return self.write_cells(key_cells, value_cells)
-
-    def write_cells(self, keys: npt.NDArray[np.uint8], values: npt.NDArray[np.uint8]) -> bool:
-        width = keys.shape[1]
-        if width + values.shape[1] != self._length:
+        if key_cells.shape[1] + value_cells.shape[1] != self._length:
             return False
-        for start in range(0, len(keys), self._rows_max):
-            some = slice(start, start + self._rows_max)
-            cells = self._cells[: len(keys[some])]
-            arrow.copy_cells(keys[some], cells[:, :width])
-            arrow.copy_cells(values[some], cells[:, width:])
-            self._file.write(cells.data.cast("B"))
+        self._file.write(np.hstack((key_cells, value_cells)).data.cast("B"))
         return True
 
 

@@ -31,7 +31,6 @@ from jobrunner.engine.functions.keys import (
     decode_keys,
     encode_key,
     encode_keys,
-    fixed_width,
     normalize_key,
     without_tags,
 )
@@ -396,30 +395,6 @@ def plain_columns(rows: pa.RecordBatch) -> tuple[pa.Array, pa.Array] | None:
     return keys, values
 
 
-def plain_cells(rows: pa.RecordBatch) -> tuple[Bytes, Bytes] | None:
-    """Return keys and values as zero-copy byte matrices.
-
-    Return None unless each column is either all bytes of equal length or all None.
-    """
-    if rows.column("value").type != ENCODED or keys_of(rows).originals is not None:
-        return None
-    keys = _cells(rows.column(0))
-    values = _cells(rows.column(1))
-    if keys is None or values is None:
-        return None
-    return keys, values
-
-
-def _cells(column: pa.Array) -> Bytes | None:
-    cells = cells_of(column)
-    if cells is None:
-        return None
-    tag = _BYTES if cells.shape[1] > 1 else _NONE
-    if not (cells[:, 0] == tag).all():
-        return None
-    return cells[:, 1:]
-
-
 def _plain(column: pa.Array) -> pa.Array | None:
     """Decode a column that is all strings, all bytes or all None. Return None for other columns."""
     if not len(column):
@@ -431,21 +406,13 @@ def _plain(column: pa.Array) -> pa.Array | None:
         return None
     if tag == _NONE:
         return pa.nulls(len(column))
-    body = _without_tag(column)
+    body = without_tags(column)
     if tag == _BYTES:
         return body
     try:
         return body.cast(pa.string())
     except pa.ArrowInvalid:  # Arrow rejects lone surrogates as invalid UTF-8.
         return None
-
-
-def _without_tag(column: pa.Array) -> pa.Array:
-    """Return the column without the first byte of each row."""
-    cells = cells_of(column)
-    if cells is not None and cells.shape[1] > 1:  # Fast path for fixed-width rows.
-        return fixed_width(np.ascontiguousarray(cells[:, 1:]))
-    return without_tags(column)
 
 
 # A composite key encodes key and value together, so that Distinct() can drop duplicate values by folding equal rows.

@@ -5,20 +5,17 @@
 Strings and numbers are converted a column at a time. Nulls and other types are converted value by value in Python.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
-import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Bytes, NoPythonValue, cast_bytes, copy_cells, numbers_of, python_values
+from jobrunner.data.columns.arrow import NoPythonValue, cast_bytes, numbers_of, python_values
 from jobrunner.engine.functions.keys import encode_ints, fixed_width
 from jobrunner.engine.functions.reducers import BuiltinReducer, Mean, Std, Sum, TopK
 from jobrunner.engine.functions.user_function import BadPair
 from jobrunner.engine.shuffle.kernels.columns import (
     KeyColumns,
-    cells_of,
-    concat_rows,
     encode_values,
     key_columns,
     make_rows,
@@ -29,56 +26,6 @@ from jobrunner.engine.shuffle.map_side.buffer import partial_column, partial_num
 
 _STR = b"\x06"
 _BYTES = b"\x07"
-
-
-class BareRows(msgspec.Struct, frozen=True):
-    """Unencoded rows with fixed-width keys and fixed-width values."""
-
-    tags: tuple[bytes, bytes]
-    keys: Bytes
-    values: Bytes
-
-    @property
-    def bytes(self) -> int:
-        """The encoded size of these rows, as measured by `rows_bytes`."""
-        width: int = self.keys.shape[1] + 1 + self.values.shape[1] + 1 + 8
-        return width * len(self.keys)
-
-
-def bare_rows(keys: pa.Array, values: pa.Array) -> BareRows | None:
-    """Return the columns as BareRows, or None unless both are fixed-width strings or bytes."""
-    key_tag, raw_keys = _raw_text(keys)
-    value_tag, raw_values = _raw_text(values)
-    if not key_tag or not value_tag:
-        return None
-    key_cells = cells_of(raw_keys)
-    value_cells = cells_of(raw_values)
-    if key_cells is None or value_cells is None:
-        return None
-    return BareRows((key_tag, value_tag), _owned(key_cells), _owned(value_cells))
-
-
-def _owned(cells: Bytes) -> Bytes:
-    """Copy writable memory, because user code may own it and reuse it."""
-    if cells.flags.writeable:
-        return cells.copy()
-    return cells
-
-
-def join_rows(held: Sequence[pa.RecordBatch | BareRows]) -> pa.RecordBatch:
-    """Concatenate one or more row batches and BareRows into a single batch.
-
-    BareRows of the same shape are copied only once.
-    """
-    shapes = {(rows.tags, rows.keys.shape[1], rows.values.shape[1]) for rows in held if isinstance(rows, BareRows)}
-    if not shapes:
-        return concat_rows(held)
-    if len(shapes) > 1 or not all(isinstance(rows, BareRows) for rows in held):
-        return concat_rows([join_rows([rows]) for rows in held])
-    key_tag, value_tag = held[0].tags
-    keys = _tagged_cells([rows.keys for rows in held], key_tag)
-    values = _tagged_cells([rows.values for rows in held], value_tag)
-    return make_rows(keys, values)
 
 
 def table_chunks(table: object, *, bytes_max: int, keys_only: bool) -> Iterator[tuple[pa.Array, pa.Array | None]]:
@@ -129,7 +76,7 @@ def rows_of(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) ->
     tag, raw = _raw_text(keys)
     if tag and vectorises(column, reducer):
         rows = fold_rows(make_rows(raw, column), reducer)
-        return make_rows(_with_tag(rows.column("key"), tag), rows.column("value"))
+        return make_rows(add_prefix(rows.column("key"), tag), rows.column("value"))
     return fold_rows(column_keys(keys).with_values(column), reducer)
 
 
@@ -194,7 +141,7 @@ def _encode_natively(column: pa.Array) -> pa.Array | None:
     """Encode a column of strings, bytes, ints or nulls like keys. Return None for any other column."""
     tag, raw = _raw_text(column)
     if tag:
-        return _with_tag(raw, tag)
+        return add_prefix(raw, tag)
     if pa.types.is_null(column.type):
         return fixed_width(np.full((len(column), 1), 1, np.uint8))
     if column.null_count == 0 and pa.types.is_integer(column.type) and column.type != pa.uint64():
@@ -224,24 +171,6 @@ def _raw_text(keys: pa.Array) -> tuple[bytes, pa.Array | None]:
     if keys.null_count == 0 and pa.types.is_binary(keys.type):
         return _BYTES, keys
     return b"", None
-
-
-def _with_tag(raw: pa.Array, tag: bytes) -> pa.Array:
-    cells = cells_of(raw)
-    if cells is not None:  # Fast path for fixed-width rows.
-        return _tagged_cells([cells], tag)
-    return add_prefix(raw, tag)
-
-
-def _tagged_cells(parts: Sequence[Bytes], tag: bytes) -> pa.Array:
-    cells = np.empty((sum(map(len, parts)), parts[0].shape[1] + 1), np.uint8)
-    end = 0
-    for part in parts:
-        start = end
-        end += len(part)
-        copy_cells(part, cells[start:end, 1:])
-        cells[start:end, 0] = tag[0]  # These rows are still in the CPU cache.
-    return fixed_width(cells)
 
 
 def _mapped(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.Array:

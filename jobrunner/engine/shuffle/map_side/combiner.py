@@ -31,9 +31,7 @@ from jobrunner.engine.shuffle.kernels.fold import constant, fold_rows, gather_ro
 from jobrunner.engine.shuffle.kernels.groups import NO_KEY, GroupIterator, sorted_values
 from jobrunner.engine.shuffle.kernels.key_counts import count_rows
 from jobrunner.engine.shuffle.map_side.batch_rows import (
-    BareRows,
     CountedKeys,
-    bare_rows,
     column_keys,
     distinct_values,
     rows_of,
@@ -99,9 +97,9 @@ class NullCombiner:
         """Return the combined rows of a buffer, in any order. Raises BadValue, TaskError."""
         return [keys.with_values(values)]
 
-    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch | BareRows]:
+    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
         """Return the combined rows of two unencoded table columns. Raises UnsupportedKey, BadValue."""
-        return [bare_rows(keys, values) or rows_of(keys, values, None)]
+        return [rows_of(keys, values, None)]
 
     def closing(self) -> Iterable[pa.RecordBatch]:
         """Return the last rows: those that were held back, or that the combine function's close() emits."""

@@ -57,7 +57,7 @@ from jobrunner.engine.shuffle.kernels.sorting import (
     sort_order,
     sorted_chunks,
 )
-from jobrunner.engine.shuffle.map_side.batch_rows import BareRows, column_keys, join_rows, table_chunks, table_pairs
+from jobrunner.engine.shuffle.map_side.batch_rows import column_keys, table_chunks, table_pairs
 from jobrunner.engine.shuffle.map_side.buffer import GroupBuffer, KeyOnlyBuffer, PairBuffer, chunks
 from jobrunner.engine.shuffle.map_side.combiner import Combine, combiner_for
 from jobrunner.engine.shuffle.timing import phase, phased
@@ -172,7 +172,7 @@ class MapOutputWriter:
         )
         self._flush_phase = "map" if combine is None else "combine"  # Only jobs that combine report that phase.
         self._is_ended = False
-        self._held: list[pa.RecordBatch | BareRows] = []  # Combined but unsorted.
+        self._held: list[pa.RecordBatch] = []  # Combined but unsorted.
         self._held_bytes = 0
         self.headers: list[pa.RecordBatch] = []  # Rows that start every partition. Complete after `end`.
         self._spills: list[_Spill] = []
@@ -234,7 +234,7 @@ class MapOutputWriter:
             combined = list(self._combiner.flush(self._heavy_hitters.add))
         self._hold_all(combined)
 
-    def _hold_all(self, batches: Iterable[pa.RecordBatch | BareRows]) -> None:
+    def _hold_all(self, batches: Iterable[pa.RecordBatch]) -> None:
         """Hold combined rows, folding or spilling all held rows when they exceed their memory budget."""
         for rows in batches:
             self._hold(rows)
@@ -251,23 +251,19 @@ class MapOutputWriter:
             if self._held_bytes >= self._half // 2:  # Folding did not help enough.
                 self._spill()
 
-    def _hold(self, rows: pa.RecordBatch | BareRows) -> None:
+    def _hold(self, rows: pa.RecordBatch) -> None:
         if self._has_headers:
-            assert not isinstance(rows, BareRows)
             is_header = pc.equal(rows.column("key"), binary_scalar(encode_key(None)))
             if is_header.true_count:
                 self.headers.append(rows.filter(is_header))
                 rows = rows.filter(pc.invert(is_header))
             if not len(rows):
                 return
-        if isinstance(rows, BareRows):
-            size = rows.bytes
-        else:
-            size = rows_bytes(rows)
+        size = rows_bytes(rows)
         if size > self._plan.record_bytes_max:
-            self._check_largest(join_rows([rows]))
+            self._check_largest(rows)
         if self._sorts_values and not self._held:  # Reducers sort the values. This reports most mistakes early.
-            first = join_rows([rows]).slice(0, 1)
+            first = rows.slice(0, 1)
             encode_values(keys_of(first).to_list(), values_list(first.column("value")), why="sort_values")
         self._held.append(rows)
         self._held_bytes += size
@@ -304,7 +300,7 @@ class MapOutputWriter:
         make_directories(self._scratch, levels=3)  # <job>/<slot>, or a directory in it.
         path = self._scratch / f"spill-{len(self._spills)}.run"
         with phase("write"), PartitionFile(path) as file:
-            held = join_rows(self._held)
+            held = concat_rows(self._held)
             self._held = []
             self._held_bytes = 0
             span = self._partitioned(held).span(range(self._reducers), self._plan)
@@ -404,7 +400,7 @@ class MapOutputWriter:
         side_partitions: Sequence[Iterable[pa.RecordBatch]],
     ) -> BlockSummary:
         if self._held:
-            held = join_rows(self._held)
+            held = concat_rows(self._held)
         else:
             held = key_columns([]).with_values(value_column([]))
         self._held = []
