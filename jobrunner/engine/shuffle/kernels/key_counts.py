@@ -3,7 +3,6 @@
 Short strings are counted as integers, because sorting integers is faster than grouping strings.
 
     strings ─┬─► up to 8 bytes: one integer ───► sort, count runs ─┬─► rows (key, count)
-             ├─► up to 16 bytes: two integers ─► group ────────────┤
              └─► longer: unchanged ────────────► group ────────────┘
 
 A string's integer consists of its zero-padded bytes. That is unambiguous only for strings without zero bytes, so all
@@ -27,18 +26,13 @@ from jobrunner.data.columns.arrow import (
     binary_column,
     binary_scalar,
     number_column,
-    numbers_of,
 )
 from jobrunner.engine.shuffle.kernels.columns import concat_rows, make_rows
 
 SHORT = 8  # Longest string, in bytes, that fits in one integer.
-DOUBLE = 16  # Longest string that fits in two.
 
 _CHUNK_ROWS = 1 << 14  # Strings are converted in chunks that fit in the CPU cache.
 _ONES = np.uint64(0x0101010101010101)
-_ODD = np.uint64(0x9E3779B97F4A7C15)
-_ODD_INVERSE = np.uint64(pow(0x9E3779B97F4A7C15, -1, 1 << 64))
-_HALF = np.uint64(32)
 
 
 def group_keys(keys: pa.Array | pa.ChunkedArray) -> pa.RecordBatch:
@@ -69,11 +63,10 @@ def text_bytes(column: pa.Array) -> tuple[Bytes, Integers]:
     return raw, offsets
 
 
-def load_strings(raw: Bytes, offsets: Integers, out: Words, skip: int) -> tuple[pa.Table, Integers]:
+def load_strings(raw: Bytes, offsets: Integers, out: Words, skip: int) -> Integers:
     """Convert strings without zero bytes to integers, ignoring their first `skip` bytes.
 
-    Writes short strings to `out`, and 0 for the others. Returns the two-integer strings as `load_doubles` does, and the
-    indices of longer ones.
+    Writes short strings to `out`, and 0 for the others. Returns the indices of longer ones.
     """
     loads = every_eight_bytes(np.concatenate((raw, np.zeros(SHORT, np.uint8))))
     chunks = []
@@ -82,10 +75,7 @@ def load_strings(raw: Bytes, offsets: Integers, out: Words, skip: int) -> tuple[
         starts = cuts[:-1] + skip
         too_long = load_short(loads, starts, cuts[1:] - starts, out[first : first + _CHUNK_ROWS])
         chunks.append(first + too_long)
-    longer = np.concatenate(chunks)
-    starts = offsets[longer].astype(np.int64) + skip
-    doubles, long = load_doubles(loads, starts, offsets[longer + 1] - starts)
-    return doubles, longer[long]
+    return np.concatenate(chunks)
 
 
 def every_eight_bytes(codes: Bytes) -> Words:
@@ -99,51 +89,6 @@ def load_short(loads: Words, starts: Integers, lengths: Integers, out: Words) ->
     unused *= 8  # Number of loaded bits past the end of the string.
     np.left_shift(loads[starts], unused.view(np.uint64), out=out)  # numpy returns 0 for shifts of 64 or more.
     return np.flatnonzero(unused < 0)
-
-
-def load_doubles(loads: Words, starts: Integers, lengths: Integers) -> tuple[pa.Table, Integers]:
-    """Convert strings longer than `SHORT` to two integers each.
-
-    Returns a table with the columns first, last and count (all 1), and the indices of strings longer than `DOUBLE`.
-    """
-    unused = 8 * (DOUBLE - lengths)
-    long = np.flatnonzero(unused < 0)
-    if len(long):
-        starts = np.delete(starts, long)
-        unused = np.delete(unused, long)
-    columns = {
-        "first": _scramble(loads[starts]),
-        "last": _scramble(loads[starts + SHORT] << unused.view(np.uint64)),
-        "count": np.ones(len(starts), np.int64),
-    }
-    return pa.table({name: number_column(column) for name, column in columns.items()}), long
-
-
-def _scramble(words: Words) -> Words:
-    """Apply a bijective mixing function to integers.
-
-    Without it, sequential strings such as "key 1000017" collide heavily in Arrow's hash table.
-    """
-    words = words * _ODD
-    words ^= words >> _HALF
-    return words
-
-
-def _unscramble(scrambled: Words) -> Words:
-    """Undo `_scramble`."""
-    return (scrambled ^ (scrambled >> _HALF)) * _ODD_INVERSE
-
-
-def sum_doubles(doubles: Sequence[pa.Table]) -> pa.Table:
-    """Merge tables with the columns first, last and count, summing the counts of equal strings."""
-    grouped = aggregate(pa.concat_tables(doubles), [("count", "sum")], ["first", "last"])
-    return grouped.rename_columns(["first", "last", "count"])
-
-
-def double_rows(doubles: pa.Table, head: bytes) -> pa.RecordBatch:
-    """Convert a table from `sum_doubles` to (string, count) rows, prefixing each string with `head`."""
-    words = [_unscramble(numbers_of(as_array(doubles.column(name)))) for name in ("first", "last")]
-    return make_rows(decode_strings(words, head), as_array(doubles.column("count")))
 
 
 def count_runs(words: Words) -> tuple[Words, Integers]:
@@ -167,20 +112,15 @@ def sum_runs(runs: Sequence[tuple[Words, Integers]]) -> tuple[Words, Integers]:
     return words[starts], np.add.reduceat(counts[order], starts)
 
 
-def decode_strings(words: Sequence[Words], head: bytes) -> pa.Array:
-    """Convert integers back to a pa.binary() column, prefixing each string with `head`.
-
-    `words` has one array per eight bytes of the strings.
-    """
-    count = len(words[0])
-    cells = np.empty((count, len(head) + SHORT * len(words)), np.uint8)
+def decode_strings(words: Words, head: bytes) -> pa.Array:
+    """Convert integers back to a pa.binary() column, prefixing each string with `head`."""
+    count = len(words)
+    letters = words.astype("<u8", copy=False).view(np.uint8)
+    cells = np.empty((count, len(head) + SHORT), np.uint8)
     cells[:, : len(head)] = np.frombuffer(head, np.uint8)
+    cells[:, len(head) :] = letters.reshape(-1, SHORT)
     cuts = np.zeros(count + 1, np.int32)
-    for at, integers in enumerate(words):
-        letters = integers.astype("<u8", copy=False).view(np.uint8)
-        start = len(head) + SHORT * at
-        cells[:, start : start + SHORT] = letters.reshape(-1, SHORT)
-        cuts[1:] += ((letters != 0).view(np.uint64) * _ONES >> np.uint64(56)).astype(np.int32)  # Sums eight flags.
+    cuts[1:] = (letters != 0).view(np.uint64) * _ONES >> np.uint64(56)  # Sums eight flags.
     cuts[1:] += len(head)
     np.cumsum(cuts, out=cuts)
     letters = cells.reshape(-1)
@@ -238,13 +178,10 @@ class TextCounter:
         self._filled = 0  # Number of entries used in `_integers`.
         self._slices: list[pa.Array] = []  # Pending long strings.
         self._slices_bytes = 0
-        self._pairs: list[pa.Table] = []  # Pending two-integer strings.
-        self._pairs_bytes = 0
         self._short: list[tuple[Words, Integers]] = []  # Counted: distinct strings as integers, and their counts.
-        self._doubles: list[pa.Table] = []  # Counted: tables from `sum_doubles`.
         self._long: list[pa.RecordBatch] = []  # Counted: (string, count) rows of long strings.
-        self._are_disjoint = True  # No string occurs in more than one of these three lists.
-        self._rows = 0  # Total rows in the three lists.
+        self._are_disjoint = True  # No string occurs in both of these lists.
+        self._rows = 0  # Total rows in both lists.
         self._empty = 0
 
     def add(self, texts: pa.Array) -> None:
@@ -261,12 +198,11 @@ class TextCounter:
         """
         raw, offsets = text_bytes(texts)
         sizes = np.diff(offsets)
-        are_mostly_long = np.count_nonzero(sizes > skip + DOUBLE) * 2 > len(sizes)
+        are_mostly_long = np.count_nonzero(sizes > skip + SHORT) * 2 > len(sizes)
         if are_mostly_long or not raw.all():  # Integers cannot represent zero bytes.
             return False
         self._empty += int(np.count_nonzero(sizes == skip))
-        doubles, long = load_strings(raw, offsets, self._reserve(len(sizes)), skip)
-        self._add_doubles(doubles)
+        long = load_strings(raw, offsets, self._reserve(len(sizes)), skip)
         if len(long):
             others = texts.take(number_column(long))
             if skip:
@@ -284,14 +220,6 @@ class TextCounter:
                 self._integers = np.empty(count, np.uint64)
         self._filled += count
         return self._integers[self._filled - count : self._filled]
-
-    def _add_doubles(self, doubles: pa.Table) -> None:
-        """Count two-integer strings, as returned by `load_doubles`."""
-        if len(doubles):
-            self._pairs.append(doubles)
-            self._pairs_bytes += doubles.nbytes
-        if self._pairs_bytes >= 8 * self._short_max:
-            self._group_doubles()
 
     def _add_long(self, texts: pa.Array) -> None:
         """Count a pa.BinaryArray of strings that do not fit in integers."""
@@ -311,18 +239,15 @@ class TextCounter:
     def take(self, head: bytes = b"") -> pa.RecordBatch:
         """Return and reset the counts, as unordered (string, count) rows with distinct strings prefixed by `head`."""
         self._sort()
-        self._group_doubles()
         self._group()
         self._fold()
-        rows = [make_rows(decode_strings([texts], head), number_column(counts)) for texts, counts in self._short]
-        rows += [double_rows(texts, head) for texts in self._doubles]
+        rows = [make_rows(decode_strings(texts, head), number_column(counts)) for texts, counts in self._short]
         rows += [make_rows(add_prefix(each.column("key"), head), each.column("value")) for each in self._long]
         if self._empty:
             rows.append(make_rows(binary_column([head]), number_column(np.array([self._empty], np.int64))))
         are_disjoint = self._are_disjoint
         self._are_disjoint = True
         self._short = []
-        self._doubles = []
         self._long = []
         self._rows = 0
         self._empty = 0
@@ -342,14 +267,6 @@ class TextCounter:
             self._rows += len(words)
             self._filled = 0
 
-    def _group_doubles(self) -> None:
-        """Count the pending two-integer strings."""
-        if self._pairs:
-            self._doubles.append(sum_doubles(self._pairs))
-            self._rows += len(self._doubles[-1])
-            self._pairs = []
-            self._pairs_bytes = 0
-
     def _group(self) -> None:
         """Count the pending long strings."""
         if self._slices:
@@ -361,11 +278,9 @@ class TextCounter:
     def _fold(self) -> None:
         if len(self._short) > 1:
             self._short = [sum_runs(self._short)]
-        if len(self._doubles) > 1:
-            self._doubles = [sum_doubles(self._doubles)]
         if len(self._long) > 1:
             self._long = [_summed(self._long)]
-        self._rows = sum(len(texts) for texts, _ in self._short) + sum(map(len, self._doubles + self._long))
+        self._rows = sum(len(texts) for texts, _ in self._short) + sum(map(len, self._long))
 
 
 def _summed(rows: Sequence[pa.RecordBatch]) -> pa.RecordBatch:

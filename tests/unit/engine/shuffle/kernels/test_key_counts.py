@@ -72,13 +72,6 @@ def test_keys_across_tables_are_counted_exactly(tables: list[list[Any]]) -> None
         assert found == expected and not list(counted_keys.take())
 
 
-@pytest.mark.parametrize("spelling", ["key {}", "{:016}", "user-{:x}"])
-def test_sequential_keys_are_counted_quickly(spelling: str) -> None:
-    """Their integers are similar and, unless scrambled, collide heavily in Arrow's hash table."""
-    keys = [spelling.format(number) for number in range(1_000_000, 1_100_000)]
-    assert counted(count_rows(encode_keys(keys))) == dict.fromkeys(map(encode_key, keys), 1)
-
-
 @pytest.mark.parametrize("keys", [["ab"] * 5, ["a" * 20] * 5, [""] * 3, ["x", "x", ""], ["", "abcdefghij", "b", "b"]])
 def test_identical_keys_are_counted(keys: list[str]) -> None:
     assert counted(small(pa.array([key.encode() for key in keys], pa.binary()))) == Counter(map(str.encode, keys))
