@@ -143,7 +143,6 @@ def small(test: Callable[..., None]) -> Callable[..., None]:
     def wrapped(*args: Any, **kwargs: Any) -> None:
         with (
             patch("jobrunner.engine.shuffle.map_side.buffer.ROWS_MAX", 6),
-            patch("jobrunner.engine.shuffle.map_side.combiner.ROWS_MAX", 6),
             patch("jobrunner.engine.shuffle.map_side.combiner._SINGLES_MAX", 2),
             patch("jobrunner.engine.shuffle.map_side.buffer.CHUNK", 3),
             patch("jobrunner.engine.shuffle.map_side.buffer._CACHE_ENTRY_BYTES", 0),

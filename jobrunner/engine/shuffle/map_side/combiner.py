@@ -4,10 +4,9 @@
     None                  NullCombiner       all rows
     a function            FunctionCombiner   the pairs that the function yields
     Count()               CountCombiner      (key, count)
-    Sum()                 SumCombiner        (key, sum)
     Distinct()            DistinctCombiner   one for each key and distinct value
     TopK(n)               TopCombiner        (key, its largest values)
-    Min(), Mean() ...     FoldCombiner       (key, partial result)
+    Sum(), Mean() ...     FoldCombiner       (key, partial result)
 
 `combiner_for` selects the class. Separate calls to combine() may emit the same key; built-in reducers fold such rows
 again when they are spilled or merged.
@@ -24,10 +23,10 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import binary_scalar, number_column
 from jobrunner.engine.functions.keys import UnsupportedKey
-from jobrunner.engine.functions.reducers import BadValue, BuiltinReducer, Count, Distinct, Sum, TopK
+from jobrunner.engine.functions.reducers import BadValue, BuiltinReducer, Count, Distinct, TopK
 from jobrunner.engine.functions.user_function import BadPair, prepare_function
 from jobrunner.engine.shuffle.kernels.columns import KeyColumns, compose, concat_rows, keys_of, make_rows
-from jobrunner.engine.shuffle.kernels.fold import constant, fold_rows, gather_rows, with_first_originals
+from jobrunner.engine.shuffle.kernels.fold import fold_rows, gather_rows, with_first_originals
 from jobrunner.engine.shuffle.kernels.groups import NO_KEY, GroupIterator, sorted_values
 from jobrunner.engine.shuffle.kernels.key_counts import count_rows
 from jobrunner.engine.shuffle.map_side.batch_rows import (
@@ -36,7 +35,7 @@ from jobrunner.engine.shuffle.map_side.batch_rows import (
     distinct_values,
     rows_of,
 )
-from jobrunner.engine.shuffle.map_side.buffer import ROWS_MAX, DistinctBuffer, GroupBuffer, KeyOnlyBuffer, PairBuffer
+from jobrunner.engine.shuffle.map_side.buffer import DistinctBuffer, GroupBuffer, KeyOnlyBuffer, PairBuffer
 from jobrunner.engine.shuffle.timing import phase
 from jobrunner.support.errors import TaskError
 
@@ -58,8 +57,6 @@ def combiner_for(
             return NullCombiner(PairBuffer(bytes_max, merges_keys=merges_keys))
         case Count():
             return CountCombiner(KeyOnlyBuffer(bytes_max), combine, bytes_max // 16)
-        case Sum():
-            return SumCombiner(PairBuffer(bytes_max, combine), combine, bytes_max // 16)
         case TopK():
             return TopCombiner(PairBuffer(bytes_max), combine)
         case Distinct():
@@ -147,68 +144,22 @@ class TopCombiner(FoldCombiner):
 
 
 class CountCombiner(FoldCombiner):
-    """A combiner that counts keys. While keys are highly repetitive, it accumulates counts across buffers.
+    """A combiner that counts keys. It accumulates the counts of tables, with up to `short_max` pending short keys."""
 
-    It holds back rows until `count_bytes` of short keys are pending.
-    """
-
-    def __init__(self, buffer: PairBuffer, reducer: BuiltinReducer, count_bytes: int) -> None:
+    def __init__(self, buffer: PairBuffer, reducer: BuiltinReducer, short_max: int) -> None:
         super().__init__(buffer, reducer)
-        self._count_bytes = count_bytes
-        self._counted: CountedKeys | None = None
-        self._keys_repeat = False
+        self._counted = CountedKeys(short_max)
 
     def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
-        return self._count(keys)
+        # Rows that were held back come first, because they have the earlier keys.
+        return [*self._counted.take(), with_first_originals(count_rows(keys.encoded), keys)]
 
     def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
-        return self._counter().add(keys)
-
-    def _counter(self) -> CountedKeys:
-        if self._counted is None:
-            self._counted = CountedKeys(self._count_bytes)
-        return self._counted
-
-    def _count(self, columns: KeyColumns) -> Iterable[pa.RecordBatch]:
-        keys = columns.encoded
-        if columns.originals is not None:  # Rows that were held back come first, because they have the earlier keys.
-            return [*self._take_delayed_rows(), with_first_originals(count_rows(keys), columns)]
-        if self._counted is None and not self._keys_repeat:
-            rows = count_rows(keys)
-            self._keys_repeat = len(keys) >= ROWS_MAX and len(rows) * 4 < len(keys)
-            return [rows]
-        counter = self._counter()
-        rows_given = list(counter.add_encoded(keys))
-        if rows_given:  # The counter was full or the keys are not strings, so start over.
-            rows_given += counter.take()
-            self._counted = None
-            self._keys_repeat = False
-        return rows_given
+        return self._counted.add(keys)
 
     def closing(self) -> Iterable[pa.RecordBatch]:
         with phase("combine"):
-            return list(self._take_delayed_rows())
-
-    def _take_delayed_rows(self) -> Iterable[pa.RecordBatch]:
-        if self._counted is None:
-            return ()
-        return self._counted.take()
-
-
-class SumCombiner(CountCombiner):
-    """A combiner that sums values. In the common case that all values are 1, it counts keys instead."""
-
-    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
-        if constant(values) == 1:
-            return self._count(keys)
-        if keys.originals is not None:
-            earlier = self._take_delayed_rows()
-        else:
-            earlier = ()
-        return [*earlier, fold_rows(keys.with_values(values), self.reducer)]
-
-    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
-        return [rows_of(keys, values, self.reducer)]
+            return list(self._counted.take())
 
 
 class FunctionCombiner(NullCombiner):

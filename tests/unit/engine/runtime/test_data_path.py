@@ -184,7 +184,7 @@ def as_text(pairs: Pairs) -> bytes:
 def play(seed: int, home: Path) -> None:
     case = Case(seed, home)
     with ExitStack() as stack:
-        small = {"map_side.buffer.ROWS_MAX": 7, "map_side.combiner.ROWS_MAX": 7, "map_side.buffer.CHUNK": 3}
+        small = {"map_side.buffer.ROWS_MAX": 7, "map_side.buffer.CHUNK": 3}
         if seed % 3:  # Other seeds use the code paths for small inputs.
             small |= {"kernels.key_counts._FEW_ROWS": 0, "kernels.sorting._FEW_ROWS": 0}
         for name, value in small.items():

@@ -40,10 +40,10 @@ def add_up(key: object, values: Iterator[int]) -> Iterator[tuple[object, int]]:
 
 
 @pytest.mark.parametrize("reducer", [Count(), Sum(), add_up])
-def test_counts_that_are_held_back_survive_other_kinds_of_keys(
+def test_counts_add_up_across_buffers_with_other_kinds_of_keys(
     reducer: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("buffer.ROWS_MAX", "buffer.CHUNK", "combiner.ROWS_MAX"):
+    for name in ("buffer.ROWS_MAX", "buffer.CHUNK"):
         monkeypatch.setattr(f"jobrunner.engine.shuffle.map_side.{name}", 20)
     keys = ["a", "b"] * 300 + [7] * 100 + [b"a"] * 100 + [0.5] * 100 + ["a"] * 100
     [pairs], _ = run([[(key, 1) for key in keys]], 1, reducer, reducer)
