@@ -17,7 +17,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from importlib.util import decode_source
 from itertools import chain, islice, repeat
 from operator import itemgetter
-from types import ModuleType, NoneType
+from types import ModuleType
 from typing import Any, BinaryIO, NoReturn, TypeVar, cast
 
 import msgspec
@@ -36,9 +36,7 @@ Item = TypeVar("Item")
 
 _NO_KEY = object()
 _DECODED_BYTES = 1 << 16  # Lines are decoded in blocks that fit in the CPU cache.
-_CACHED_BYTES_MAX = 100  # Longer lines rarely repeat.
 _PAIRS_MAX = 1 << 14  # Per block of output.
-_ATOMS = frozenset({str, bytes, int, float, bool, NoneType})
 _KEYED = (protocols._KeyCachingProtocol.read, protocols.TextProtocol.read, protocols.BytesProtocol.read)
 _DECOMPRESSORS: dict[str, Callable[[BinaryIO], io.BufferedIOBase]] = {".gz": gzip.open, ".bz2": bz2.open}
 
@@ -223,7 +221,6 @@ class _FunctionRun:
             read, write = self._job.pick_protocols(self._step, self._role)
         self._read = _faster_read(read)
         self._write = _faster_write(write)
-        self._is_read_pure = _is_pure(read)
         self._method = {"mapper": "map_pairs", "combiner": "combine_pairs", "reducer": "reduce_pairs"}[self._role]
         is_own = getattr(type(self._job), self._method) is getattr(MRJob, self._method)
         self._calls_mapper = self._role == "mapper" and is_own and not function.is_raw
@@ -260,14 +257,10 @@ class _FunctionRun:
         return (self._read(line) for line in block.split(b"\n")[:-1])  # map() would end at a StopIteration.
 
     def _decoded(self, groups: Iterable[tuple[bytes, Iterator[bytes]]]) -> Iterator[tuple[object, Iterator[object]]]:
-        if self._is_read_pure:
-            decode = _PairCache(self._read).__getitem__
-        else:
-            decode = self._read
         value_of = itemgetter(1)
         for _, lines in groups:
-            key, first = decode(next(lines))
-            yield key, chain((first,), map(value_of, map(decode, lines)))
+            key, first = self._read(next(lines))
+            yield key, chain((first,), map(value_of, map(self._read, lines)))
 
     def call(self, arguments: Iterable[Pair]) -> Iterator[Pair]:
         """Return the lazy results of the function for each key and its value or values, as mrjob's own loop would."""
@@ -363,21 +356,6 @@ def _text_stream(raw: io.RawIOBase, errors: str) -> io.TextIOWrapper:
 def _is_pure(method: object) -> bool:
     """Return whether a protocol's method is mrjob's own, so that its result depends only on its arguments."""
     return type(getattr(method, "__self__", None)).__module__ == "mrjob.protocol"
-
-
-class _PairCache(dict[bytes, Pair]):
-    """The pair of each line. It keeps those that cannot be modified."""
-
-    def __init__(self, read: Read) -> None:
-        self._read = read
-
-    def __missing__(self, line: bytes) -> Pair:
-        pair = self._read(line)
-        if type(pair[0]) in _ATOMS and type(pair[1]) in _ATOMS and len(line) <= _CACHED_BYTES_MAX:
-            if len(self) >= _PAIRS_MAX:  # The lines are sorted, so old ones do not return.
-                self.clear()
-            self[line] = pair
-        return pair
 
 
 # For small values, json.loads and json.dumps spend most of their time in Python around the C scanner and encoder. These
