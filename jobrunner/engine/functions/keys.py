@@ -32,7 +32,7 @@ from enum import Enum
 from fractions import Fraction
 from functools import lru_cache
 from itertools import chain, repeat
-from operator import attrgetter, floordiv, is_, ne, sub
+from operator import attrgetter, is_, ne
 from types import NoneType
 from typing import Any
 from uuid import UUID
@@ -74,7 +74,6 @@ _UTC_EPOCH = datetime(1, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _FLIP = bytes(255 - i for i in range(256))  # Complements each byte, which reverses the order.
 _EXPONENT_MAX = 10_000  # The encoding of a Decimal grows with its exponent.
-_CACHED_CHARS = 64  # Longer Decimals are not cached.
 _FEW_KEYS = 32  # Below this count, keys are encoded individually to avoid the fixed cost of array operations.
 
 
@@ -505,68 +504,6 @@ def _encode_int_list(keys: Sequence[int], nested: bool) -> pa.Array | None:
         return None
 
 
-def _encode_floats(keys: Sequence[float], nested: bool) -> pa.Array:
-    """Encode the floats whose fractional part fits in 64 bits together, and the others one by one."""
-    numbers = np.array(keys, np.float64)
-    in_range = np.abs(numbers) < _TOP
-    fraction, whole = np.modf(np.where(in_range, numbers, 0))
-    scaled = np.abs(fraction) * 2.0**64
-    bits = scaled.astype(np.uint64)
-    cells = np.empty((len(keys), 19), np.uint8)
-    is_negative = fraction < 0
-    floors = whole.astype(np.int64) - is_negative.astype(np.int64)
-    cells[:, :10] = _cells(_INT64, floors)
-    cells[:, 10] = _MORE[0]
-    cells[:, 11:] = np.where(is_negative, -bits, bits).astype(">u8").view(np.uint8).reshape(-1, 8)
-    others = np.flatnonzero(~in_range | (scaled != np.floor(scaled)))
-    choices = _cut_cells(cells, 10)  # For each key, all of its cells and then only the floor.
-    indices = 2 * np.arange(len(keys)) + (bits == 0)  # Whole numbers take the second choice.
-    if len(others):
-        indices[others] = len(choices) + np.arange(len(others))
-        one_by_one = binary_column([encode_key(keys[row]) for row in others.tolist()])
-        choices = pa.concat_arrays([choices, one_by_one])
-    return choices.take(number_column(indices))
-
-
-def _cut_cells(cells: Bytes, width: int) -> pa.Array:
-    """Return a column with two rows for each row of a byte matrix: all of it, and its first `width` bytes."""
-    both = np.concatenate((cells, cells[:, :width]), axis=1)
-    offsets = np.arange(2 * len(cells) + 1, dtype=np.int32) // 2 * both.shape[1]
-    offsets[1::2] += cells.shape[1]
-    return pa.Array.from_buffers(pa.binary(), 2 * len(cells), [None, pa.py_buffer(offsets), pa.py_buffer(both)])
-
-
-def _encode_decimals(keys: Sequence[Decimal], nested: bool) -> pa.Array | None:
-    """Encode Decimals through a cache, since amounts repeat. It is keyed by text, because hashing a Decimal is slow."""
-    texts = list(map(Decimal.__str__, keys))
-    if max(map(len, texts)) < _CACHED_CHARS:
-        return binary_column(list(map(_encode_decimal_text, texts)))
-    return None
-
-
-@lru_cache(maxsize=16_384)
-def _encode_decimal_text(text: str) -> bytes:
-    return _encode_decimal(Decimal(text), False)
-
-
-def _encode_dates(keys: Sequence[date], nested: bool) -> pa.Array:
-    return fixed_width(_cells(_DATE, np.fromiter(map(date.toordinal, keys), np.int64, len(keys))))
-
-
-def _encode_datetimes(keys: Sequence[datetime], nested: bool) -> pa.Array | None:
-    zones = set(map(type, map(attrgetter("tzinfo"), keys)))
-    if type(keys[0]) is not datetime or zones not in ({NoneType}, {timezone}):
-        return None
-    if timezone in zones:
-        tag = _AWARE
-        epoch = _UTC_EPOCH
-    else:
-        tag = _NAIVE
-        epoch = _EPOCH
-    microseconds = map(floordiv, map(sub, keys, repeat(epoch)), repeat(_MICROSECOND))
-    return fixed_width(_cells(tag, np.fromiter(microseconds, np.int64, len(keys))))
-
-
 def _encode_tuples(keys: Sequence[tuple[object, ...]], nested: bool) -> pa.Array | None:
     if len(set(map(len, keys))) > 1 or not keys[0]:
         return None
@@ -578,28 +515,19 @@ def _encode_tuples(keys: Sequence[tuple[object, ...]], nested: bool) -> pa.Array
 _LIST_ENCODERS: dict[type, Callable[[Sequence[Any], bool], pa.Array | None]] = {
     bool: _encode_int_list,
     int: _encode_int_list,
-    float: _encode_floats,
-    Decimal: _encode_decimals,
     str: _encode_strs,
     bytes: _encode_bytes_list,
-    date: _encode_dates,
-    datetime: _encode_datetimes,
     tuple: _encode_tuples,
 }
 
 
 def encode_ints(numbers: Integers) -> pa.Array:
     """Encode int64 keys as a column."""
-    return fixed_width(_cells(_INT64, numbers))
-
-
-def _cells(head: bytes, numbers: Integers) -> Bytes:
-    """Return a byte matrix in which each row is `head` followed by a number plus 2^63, big-endian."""
-    cells = np.empty((len(numbers), len(head) + 8), np.uint8)
-    cells[:, : len(head)] = np.frombuffer(head, np.uint8)
+    cells = np.empty((len(numbers), len(_INT64) + 8), np.uint8)
+    cells[:, : len(_INT64)] = np.frombuffer(_INT64, np.uint8)
     big_endian = (numbers.view(np.uint64) ^ np.uint64(_TOP)).astype(">u8")
-    cells[:, len(head) :] = big_endian.view(np.uint8).reshape(-1, 8)
-    return cells
+    cells[:, len(_INT64) :] = big_endian.view(np.uint8).reshape(-1, 8)
+    return fixed_width(cells)
 
 
 def fixed_width(cells: Bytes) -> pa.Array:
