@@ -27,6 +27,7 @@ from jobrunner.data.columns.arrow import (
     binary_scalar,
     number_column,
 )
+from jobrunner.engine.functions.keys import without_tags
 from jobrunner.engine.shuffle.kernels.columns import concat_rows, make_rows
 
 SHORT = 8  # Longest string, in bytes, that fits in one integer.
@@ -135,15 +136,6 @@ def add_prefix(column: pa.Array, head: bytes) -> pa.Array:
     return pc.binary_join_element_wise(binary_scalar(head), column, binary_scalar(b""))
 
 
-def remove_first_byte(column: pa.Array) -> pa.Array:
-    """Remove the first byte of each string of a pa.BinaryArray. No string may be empty."""
-    raw, offsets = text_bytes(column)
-    kept = np.ones(len(raw), bool)
-    kept[offsets[:-1]] = False
-    cuts = offsets - np.arange(len(offsets), dtype=np.int32)
-    return pa.Array.from_buffers(pa.binary(), len(column), [None, pa.py_buffer(cuts), pa.py_buffer(raw[kept])])
-
-
 def as_array(column: pa.ChunkedArray) -> pa.Array:
     """Return a table column as a single array."""
     if column.num_chunks == 1:
@@ -206,7 +198,7 @@ class TextCounter:
         if len(long):
             others = texts.take(number_column(long))
             if skip:
-                others = remove_first_byte(others)
+                others = without_tags(others)
             self._add_long(others)
         return True
 
