@@ -189,7 +189,7 @@ def play(seed: int, home: Path) -> None:
             small |= {"kernels.key_counts._FEW_ROWS": 0, "kernels.sorting._FEW_ROWS": 0}
         for name, value in small.items():
             stack.enter_context(patch(f"jobrunner.engine.shuffle.{name}", value))
-        stack.enter_context(patch("jobrunner.engine.runtime.inputs.committer_for", lambda plan: case))
+        stack.enter_context(patch("jobrunner.engine.runtime.outputs.committer_for", lambda plan: case))
         case.run()
     expected = case.expected()
     parts = [part.written.splitlines(keepends=True) for _, part in sorted(case.parts.items())]
