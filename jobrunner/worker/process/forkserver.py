@@ -294,13 +294,16 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
 
     import jobrunner
     import jobrunner.data.columns.arrow
+    import jobrunner.data.formats.textual.text
+    import jobrunner.data.formats.values.types
     import jobrunner.data.storage.compression
     import jobrunner.engine.runtime.map_task
     import jobrunner.engine.runtime.reduce_task
     import jobrunner.engine.shipping.loading.process_settings
-    import jobrunner.engine.shipping.loading.restore
     import jobrunner.worker.process.commit_task
     import jobrunner.worker.process.slot
+    from jobrunner.engine.shipping.bundle import Bundle
+    from jobrunner.engine.shipping.loading.restore import SavedJob
     from jobrunner.protocol.worker import MapOutputs, Winners
 
     assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.
@@ -312,7 +315,7 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     table = pyarrow.table({"key": pyarrow.compute.cast(numbers, pyarrow.string()), "value": numbers})
     jobrunner.data.columns.arrow.aggregate(table, [("value", "sum")])
     pyarrow.compute.cast(table["value"], pyarrow.float64())
-    for kind in (ipc.ExecuteAttempt, MapOutputs, Winners):
+    for kind in (ipc.ExecuteAttempt, MapOutputs, Winners, Bundle, SavedJob):
         msgspec.msgpack.Decoder(kind)
     gc.freeze()
     # Tasks hold thousands of records and groups at once, which the default thresholds would have traversed many times.
