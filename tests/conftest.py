@@ -122,6 +122,18 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         item.add_marker(pytest.mark.xdist_group("hdfs" if item.path.name in _ON_HDFS else str(group)))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Any:
+    """Fork the daemons and commands of the long tests and their fixtures. The quick tests start them as users do."""
+    directory = item.path.relative_to(Path(__file__).parent).parts[0]
+    if directory in ("unit", "smoke") or item.get_closest_marker("fresh_interpreters"):
+        return (yield)
+    from tests.support.preloading.client import forked_starts
+
+    with forked_starts():
+        return (yield)
+
+
 def pytest_runtest_teardown() -> None:
     """Stop the cluster that a test's `Job.run` has kept, whose threads and processes the next test would see."""
     if kept := sys.modules.get("jobrunner.cluster.kept"):

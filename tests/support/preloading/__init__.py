@@ -1,0 +1,1 @@
+"""Daemons and commands that start without importing jobrunner again."""
