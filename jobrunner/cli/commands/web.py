@@ -2,20 +2,26 @@
 
 import asyncio
 import getpass
+import json
 import os
 import re
 import sys
 import time
-from typing import TYPE_CHECKING, Annotated, Literal
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Annotated, Literal, cast
 from urllib.parse import urlencode
 
+import msgspec
 import typer
 
 from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, find_path, locate, open_client
 from jobrunner.cli.options import takes_cluster
 from jobrunner.cluster.web.access.authorization import Caller
+from jobrunner.cluster.web.access.login import TicketBody
+from jobrunner.protocol.host import is_loopback
+from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, check_user, generation_key
-from jobrunner.support.errors import SpecError
+from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.ids import AttemptId, JobId, TaskId
 from jobrunner.support.system.event_loop import new_event_loop
 
@@ -47,15 +53,19 @@ def ui(
         str | None, typer.Argument(metavar="[JOB|ATTEMPT]", help="Job or attempt to open.  [default: all jobs]")
     ] = None,
     role: RoleOpt = "operate",
-    port: Annotated[int, typer.Option("--port", metavar="N", help="Port on 127.0.0.1, or 0 for any free one.")] = 0,
+    port: Annotated[
+        int | None, typer.Option("--port", metavar="N", help="Serve the web UI locally on this port of 127.0.0.1.")
+    ] = None,
     browser: Annotated[
         bool, typer.Option("--browser/--no-browser", help="Open a browser, or just print the URL.")
     ] = True,
 ) -> None:
     """Open the cluster's web UI in your browser.
 
-    Serves the web UI on this machine until you press Ctrl-C, so your browser needs no certificate of the cluster. The
-    printed URL is a single-use sign-in link. The browser stays signed in for 12 hours.
+    The printed URL is a single-use sign-in link. The browser stays signed in for 12 hours.
+
+    For a local cluster, the masters serve the web UI directly. Other clusters require a client certificate, which your
+    browser does not have, so this command serves the web UI locally until you press Ctrl-C.
 
     \b
     Examples:
@@ -66,19 +76,35 @@ def ui(
     located = locate(where)
     with open_client(where) as client:
         settings = client.settings
-        client.cluster(stale=True)  # Fail now if no master is reachable.
+        info = client.cluster(stale=True)
         query = ""
         if what:
             query = _query_of(find_path(client, what))
     user = re.sub(r"[^A-Za-z0-9._@-]", "-", getpass.getuser())[:64]
-    caller = Caller(AccessRole[role.upper()], user)
     if client.grant is not None:
-        caller = Caller(min(caller.role, client.grant.role), client.grant.user)
+        user = client.grant.user
+        role = cast(RoleName, min(AccessRole[role.upper()], client.grant.role).name.lower())
+    opens = browser and _has_browser()
+    wanted = TicketBody(role=role, user=user, seconds=_SOON_S if opens else _LATER_S)
+    leaders = [one.address for one in info.masters if one.role == "leader"]
+    addresses = sorted(located.addresses, key=lambda each: each not in leaders)  # The leader first.
+
+    def show(address: str, ticket: str) -> None:
+        _show(f"http://{address}/{query}#t={ticket}", address, opens=opens)
+
+    is_direct = client_certificates(settings.cluster) is None and all(map(_is_loopback, addresses))
+    if port is None and is_direct and client.grant is None:  # Masters issue tickets only for the cluster token.
+        show(*_request_ticket(addresses, located.token, wanted, timeout_s=settings.probe_timeout_s))
+        return
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.run(_serve(located, settings, caller, port=port, query=query, opens=browser and _has_browser()))
+            runner.run(_serve(located, settings, wanted, port or 0, show))
     except KeyboardInterrupt:
         print("web UI stopped", file=sys.stderr)
+
+
+def _is_loopback(address: str) -> bool:
+    return is_loopback(address.rpartition(":")[0])
 
 
 def _query_of(path: JobId | TaskId | AttemptId) -> str:
@@ -90,16 +116,34 @@ def _query_of(path: JobId | TaskId | AttemptId) -> str:
     return "?" + urlencode({"job": path.job, "attempt": str(path).partition("/")[2]}, safe="/")
 
 
+def _request_ticket(addresses: Sequence[str], token: str, wanted: TicketBody, *, timeout_s: float) -> tuple[str, str]:
+    """Return the address of the first responding master and its ticket. Raises Unavailable."""
+    import urllib.request  # Slow to import.
+
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # A proxy would see the token.
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    failure: object = ""
+    for address in addresses:
+        request = urllib.request.Request(f"http://{address}/tickets", msgspec.json.encode(wanted), headers)
+        try:
+            with opener.open(request, timeout=timeout_s) as response:
+                return address, json.loads(response.read())["ticket"]
+        except OSError as error:
+            failure = error
+    raise Unavailable(f"no master issued a sign-in ticket: {failure}")
+
+
 async def _serve(
-    located: ClusterAddress, settings: "Settings", caller: Caller, *, port: int, query: str, opens: bool
+    located: ClusterAddress, settings: "Settings", wanted: TicketBody, port: int, show: Callable[[str, str], None]
 ) -> None:
     """Serve the web UI locally until cancelled."""
     from jobrunner.cluster.web.servers.local_server import ClientBackend, serve_ui
 
     source = ClientBackend(located.addresses, located.token, located.cluster_id, settings)
     try:
-        server, address, ticket = await serve_ui(source, caller, port=port, ticket_s=_SOON_S if opens else _LATER_S)
-        _show(f"http://{address}/{query}#t={ticket}", address, opens=opens)
+        caller = Caller(AccessRole[wanted.role.upper()], wanted.user)
+        server, address, ticket = await serve_ui(source, caller, port=port, ticket_s=wanted.seconds)
+        show(address, ticket)
         print("serving the web UI until you press Ctrl-C", file=sys.stderr)
         try:
             await asyncio.get_running_loop().create_future()

@@ -15,7 +15,6 @@ from playwright.sync_api import Browser, BrowserContext, Page, Response, expect
 
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import free_ports
-from jobrunner.cluster.web.access.run_link import run_link
 from jobrunner.testing import LocalCluster
 from tests.integration.browser.conftest import OTHER_NAME, WAIT_MS, aside
 
@@ -31,24 +30,22 @@ def close_pages(browser: Browser) -> Iterator[None]:
         context.close()
 
 
+def address_of_ui(directory: Path, *options: str) -> str:
+    command = [JOBRUNNER, "ui", "--no-browser", "--dir", directory, *options]
+    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout.strip()
+
+
 def is_login(answer: Response) -> bool:
     return answer.request.method == "POST" and answer.url.endswith("/login")
 
 
 def sign_in(browser: Browser, url: str, **options: Any) -> Page:
-    """Open a sign-in link and wait for the sign-in to finish."""
+    """Open the URL printed by `jobrunner ui` and wait for the sign-in to finish."""
     page = browser.new_context(**options).new_page()
     page.set_default_timeout(WAIT_MS)
     with page.expect_response(is_login):
         page.goto(url)
     assert "#" not in page.url
-    return page
-
-
-def sign_in_as_operator(browser: Browser, cluster: LocalCluster) -> Page:
-    page = browser.new_context().new_page()
-    page.set_default_timeout(WAIT_MS)
-    assert page.request.post(f"http://{cluster.masters[0].address}/login", data={"token": cluster.cluster.token}).ok
     return page
 
 
@@ -84,9 +81,9 @@ def other_site(page: str = "") -> Iterator[tuple[int, list[str]]]:
             thread.join()
 
 
-def test_run_link_signs_in_one_browser_at_all_masters(browser: Browser, cluster: LocalCluster) -> None:
+def test_ui_link_signs_in_one_browser_at_all_masters(browser: Browser, cluster: LocalCluster) -> None:
     """The link is useless to anyone who later finds it in a shell history or process list."""
-    url = run_link(cluster.masters[0].address, cluster.cluster.token, 0)
+    url = address_of_ui(cluster.directory)
     page = sign_in(browser, url)
     for master in cluster.masters:
         page.goto(f"http://{master.address}/")
@@ -98,7 +95,7 @@ def test_run_link_signs_in_one_browser_at_all_masters(browser: Browser, cluster:
 
 def test_external_link_opens_page_for_signed_in_user(browser: Browser, cluster: LocalCluster) -> None:
     """Cross-site navigation omits the cookie, but the page itself needs none and its own requests include it."""
-    page = sign_in_as_operator(browser, cluster)
+    page = sign_in(browser, address_of_ui(cluster.directory))
     with other_site(f'<a href="http://{cluster.masters[1].address}/?view=cluster">look</a>') as (port, _):
         page.goto(f"http://localhost:{port}/")
         page.get_by_text("look").click()
@@ -108,7 +105,7 @@ def test_external_link_opens_page_for_signed_in_user(browser: Browser, cluster: 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])  # The first is same-site on any port.
 def test_cross_origin_pages_cannot_read_or_write(browser: Browser, cluster: LocalCluster, host: str) -> None:
-    page = sign_in_as_operator(browser, cluster)
+    page = sign_in(browser, address_of_ui(cluster.directory))
     answers: list[tuple[str, int]] = []  # Includes responses hidden from the other page.
     page.context.on("response", lambda answer: answers.append((answer.url, answer.status)))
     drain = f"http://{cluster.masters[0].address}/api/v1/workers/0/drain"

@@ -93,20 +93,11 @@ def test_commands_find_attempts_and_locks(cluster: WebCluster) -> None:
     def output_of(*words: str) -> str:
         return invoke(*words, "--dir", str(cluster.described.path))[0]
 
-    for path in ("", "/map/0", "/map/0/0"):
+    for path, query in (("", ""), ("/map/0", ""), ("/map/0/0", "&attempt=map/0/0")):
+        assert f"/?job={job}{query}#t=" in output_of("ui", job + path, "--no-browser")
         assert json.loads(output_of("history", job + path, "--json"))["of"] == job + path
     modes = {lock["name"]: lock["mode"] for lock in json.loads(output_of("locks", "--json"))["locks"]}
     assert modes["warehouse/<orders>"] == "exclusive"
-
-
-def test_ui_links_to_an_attempt(cluster: WebCluster) -> None:
-    job = cluster.jobs["failed"]
-    words = ["ui", f"{job}/map/0/0", "--no-browser", "--dir", str(cluster.described.path)]
-    with subprocess.Popen([sys.executable, "-m", "jobrunner", *words], stdout=subprocess.PIPE, text=True) as serving:
-        assert serving.stdout is not None
-        url = serving.stdout.readline()
-        serving.terminate()
-    assert f"/?job={job}&attempt=map/0/0#t=" in url
 
 
 def test_local_ui_reads_logs_as_a_client(cluster: WebCluster) -> None:

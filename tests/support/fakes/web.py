@@ -19,6 +19,7 @@ class FakeSource:
         self.cluster_id = "c" * 32
         self.masters = masters or FakeMasters()
         self.logs = logs
+        self.applied = 7
 
     async def call(self, message: Any) -> Any:
         return await self.masters.call(message, deadline_s=1, timeout_s=1)

@@ -1,26 +1,32 @@
 """Browser sign-in and sign-out: a ticket or access token is exchanged for a cookie.
 
+    POST tickets {"role": "operate", "user": "etl"}   returns {"ticket": …}; requires the cluster token
     POST login {"ticket": …} or {"token": …}          sets the cookie; returns {"role": "operate", "user": "etl"}
     GET login                                         returns the caller's role and user; role "none" if anonymous
     DELETE login                                      deletes the cookie
 
 `jobrunner ui` puts the ticket in the URL fragment, which is never sent to a server or logged. A ticket is single-use,
-expires within minutes, and is valid only in the process that issued it.
+expires after a minute by default, and is valid only in the process that issued it.
 
 The cookie is HttpOnly and SameSite=Strict.
 """
 
 import math
 import secrets
+from typing import Annotated, TypeVar
 
 import msgspec
 from aiohttp import web
 
 from jobrunner.cluster.web.access.authorization import ANONYMOUS, COOKIE_S, Authorizer, Caller, is_secure
-from jobrunner.protocol.rpc.tokens import Grant, GrantKind
+from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, check_user
 from jobrunner.support.errors import Denied, SpecError
 
 LOGIN = "/login"
+TICKETS = "/tickets"
+TICKET_S = 60
+_TICKETS_MAX = 1_000
+_Body = TypeVar("_Body", bound=msgspec.Struct)
 
 
 class LoginView(msgspec.Struct, frozen=True):
@@ -35,20 +41,45 @@ class LoginProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     token: str = ""
 
 
+class TicketBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    role: str
+    user: str
+    seconds: Annotated[int, msgspec.Meta(ge=1, le=600)] = TICKET_S  # Ticket lifetime.
+
+
+class TicketView(msgspec.Struct, frozen=True):
+    ticket: str
+
+
 class Login:
     def __init__(self, authorizer: Authorizer) -> None:
         self._authorizer = authorizer
-        self._tickets: dict[str, tuple[float, Caller]] = {}  # Ticket -> (expiry, caller).
+        self._tickets: dict[str, tuple[float, Caller]] = {}  # Ticket -> (expiry, caller), oldest first.
 
-    def make_ticket(self, caller: Caller, life_s: int) -> str:
+    def make_ticket(self, caller: Caller, life_s: int = TICKET_S) -> str:
         """Return a ticket that signs a browser in as `caller`."""
+        now = self._authorizer.wall()
+        self._tickets = {text: value for text, value in self._tickets.items() if value[0] > now}
+        if len(self._tickets) >= _TICKETS_MAX:
+            del self._tickets[next(iter(self._tickets))]
         ticket = secrets.token_urlsafe(16)
-        self._tickets[ticket] = self._authorizer.wall() + life_s, caller
+        self._tickets[ticket] = now + life_s, caller
         return ticket
 
     def accept_ticket(self, ticket: str, caller: Caller) -> None:
         """Accept a ticket that was made elsewhere. It is single-use, but does not expire."""
         self._tickets[ticket] = math.inf, caller
+
+    async def handle_tickets(self, request: web.Request, caller: Caller) -> web.Response:
+        """Handle POST /tickets. Raises Denied or SpecError."""
+        if caller != Caller(AccessRole.OPERATE):  # Anyone else could impersonate a user or outlive their token.
+            raise Denied("tickets require the cluster token")
+        params = await _read(request, TicketBody)
+        roles = [role.name.lower() for role in AccessRole if role is not AccessRole.NONE]
+        if params.role not in roles:
+            raise SpecError(f"role: found {params.role}, allowed: {', '.join(roles)}")
+        wanted = Caller(AccessRole[params.role.upper()], check_user(params.user))
+        return _json(TicketView(self.make_ticket(wanted, params.seconds)))
 
     async def handle_login(self, request: web.Request) -> web.Response:
         """Handle a request to LOGIN, which has passed the origin check but is not authenticated.
@@ -62,7 +93,7 @@ class Login:
             return self._set_cookie(request, _show(ANONYMOUS), "", 0)
         if request.method != "POST":
             raise SpecError(f"method: found {request.method}, allowed: GET, POST, DELETE")
-        proof = await _read_proof(request)
+        proof = await _read(request, LoginProof)
         caller, expires_s = await self._check(proof)
         grant = Grant(
             kind=GrantKind.COOKIE,
@@ -101,12 +132,15 @@ class Login:
 
 
 def _show(caller: Caller) -> web.Response:
-    view = LoginView(caller.role.name.lower(), caller.user)
+    return _json(LoginView(caller.role.name.lower(), caller.user))
+
+
+def _json(view: msgspec.Struct) -> web.Response:
     return web.Response(body=msgspec.json.encode(view), content_type="application/json")
 
 
-async def _read_proof(request: web.Request) -> LoginProof:
+async def _read(request: web.Request, kind: type[_Body]) -> _Body:
     try:
-        return msgspec.json.decode(await request.read(), type=LoginProof)
+        return msgspec.json.decode(await request.read(), type=kind)
     except msgspec.MsgspecError as error:
         raise SpecError(f"body: {error}") from None

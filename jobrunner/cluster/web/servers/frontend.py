@@ -18,7 +18,7 @@ import msgspec
 from aiohttp import web
 
 from jobrunner.cluster.web.access.authorization import AUTHORIZER, READS, Authorizer, Caller
-from jobrunner.cluster.web.access.login import LOGIN, Login
+from jobrunner.cluster.web.access.login import LOGIN, TICKETS, Login
 from jobrunner.cluster.web.static_files import StaticFile, read_static_files
 from jobrunner.protocol.host import ui_address
 from jobrunner.protocol.rpc.address import join_address
@@ -111,6 +111,8 @@ class HttpFrontEnd:
         request[AUTHORIZER] = authorizer
         for on_authenticated in self.on_authenticated:
             on_authenticated(request)
+        if path == TICKETS and request.method == "POST":
+            return await self.login.handle_tickets(request, caller)
         return await self._handle(request, caller)
 
     def _probe(self, request: web.Request) -> web.Response:

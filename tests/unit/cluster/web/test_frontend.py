@@ -83,7 +83,7 @@ def test_ticket_is_single_use() -> None:
     async def main() -> None:
         async with visiting({"ann@example.com": 7}) as visitor:
             asked = {"role": "submit", "user": "ann@example.com"}
-            ticket = {"ticket": visitor.frontend.login.make_ticket(Caller(AccessRole.SUBMIT, "ann@example.com"), 60)}
+            ticket = (await visitor.ask("POST", "/tickets", asked, **bearer(SECRET)))[1]
             status, view, cookies = await visitor.ask("POST", "/login", ticket)
             assert (status, view) == (200, asked)
             cookie = cookies["jobrunner-251c504d"]
@@ -112,6 +112,20 @@ def test_cookie_does_not_outlive_token() -> None:
                 assert (await visitor.ask("POST", "/login", wrong))[0] == 403, wrong
             for unreadable in ("x", {"token": 1}, {"tokens": "x"}):
                 assert (await visitor.ask("POST", "/login", unreadable))[0] == 400, unreadable
+
+    run(main)
+
+
+def test_only_cluster_token_can_create_tickets() -> None:
+    """Anyone else could impersonate a user or keep access after revocation."""
+
+    async def main() -> None:
+        async with visiting() as visitor:
+            own = bearer(token(role=AccessRole.OPERATE, user="ann"))
+            assert (await visitor.ask("POST", "/tickets", {"role": "view", "user": "ann"}, **own))[0] == 403
+            for role, status in (("none", 400), ("king", 400), ("submit", 200)):
+                answer = await visitor.ask("POST", "/tickets", {"role": role, "user": "ann"}, **bearer(SECRET))
+                assert answer[0] == status, role
 
     run(main)
 
