@@ -24,8 +24,8 @@ def test_every_master_responds_and_forwards_to_leader(cluster: WebCluster) -> No
     """Clients should not need to know which master is the leader."""
     cluster.run()
     for master in range(3):
-        status, found, _ = cluster.ask("jobs?fresh=true", master=master)
-        assert status == 200
+        status, found, headers = cluster.ask("jobs?fresh=true", master=master)
+        assert status == 200 and int(headers["jobrunner-index"]) > 0
         states = {job["id"]: job["state"] for job in found["jobs"]}
         assert all(states[job] == state for state, job in cluster.jobs.items())
         assert cluster.ask("locks", master=master)[1]["locks"][0]["mode"] == "exclusive"

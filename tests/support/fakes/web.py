@@ -28,6 +28,9 @@ class FakeSource:
         whole = self.logs.get(stream, b"")
         return LogChunk(whole[offset:], offset, len(whole), "worker")
 
+    def index(self) -> int:
+        return self.applied
+
 
 SECRET = "c" * 64
 NOW = 1_800_000_000.0

@@ -1,12 +1,13 @@
-"""REST dispatch for requests that frontend.py has authenticated.
+"""REST dispatch and response caching for requests that frontend.py has authenticated.
 
 request ──► route in rest.py ──► JSON
                  └──► errors: application/problem+json (RFC 9457)
 """
 
 import asyncio
+import gzip
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 
 import msgspec
@@ -21,9 +22,55 @@ from jobrunner.protocol.status import public_form
 from jobrunner.support.errors import Denied, JobrunnerError, Unavailable
 from jobrunner.support.system.clock import DurationCounts
 
+# Identical requests, such as those from users viewing the same job, share one response.
+#
+# A client that follows events sends the log index of the last one in the `jobrunner-index` header. A cached response
+# built at or after that index reflects everything the client has seen. Requests without the header bypass the cache.
+
+_SHARED_S = 1.0  # Maximum staleness of values that change without a log entry, such as the time left.
+_SHARED_MAX = 64
+
+
+class EncodedResponse(msgspec.Struct, frozen=True):
+    body: bytes
+    headers: dict[str, str]
+
+
+class _CacheEntry(msgspec.Struct, frozen=True):
+    index: int
+    at: float
+    response: asyncio.Task[EncodedResponse]
+
+
+class ResponseCache:
+    def __init__(self, index: Callable[[], int]) -> None:
+        """Create a cache. `index` returns the last log index that a fresh response would reflect."""
+        self._index = index
+        self._entries: dict[str, _CacheEntry] = {}
+
+    async def get(
+        self, key: str, min_index: int, make: Callable[[], Coroutine[None, None, EncodedResponse]]
+    ) -> EncodedResponse:
+        """Return the cached response for `key` if it reflects log entry `min_index`; otherwise call `make`."""
+        now = asyncio.get_running_loop().time()
+        made = self._entries.get(key)
+        if made is None or made.index < min_index or now - made.at > _SHARED_S or _has_failed(made.response):
+            self._entries.pop(key, None)
+            made = self._entries[key] = _CacheEntry(self._index(), now, asyncio.create_task(make()))
+            if len(self._entries) > _SHARED_MAX:
+                del self._entries[next(iter(self._entries))]
+        return await asyncio.shield(made.response)  # One caller's cancellation must not affect the others.
+
+
+def _has_failed(result: asyncio.Task[EncodedResponse]) -> bool:
+    return result.done() and (result.cancelled() or result.exception() is not None)
+
+
 BUSY_MAX = 8  # Maximum concurrent requests, to leave the master time for its other work.
 _BUSY_S = 2.0  # How long further requests wait before they are rejected.
 _COMPRESS_BYTES_MIN = 4096
+_GZIP_LEVEL = 1  # Fastest. Higher levels barely shrink task columns.
+INDEX = "jobrunner-index"  # The last log entry reflected in a response or seen by a client.
 
 
 class App:
@@ -31,6 +78,7 @@ class App:
         self._source = source
         self.times: dict[tuple[str, str], DurationCounts] = {}  # By route and status, excluding streams.
         self._busy = asyncio.Semaphore(BUSY_MAX)
+        self._shared = ResponseCache(source.index)
 
     async def handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         """Handle a request, converting errors to problem responses."""
@@ -69,16 +117,48 @@ class App:
             query = {name: request.query.getall(name) for name in request.query}
             params = from_query(route.parameters, values, query)
 
-        if route.waits:  # It would hold a permit for a long time without using the master.
-            result = await route.handler(self._source, params, caller)
-        else:
+        async def handle() -> msgspec.Struct | TextResponse | StreamResult:
+            if route.waits:  # It would hold a permit for a long time without using the master.
+                return await route.handler(self._source, params, caller)
             async with self._acquire_permit():
-                result = await route.handler(self._source, params, caller)
-        if isinstance(result, StreamResult):
-            return await result.serve(request)
-        if isinstance(result, TextResponse):
-            return _text_response(route.media_type, result)
-        return _text_response("application/json", TextResponse(msgspec.json.encode(public_form(result))))
+                return await route.handler(self._source, params, caller)
+
+        if isinstance(route.response, str):
+            result = await handle()
+            if isinstance(result, StreamResult):
+                return await result.serve(request)
+            assert isinstance(result, TextResponse)
+            return _text_response(route.response, result)
+
+        return await self._cached(request, route, handle)
+
+    async def _cached(
+        self,
+        request: web.Request,
+        route: Route,
+        handle: Callable[[], Awaitable[msgspec.Struct | TextResponse | StreamResult]],
+    ) -> web.Response:
+        """Return the result of `handle` as JSON, or a sufficiently recent cached response."""
+        accepts_gzip = "gzip" in request.headers.get("Accept-Encoding", "")
+        min_index = request.headers.get(INDEX, "")
+
+        async def make() -> EncodedResponse:
+            headers = {}
+            if index := self._source.index():
+                headers[INDEX] = str(index)
+            result = await handle()
+            body = msgspec.json.encode(public_form(result))
+            if accepts_gzip and len(body) >= _COMPRESS_BYTES_MIN:
+                headers["Content-Encoding"] = "gzip"
+                body = await asyncio.to_thread(gzip.compress, body, _GZIP_LEVEL)
+            return EncodedResponse(body, headers)
+
+        if route.method == "GET" and min_index.isdecimal():  # Responses do not depend on the caller's identity.
+            made = await self._shared.get(f"{accepts_gzip} {request.path_qs}", int(min_index[:19]), make)
+        else:
+            made = await make()
+        headers = {"Cache-Control": "no-store", **made.headers}
+        return web.Response(body=made.body, content_type="application/json", headers=headers)
 
     @asynccontextmanager
     async def _acquire_permit(self) -> AsyncIterator[None]:

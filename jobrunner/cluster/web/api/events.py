@@ -129,7 +129,11 @@ def _json(data: object) -> str:
 
 
 def events_of(changes: Changes, job: JobId | None = None) -> Iterator[tuple[str, object]]:
-    """Yield each event's kind and data."""
+    """Yield each event's kind and data.
+
+    Clients use the last event's id as the minimum index for responses, so `jobs`, which every page listens to, comes
+    last.
+    """
     if changes.reset:
         yield "reset", {}
         return

@@ -51,6 +51,10 @@ class ApiBackend(Protocol):
         """
         ...
 
+    def index(self) -> int:
+        """Return the index of the last log entry reflected in responses, or 0 if unknown."""
+        ...
+
 
 _OTHERS_MAX = 2  # Number of other workers to try for the log of an unreachable one.
 

@@ -37,6 +37,9 @@ class ClientBackend:
         cluster = await whole_cluster(self.call, stale=True)
         return [worker.address for worker in cluster.workers if worker.state != WorkerState.LOST]
 
+    def index(self) -> int:
+        return 0
+
 
 async def serve_ui(source: ClientBackend, caller: Caller, *, port: int, ticket_s: int) -> tuple[UiServer, str, str]:
     """Serve the web UI on loopback. Return the server, its "host:port" and a ticket for `caller`.

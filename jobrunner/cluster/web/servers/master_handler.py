@@ -73,6 +73,9 @@ class MasterBackend:
             addresses = [one.address for one in self._parts.master.state.sessions.live.values()]
         return await read_log(self, info, stream, offset, addresses)
 
+    def index(self) -> int:
+        return self._parts.driver.status().applied_index
+
     async def close(self) -> None:
         if self._leader is not None:
             await self._leader.close()

@@ -1,5 +1,7 @@
 // The REST client and the event stream.
 
+let lastEventId = ""; // Lets the master serve a cached response that is at least this recent.
+
 // An API error with a user-facing message. `status` is 0 if there was no response.
 export class Problem extends Error {
   constructor(status, detail) {
@@ -9,7 +11,7 @@ export class Problem extends Error {
 }
 
 async function request(method, path, body) {
-  const options = { method, headers: { Accept: "application/json" } };
+  const options = { method, headers: { Accept: "application/json", ...lastEventId && { "jobrunner-index": lastEventId } } };
   if (body) {
     options.headers["Content-Type"] = "application/json";
     options.body = JSON.stringify(body);
@@ -55,13 +57,17 @@ const RECONNECT_MS = 2000;
 export function follow(listener) {
   const channel = new BroadcastChannel(NAME);
   let state = null; // Set only in the tab that reads the stream.
-  const pass = (kind, data) => {
+  const pass = (kind, data, id) => {
     if (kind === "open" || kind === "lost") state = kind;
-    channel.postMessage([kind, data]);
+    channel.postMessage([kind, data, id]);
+    dispatch(kind, data, id);
+  };
+  const dispatch = (kind, data, id = "") => {
+    lastEventId = id;
     listener(kind, data);
   };
-  channel.onmessage = ({ data: [kind, data] }) => {
-    if (kind !== "hello") listener(kind, data);
+  channel.onmessage = ({ data: [kind, data, id] }) => {
+    if (kind !== "hello") dispatch(kind, data, id);
     else if (state) channel.postMessage([state]);
   };
   channel.postMessage(["hello"]);
@@ -77,7 +83,7 @@ function stream(pass) {
     pass("lost");
     if (source.readyState === EventSource.CLOSED) setTimeout(() => stream(pass), RECONNECT_MS);
   };
-  for (const kind of KINDS) source.addEventListener(kind, (event) => pass(kind, JSON.parse(event.data)));
+  for (const kind of KINDS) source.addEventListener(kind, (event) => pass(kind, JSON.parse(event.data), event.lastEventId));
 }
 
 // The cluster's status, with the workers of all pages.
