@@ -16,7 +16,7 @@ import re
 import sys
 import typing
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from itertools import islice, pairwise
 from pathlib import PurePath
@@ -156,8 +156,13 @@ class _Statement(msgspec.Struct, frozen=True, eq=False):
     # `a` for each assignment to `a.b` or `a[b]`, and each call `a.b(...)` that drops its result or looks like a setter.
     affects: frozenset[str]
 
-    def has_effect(self, namespace: dict[str, Any]) -> bool:
+    def has_effect(self, namespace: dict[str, Any], is_own: Callable[[str], bool]) -> bool:
         """Return whether it may change a module, class or function. It then counts for every stage."""
+        match self.node:
+            case ast.Assign(targets=[ast.Attribute(value=ast.Name(id=name))]) if self.affects == {name}:
+                has_call = any(isinstance(node, ast.Call) and _root(node) == name for node in ast.walk(self.node))
+                if not has_call and is_own(_package_of(namespace.get(name))):
+                    return False  # The stages that reach this attribute compare its value.
         values = (namespace[name] for name in self.affects & namespace.keys())
         code = (value for value in values if callable(value) or isinstance(value, ModuleType))
         return not _WITHOUT_EFFECT.issuperset(map(_package_of, code))
@@ -379,7 +384,7 @@ class _StageSnapshot(JobSnapshot):
             for one in statements:
                 if one in self._included or module not in sys.modules:
                     continue
-                if own_handles & (one.binds | one.affects) or one.has_effect(vars(sys.modules[module])):
+                if own_handles & (one.binds | one.affects) or one.has_effect(vars(sys.modules[module]), self.is_own):
                     self._include(module, one)
         return len(self._included) > count
 

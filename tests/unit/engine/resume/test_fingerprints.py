@@ -275,6 +275,21 @@ def test_indirect_dependency_counts_but_the_reducer_does_not(
     assert map_parts(project) != before
 
 
+def test_attribute_of_the_reducer_does_not_tie_it_to_the_map(project: Project) -> None:  # noqa: F811
+    lines = [
+        "from jobrunner import Job",
+        "def parse(line): yield line, parse.weight",
+        "def lowest(key, values): yield key, min(values)",
+        "parse.weight = 111",
+        "lowest.label = 'lowest'",
+        "job = Job(map=parse, reduce=lowest)",
+    ]
+    project.write("flow.py", "\n".join(lines))
+    project.write("helper.py", "")
+    assert changed_by(project, "min(values)", "max(values)") == set()
+    assert changed_by(project, "111", "112") != set()
+
+
 @pytest.mark.parametrize("use", ["environ['APP_MODE']", "environ[f'APP_{line}']"])
 def test_only_variables_that_the_code_may_read_count(
     project: Project,  # noqa: F811
