@@ -1,22 +1,19 @@
 """Private clusters, and the commands that an operator runs on them."""
 
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from typer.testing import CliRunner
+
+from jobrunner.cli.app import make_app
 from jobrunner.testing.local import LocalCluster
 
 
 def jobrunner(directory: Path, *words: str, status: int = 0) -> str:
-    """Run a command, check its exit status and return its combined output."""
-    result = subprocess.run(
-        [sys.executable, "-m", "jobrunner", *words, "--dir", str(directory)],
-        capture_output=True, text=True, timeout=150, check=False,
-    )  # fmt: skip
-    assert result.returncode == status, (words, result)
-    assert "Traceback" not in result.stderr, result.stderr
+    """Run a command in this process, check its exit status and return its combined output."""
+    result = CliRunner().invoke(make_app(words[0]), [*words, "--dir", str(directory)], catch_exceptions=False)
+    assert result.exit_code == status, (words, result.output)
     return result.stdout + result.stderr
 
 
