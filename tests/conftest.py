@@ -1,6 +1,7 @@
 """Global test configuration and failure reporting: daemon logs, and a final summary of failure reasons."""
 
 import contextlib
+import fnmatch
 import gc
 import os
 import signal
@@ -19,6 +20,17 @@ _SIMULATION = Path(__file__).parent / "simulation"
 # These run before other tests have started threads: one forks pytest, and one observes the reads of all threads.
 _BEFORE_THREADS = ("test_committer_failpoints.py", "test_reuse.py")
 _WORKER = Path(__file__).parent / "integration" / "worker"  # These fork it too, in another process.
+# Each job in integration/stores would import some of these. None starts a thread or reads credentials on import.
+_STORE_LIBRARIES = (
+    "azure.identity.aio",
+    "azure.storage.blob.aio",
+    "botocore.session",
+    "google.cloud.storage",
+    "psycopg",
+    "pyarrow.parquet",
+    "pyiceberg.table",
+    "sqlalchemy.orm",
+)
 _DOWNLOADS = ("jobrunner-tests", "jobrunner-benchmarks", "huggingface", "pip", "uv")  # In the user's cache directory.
 _KEPT_MS = 3 * 3_600_000  # Longer than a session, because several may run at once.
 _REASON_LINES, _REASON_CHARS = 15, 2_000  # Per failure in the summary.
@@ -97,6 +109,25 @@ def _quick_tests(items: list[pytest.Item]) -> list[pytest.Item]:
     return list(first_cases.values())
 
 
+def _mark_further_cases(items: list[pytest.Item], *, has_all_cases: bool) -> None:
+    """In a test marked `ci_cases`, mark the cases whose ids match none of its glob patterns as `extended`."""
+    cases_by_test: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        if item.get_closest_marker("ci_cases"):
+            cases_by_test.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    for test, cases in cases_by_test.items():
+        candidates = [case.callspec.id for case in cases if not case.get_closest_marker("extended")]
+        chosen: set[str] = set()
+        for pattern in cases[0].get_closest_marker("ci_cases").args:
+            matches = fnmatch.filter(candidates, pattern)
+            if has_all_cases and not matches:  # Renaming a case must not silently remove it from CI.
+                raise pytest.UsageError(f"{test}: {pattern!r} of ci_cases matches none of {candidates}")
+            chosen.update(matches)
+        for case in cases:
+            if case.callspec.id not in chosen:
+                case.add_marker(pytest.mark.extended)
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """With `-n`, keep the tests of each file, and of some directories, in one process so that they share fixtures.
 
@@ -110,6 +141,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     def order(item: pytest.Item) -> tuple[bool, bool, bool]:
         return not is_first(item), item.path.parent != _WORKER, item.path.parent.parts[-2:] not in _SHARING
 
+    names_cases = config.getoption("lf", default=False) or any("[" in argument for argument in config.args)
+    _mark_further_cases(items, has_all_cases=not names_cases)
     if config.args_source is config.ArgsSource.TESTPATHS and not config.option.keyword:
         items[:] = _quick_tests(items)
     items.sort(key=order)
@@ -130,7 +163,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Any:
         return (yield)
     from tests.support.preloading.client import forked_starts
 
-    with forked_starts():
+    with forked_starts(_STORE_LIBRARIES if item.path.parent.name == "stores" else ()):
         return (yield)
 
 

@@ -40,14 +40,6 @@ jobs:
       - if: github.event_name == 'schedule'
         run: pip install uv && uv lock --upgrade
       - run: .ci/run ${{ matrix.part }}
-      - if: github.event_name == 'schedule' && contains(fromJSON('["unit", "contract", "simulation", "faults", "integration"]'), matrix.part)
-        run: |
-          micromamba create -q -y -p /tmp/seaweedfs -c conda-forge seaweedfs=4.18
-          python3 -m venv /tmp/spark && /tmp/spark/bin/pip install --quiet pyspark==4.3.0
-          export JOBRUNNER_SPARK_PYTHON=/tmp/spark/bin/python
-          python3 -m venv /tmp/spark-tables && /tmp/spark-tables/bin/pip install --quiet pyspark==4.1.4
-          export JOBRUNNER_SPARK_TABLES_PYTHON=/tmp/spark-tables/bin/python
-          PATH=$PATH:/tmp/seaweedfs/bin .venv-test/bin/pytest -n 3 tests/${{ matrix.part }} -m extended
 
   quick:
     name: Unit and smoke tests (${{ matrix.os }}, Python ${{ matrix.python }})

@@ -453,6 +453,7 @@ def test_directory_remembers_only_the_key_of_its_content(output: RegisteredOutpu
 
 @pytest.mark.parametrize("output", ["local", *STORES], indirect=True)  # LostRenameResponses does this at every rename.
 @pytest.mark.parametrize("before", [NOTHING, OLD])
+@pytest.mark.ci_cases("*-local", "*-FakeStore-*", "*-WeakAborts-*")
 def test_request_that_is_applied_but_answered_with_an_error(output: FaultyOutput, before: str) -> None:
     """Whether the publisher retries or is retracted, the outcome agrees with what readers see."""
     for number in (*output.transient_errors, *output.final_errors):
@@ -479,6 +480,7 @@ def test_request_that_is_applied_but_answered_with_an_error(output: FaultyOutput
 
 @pytest.mark.parametrize(("output", "before"), [*STARTS, ("local", EMPTY), ("local", DELETED)], indirect=["output"])
 @pytest.mark.parametrize("until", ["published", "cleaned up", "replaced", "retracted"])
+@pytest.mark.ci_cases("*-local-*", "*-FakeStore-*", "retracted-*-an old output")
 def test_stale_publisher_changes_nothing(output: FaultyOutput, before: str, until: str) -> None:
     """It pauses before a request while other workers go on. It could remove a later output or publish a failed job."""
     if until == "retracted" and not output.can_fence:

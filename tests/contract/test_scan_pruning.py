@@ -45,6 +45,7 @@ def test_parquet_filters_lose_no_row(tmp_path, writer):
 
 @pytest.mark.parametrize("partition_by", [(), ("flag", "small")])
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.ci_cases("delta-partition_by1", "iceberg-partition_by1")
 def test_table_filters_lose_no_row(tmp_path, kind, partition_by):
     random = Random(kind)
     lake = Lake(kind, tmp_path)

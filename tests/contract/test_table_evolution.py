@@ -98,6 +98,7 @@ def test_column_of_only_none_is_added_with_its_first_value(lake: Lake, dataset: 
     assert_rows(lake, [{"n": 1}, {"n": 2}, {"n": 3, "note": 0.5}])
 
 
+@pytest.mark.ci_cases("delta")
 def test_tasks_that_find_different_columns_agree(lake: Lake, tmp_path: Path) -> None:
     lake.write([{"n": 0, "price": 0.5}])
     rows = [{"n": 1, "price": 1}, {"n": 2, "a": None, "b": 1}, {"n": 3, "a": "x"}, {"n": 4, "b": 2.5}]

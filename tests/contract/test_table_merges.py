@@ -111,6 +111,7 @@ KEYS: list[tuple[pa.DataType, Callable[[int], Any]]] = [
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("JOBRUNNER_SEEDS", "8"))))
+@pytest.mark.ci_cases("*-[012]")
 def test_random_merges_equal_the_model(lake: Lake, seed: int) -> None:
     """The table has duplicates and rows without a key, and rows move between partitions."""
     rng = random.Random(f"{seed}{lake.kind}")

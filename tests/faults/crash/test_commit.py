@@ -23,9 +23,6 @@ from tests.support.jobs.crash_jobs import slow_reduce
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
 COMMITTING = [name for name in NAMES if name.startswith("commit.") and name not in RETRACTING]
-# The process kills show that every step can be resumed. These suffice to show that another worker takes over.
-WORKER_KILLS = ["commit.setup.after", "commit.attempt.synced", "commit.sealed", "commit.record.after",
-                "commit.replace.moved", "commit.publish.after", "commit.cleanup.trash"]  # fmt: skip
 ZOMBIES = ["commit.setup.before", "commit.attempt.synced", "commit.record.temp", "commit.move.one",
            "commit.replace.moved", "commit.publish.before", "commit.cleanup.trash"]  # fmt: skip
 
@@ -51,6 +48,9 @@ def impatient(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
 
 
 @pytest.mark.parametrize("point", COMMITTING)
+@pytest.mark.ci_cases(
+    "commit.setup.before", "commit.attempt.written", "commit.move.one", "commit.replace.moved", "commit.publish.*"
+)
 def test_commit_step_is_retried_after_process_kill(field: Testbed, point: str) -> None:
     """Every step must be idempotent from any point of interruption, or a kill would lose or duplicate output."""
     handle = field.submit_armed(point, "kill")
@@ -58,9 +58,8 @@ def test_commit_step_is_retried_after_process_kill(field: Testbed, point: str) -
     assert field.faults.fired(point)
 
 
-@pytest.mark.parametrize(
-    "point", [name if name in WORKER_KILLS else pytest.param(name, marks=pytest.mark.extended) for name in COMMITTING]
-)
+@pytest.mark.parametrize("point", COMMITTING)
+@pytest.mark.ci_cases("commit.sealed", "commit.record.after", "commit.publish.after")
 def test_commit_step_is_retried_after_worker_kill(field: Testbed, point: str) -> None:
     """Unlike a process kill, this leaves no agent to report the failure."""
     handle = field.submit_armed(point, "pause")
@@ -69,6 +68,7 @@ def test_commit_step_is_retried_after_worker_kill(field: Testbed, point: str) ->
 
 
 @pytest.mark.parametrize("point", ZOMBIES)
+@pytest.mark.ci_cases("commit.attempt.synced", "commit.replace.moved", "commit.publish.before")
 def test_zombie_worker_does_not_modify_output(impatient: Testbed, point: str) -> None:
     """A paused worker may resume just before a rename, which must not affect the output."""
     field = impatient.ready(workers=2)

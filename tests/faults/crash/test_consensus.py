@@ -141,6 +141,7 @@ def test_follower_behind_compacted_log_catches_up_and_can_lead(running: World) -
         assert values == {f"away/{number % 50}": str(number).encode() for number in range(110, 160)}
 
 
+@pytest.mark.extended
 def test_large_snapshots_cause_no_election(running: World) -> None:
     """Snapshots of 12 MB are taken repeatedly and sent to a follower while heartbeats and writes continue."""
     with new_client(running) as client:

@@ -15,6 +15,7 @@ def log_of(cluster: LocalCluster, master_id: int) -> str:
 
 
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
+@pytest.mark.ci_cases("leader")
 def test_diverged_master_stops_and_stays_stopped(leads: bool, tmp_path: Path) -> None:
     """A diverged master serves wrong responses, and can corrupt the others as leader or through a snapshot.
 

@@ -130,6 +130,7 @@ def test_resume_reuses_the_stages_before_a_corrected_function(tmp_path: Path) ->
     ],
     ids=["left", "right", "both"],
 )
+@pytest.mark.extended
 def test_join_key_with_more_data_than_a_task_may_hold(lefts: Side, rights: Side, tmp_path: Path) -> None:
     """A side is a number of records and the size of each. All have one key."""
 
@@ -255,6 +256,7 @@ def _huge_case(name: str, pipeline: Callable[[Table], Table], expected: float) -
         ),
     ],
 )
+@pytest.mark.ci_cases("join")
 def test_table_key_with_more_data_than_a_task_may_hold(
     pipeline: Callable[[Table], Table], expected: float, tmp_path: Path
 ) -> None:

@@ -21,6 +21,8 @@ from tests.support.jobs.crash_jobs import slow_reduce, wordcount
 
 SMALL = ("--masters", "1", "--workers", "1", "--slots", "1")
 
+pytestmark = pytest.mark.fresh_interpreters  # The tests find processes by their command lines.
+
 
 def jobrunner(*words: str | Path, status: int = 0, cwd: Path | None = None) -> str:
     """Run a command, check its exit status and return its stderr. A new cluster may take two minutes to start."""
@@ -61,6 +63,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize(("number", "daemons"), [(signal.SIGKILL, 1), (signal.SIGKILL, 2), (signal.SIGINT, 2)])
+@pytest.mark.ci_cases("9-2", "2-2")
 def test_interrupted_start_leaves_no_orphaned_daemon(home: Path, number: signal.Signals, daemons: int) -> None:
     """Regression test: a daemon missing from cluster.json blocked `up` and was invisible to `down`."""
     words = [sys.executable, "-m", "jobrunner", "cluster", "up", "--dir", str(home), *SMALL]
@@ -87,6 +90,7 @@ def test_worker_starts_fresh_after_its_directory_is_deleted(home: Path) -> None:
     wait_for_no_processes(home)
 
 
+@pytest.mark.extended
 def test_master_exits_with_error_after_its_directory_is_deleted(home: Path) -> None:
     """Regression test: the master kept voting although its state was no longer durable."""
     jobrunner("cluster", "up", "--dir", home, "--masters", "3", "--workers", "0")
@@ -109,6 +113,7 @@ def test_all_daemons_exit_after_cluster_directory_is_deleted(home: Path) -> None
 
 
 @pytest.mark.parametrize("held", ["map", "reduce"])
+@pytest.mark.ci_cases("reduce")
 def test_error_names_deleted_staging_directory(home: Path, held: str) -> None:
     """Regression test: the error wrongly claimed that the job was over or invisible to the host."""
     text, gate = make_text(home.parent / "in", files=1, lines=10), home.parent / "gate"
@@ -169,6 +174,7 @@ def test_moved_cluster_starts_and_copy_is_rejected(home: Path) -> None:
     jobrunner("cluster", "down", "--dir", moved)
 
 
+@pytest.mark.extended
 def test_cluster_with_drained_worker_restarts(home: Path) -> None:
     """Regression test: `up` timed out waiting for the worker and stopped all masters, leaving the cluster unusable."""
     jobrunner("cluster", "up", "--dir", home, *SMALL)
@@ -179,6 +185,7 @@ def test_cluster_with_drained_worker_restarts(home: Path) -> None:
     jobrunner("cluster", "down", "--dir", home)
 
 
+@pytest.mark.extended
 def test_worker_start_failure_is_reported_and_others_keep_running(home: Path) -> None:
     """Regression test: `up` stopped everything it had started and did not point to the relevant log."""
     jobrunner("cluster", "up", "--dir", home, "--masters", "1", "--workers", "0", "--slots", "1")

@@ -109,6 +109,7 @@ def end_jobs_and_sessions(cluster: LocalCluster) -> None:
         cluster.client.connection.call(LeaveCluster(session), Ack)
 
 
+@pytest.mark.extended
 def test_masters_survive_extreme_requests(tmp_path: Path) -> None:
     """The real worker joins afterwards. Otherwise the fuzzer would speak in its name, with effects that vary."""
     with cluster_for(tmp_path, FREQUENT_CHECKS, workers=0) as cluster:

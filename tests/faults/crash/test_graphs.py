@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from jobrunner import open_output
 from jobrunner.cli.output.formatting import status_text
 from jobrunner.commit.reader import verify_output
@@ -63,6 +65,7 @@ def test_batches_survive_worker_killed_between_shuffles(tmp_path: Path) -> None:
     check_no_temporary_files(output)
 
 
+@pytest.mark.extended
 def test_task_moves_many_times_its_memory_in_batches(tmp_path: Path) -> None:
     (tmp_path / "in.txt").write_text("128\n")
     with cluster_for(tmp_path, masters=1, workers=1, slots=1) as cluster:

@@ -6,6 +6,8 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from jobrunner import Client
 from jobrunner.cluster.directory import add_master_entry, free_ports
 from jobrunner.cluster.local import start_daemons
@@ -50,6 +52,7 @@ def add_behind_proxy(running: World, master_id: int) -> None:
     add_master(cluster.path, master_id, timeout_s=60, log=print)
 
 
+@pytest.mark.extended
 def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path, protocol: dict[str, object]) -> None:
     """The hub's log has neither the ids nor the addresses of the two masters that it can reach."""
     settings = {**SETTINGS, **protocol, "raft.snapshot_entries": 20, "raft.trailing_entries": 0}

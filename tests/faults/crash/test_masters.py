@@ -170,6 +170,7 @@ def test_pausing_all_masters_expires_no_lease(field: Testbed) -> None:
 
 
 @pytest.mark.parametrize("left", ["leader", "follower"])
+@pytest.mark.ci_cases("raft-leader")
 def test_nothing_commits_without_quorum_and_job_finishes_after_recovery(field: Testbed, left: str) -> None:
     """A decision by a minority could conflict with that of the returning majority."""
     handle = field.submit_until("map", map_s=0.3, reduce_s=0.3)

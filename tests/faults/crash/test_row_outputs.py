@@ -17,7 +17,6 @@ from tests.support.clusters.crash_cluster import check_no_temporary_files, clust
 from tests.support.clusters.crash_faults import Faults, make_ready
 
 STEPS = [name for name in NAMES if name.startswith("commit.") and not name.startswith("commit.retract.")]
-IN_CI = ["commit.attempt.synced", "commit.move.one", "commit.replace.moved", "commit.publish.after"]
 NUMBERS = range(40)
 
 
@@ -64,9 +63,8 @@ def check(handle: jr.JobHandle, output: Path, days: int) -> None:
     check_no_temporary_files(output)
 
 
-@pytest.mark.parametrize(
-    "point", [one if one in IN_CI else pytest.param(one, marks=pytest.mark.extended) for one in STEPS]
-)
+@pytest.mark.parametrize("point", STEPS)
+@pytest.mark.ci_cases("commit.move.one")
 def test_commit_step_is_retried_after_kill(
     shared: tuple[LocalCluster, Faults, Path], tmp_path: Path, point: str
 ) -> None:

@@ -121,6 +121,7 @@ def test_shuffle_works_through_firewall_nat_and_ipv6(cluster: Deployment) -> Non
         host.unblock()
 
 
+@pytest.mark.extended
 def test_clone_gets_new_identity_and_restart_keeps_it(cluster: Deployment) -> None:
     b, c = cluster["b"], cluster["c"]
     for host in (b, c):

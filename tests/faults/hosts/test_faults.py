@@ -86,6 +86,7 @@ def test_shipped_data_outlives_its_source_and_leader(cluster: Deployment) -> Non
 
 
 @pytest.mark.parametrize("private", ["input", "output"])
+@pytest.mark.ci_cases("output")
 def test_submitter_only_path_fails_job_before_any_work(cluster: Deployment, private: str) -> None:
     home = cluster.client.disk / "tmp/home" / private
     home.mkdir()
@@ -135,6 +136,7 @@ def pause_at(cluster: Deployment, step: str, submit: "subprocess.Popen[str]", nu
 
 
 @pytest.mark.timeout(300 + 20 * REPLACEMENTS)
+@pytest.mark.extended
 def test_replacements_never_lose_the_output_or_report_a_false_status(cluster: Deployment) -> None:
     """In the first rounds and in every third later one, a worker is killed in the middle of a commit step."""
     (cluster.shared / "lake").mkdir()
@@ -167,6 +169,7 @@ def test_replacements_never_lose_the_output_or_report_a_false_status(cluster: De
     print(f"{REPLACEMENTS} replacements; faults: {dict(faults)}")
 
 
+@pytest.mark.extended
 def test_interrupted_replacement_waits_until_a_worker_has_the_mount_again(deploy: Deploy) -> None:
     cluster = deploy(masters="a", workers="b", restart=True, env={"JOBRUNNER_FAILPOINTS_DIR": POINTS})
     worker, point = cluster["b"], cluster["b"].disk / POINTS.lstrip("/") / "commit.replace.moved"

@@ -35,7 +35,7 @@ def browser() -> Iterator[Browser]:
         pytest.skip("Chromium not found: install it or set JOBRUNNER_CHROMIUM")
     with sync_playwright() as playwright:
         rule = f"--host-resolver-rules=MAP {OTHER_NAME} 127.0.0.1"
-        found = playwright.chromium.launch(executable_path=CHROMIUM, args=[rule])
+        found = playwright.chromium.launch(executable_path=CHROMIUM, args=[rule, "--disable-gpu"])
         yield found
         found.close()
 

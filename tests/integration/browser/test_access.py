@@ -31,13 +31,11 @@ def jobs(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> dic
 
 
 VIEWS = ["", "?job={failed}", "?job={done}", "?job={failed}&attempt=map/1/1", "?view=cluster", "?view=locks"]
-# The dark theme changes only the colors, most of which appear on the page of a failed job.
-DARK_VIEWS = [
-    pytest.param(query, "dark", marks=() if query == "?job={failed}" else pytest.mark.extended) for query in VIEWS
-]
 
 
-@pytest.mark.parametrize(("query", "theme"), [*((query, "light") for query in VIEWS), *DARK_VIEWS])
+@pytest.mark.parametrize("theme", ["light", "dark"])
+@pytest.mark.parametrize("query", VIEWS)
+@pytest.mark.ci_cases("?job={failed}-*")  # This page has the most elements and colors.
 def test_view_has_no_axe_violations(jobs: dict[str, str], visit: Visit, query: str, theme: str) -> None:
     """axe checks contrast, control labels, headings and tables against WCAG."""
     page = visit(color_scheme=theme).open(query.format(**jobs))
@@ -48,6 +46,7 @@ def test_view_has_no_axe_violations(jobs: dict[str, str], visit: Visit, query: s
     assert found.violations_count == 0, found.generate_report()
 
 
+@pytest.mark.extended
 def test_tabs_share_one_event_stream(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     """Browsers allow six connections per host, so with one stream per tab the seventh would never load."""
     visitor = visit()

@@ -134,6 +134,7 @@ def test_dns_rebinding_is_rejected(browser: Browser, cluster: LocalCluster) -> N
     assert answer is not None and answer.status == 403
 
 
+@pytest.mark.extended
 def test_revoking_token_signs_out_browsers(browser: Browser, cluster: LocalCluster) -> None:
     def command(*words: str) -> str:
         given = [JOBRUNNER, "token", *words, "--dir", cluster.directory]
@@ -176,6 +177,7 @@ def test_ui_serves_locally_if_client_certificate_is_required(browser: Browser, c
         serving.terminate()
 
 
+@pytest.mark.extended
 def test_shared_address_responds_while_any_master_is_alive(browser: Browser, closed_cluster: LocalCluster) -> None:
     """Users have a single bookmark and do not know which process serves it."""
     address = closed_cluster.cluster.settings().web.listen

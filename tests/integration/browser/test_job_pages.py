@@ -146,6 +146,7 @@ def test_all_controls_are_keyboard_accessible(failed: str, visit: Visit) -> None
     expect(page.locator("tr", has_text="numbers")).to_be_visible()
 
 
+@pytest.mark.extended
 def test_shared_link_shows_same_view(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     handle = cluster.client.submit(WORDS, input=write_input(tmp_path, "a b", "b"), output=tmp_path / "out", reducers=1)
     handle.ended(60, cleanup=True)

@@ -23,6 +23,7 @@ def fixed(cluster: LocalCluster) -> Iterator[None]:
     wait_until(lambda: all(master.role != "down" for master in cluster.status().masters), what="all masters")
 
 
+@pytest.mark.extended
 def test_failed_attempt_log_outlives_its_worker(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     """Workers with failures often die, which is when their logs are needed most."""
     handle = cluster.client.submit(FAILS, input=write_input(tmp_path, "BAD"), output=tmp_path / "out", reducers=1)

@@ -12,7 +12,7 @@ from tests.integration.browser.conftest import Visit
 from tests.integration.browser.jobs import EMPTY
 
 
-@pytest.fixture(scope="module", params=[2_000, pytest.param(10_000, marks=pytest.mark.extended)])
+@pytest.fixture(scope="module", params=[2_000, 10_000])
 def tasks(request: pytest.FixtureRequest) -> int:
     return int(request.param)
 
@@ -26,6 +26,7 @@ def job(cluster: LocalCluster, tasks: int, tmp_path_factory: pytest.TempPathFact
         return client.submit(EMPTY, input=home / "lines", output=home / "out", reducers=1, name="many").id
 
 
+@pytest.mark.extended
 def test_watching_thousands_of_tasks_keeps_leader(cluster: LocalCluster, job: str, tasks: int, visit: Visit) -> None:
     """Followers start an election after half a second without a heartbeat."""
     epoch = cluster.status().epoch
@@ -64,6 +65,7 @@ window.fetch = async (path, options) => {
 """
 
 
+@pytest.mark.extended
 def test_million_tasks_are_drawn_on_demand(job: str, visit: Visit) -> None:
     """The data is 25 MB, so it is loaded only after a click."""
     visitor = visit()

@@ -176,6 +176,7 @@ def total(self, word, counts):
 
 
 @pytest.mark.parametrize("name", [*JOBS, "commands"])
+@pytest.mark.ci_cases("values pass *", "sorted values*", "commands")
 def test_script_agrees(name: str, cluster: LocalCluster, tmp_path: Path) -> None:
     script, arguments = write_script(tmp_path, JOBS.get(name, COMMANDS)), [str(tmp_path / "in.txt")]
     lines, _ = run(cluster, script, arguments, tmp_path / "ours")

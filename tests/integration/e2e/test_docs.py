@@ -10,10 +10,16 @@ from tests.support.docs.documentation import FIRST_PAGES, INSTALL, PAGES, RECIPE
 
 pytestmark = pytest.mark.timeout(900)  # A page has up to 30 commands, and the machine may be busy.
 
+# These pages start clusters or install packages, for features that have tests of their own.
+SLOW_PAGES = ("deploy", "locks", "monitoring", "operations", "project", "rest", "security", "sharing", "web")
+CASES = [
+    pytest.param(page, id=page.name, marks=pytest.mark.extended if page.stem in SLOW_PAGES else ())
+    for page in PAGES
+    if page not in [*FIRST_PAGES, *SERVER_PAGES, *RECIPES]
+]
 
-@pytest.mark.parametrize(
-    "page", [page for page in PAGES if page not in [*FIRST_PAGES, *SERVER_PAGES, *RECIPES]], ids=lambda page: page.name
-)
+
+@pytest.mark.parametrize("page", CASES)
 @pytest.mark.usefixtures("either_way")
 def test_documented_examples_run(page: Path, tmp_path: Path) -> None:
     read(page, tmp_path)

@@ -162,6 +162,7 @@ def test_submitter_values_reach_every_task(project: Project, style: str) -> None
 
 
 @pytest.mark.parametrize("style", STYLES)
+@pytest.mark.ci_cases("guard", "cell")
 def test_classes_round_trip_through_shuffle_and_steps(project: Project, style: str) -> None:
     top = """
         import collections, dataclasses, enum, typing
@@ -274,6 +275,7 @@ def test_settings_changed_after_import_reach_tasks(project: Project, style: str)
         ("from helper import RATE", "KeyError: 'RATE'", "helper.py, line 2"),
     ],
 )
+@pytest.mark.ci_cases("from helper*")
 def test_statement_that_raises_on_worker_fails_job_until_it_is_guarded(
     project: Project, statement: str, error: str, where: str
 ) -> None:
@@ -445,6 +447,7 @@ def test_scan_of_some_columns_does_not_cost_a_process_per_task(project: Project)
 
 
 @pytest.mark.parametrize("style", ["guard", "cell"])
+@pytest.mark.ci_cases("guard")
 def test_random_numbers_differ_between_tasks_repeat_on_retry_and_follow_the_seed(project: Project, style: str) -> None:
     project.write("lazy.py", "import random\nOWN = random.Random(1)")
     top = f"""

@@ -192,6 +192,8 @@ OTHER_CHANGES: dict[str, Change] = {
 
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+@pytest.mark.fresh_interpreters
+@pytest.mark.extended
 def test_resumed_run_equals_a_fresh_run_after_a_random_change(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     project = Project(tmp_path, chance)

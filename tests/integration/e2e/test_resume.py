@@ -199,6 +199,7 @@ job = jr.Job(map=parse, reduce=total)
     ],
     ids=["fork", "fork without reads", "spawn", "forkserver", "subprocess"],
 )
+@pytest.mark.ci_cases("fork", "fork without reads", "subprocess")
 def test_task_whose_python_child_may_have_read_a_file_runs_again(home: Home, use: str, reason: str) -> None:
     (home.path / "job.py").write_text(CHILDREN.replace("USE", use))
     (home.path / "factor").write_text("1")
@@ -255,6 +256,7 @@ if __name__ == "__main__":
     ],
     ids=["order of a set", "hash of the program", "hash"],
 )
+@pytest.mark.ci_cases("hash", "order of a set")
 def test_program_resumes_with_the_same_hash_seed_or_not_at_all(
     home: Home, key: str, build: str, expected: str, message: str
 ) -> None:
@@ -358,6 +360,7 @@ dataset = jr.read_parquet("numbers.parquet").map_batches(Batches, batch_size=32)
 
 
 @pytest.mark.parametrize("target", [["job.py:job", "numbers.txt"], ["job.py:dataset"]], ids=["job", "dataset"])
+@pytest.mark.extended
 def test_killed_model_job_repeats_about_a_tenth_of_its_calls(home: Home, target: list[str]) -> None:
     (home.path / "job.py").write_text(SLOW_MODEL)
     (home.path / "numbers.txt").write_text("".join(f"{number}\n" for number in range(1_000)))

@@ -69,6 +69,7 @@ def test_masters_rerun_tasks_until_each_output_has_one_schema(cluster: LocalClus
     ("first", "format", "message"),
     [(("a", 1), "jsonl", "map function .*convert.*either rows or"), ({"a": "x"}, "parquet", "field 'a' has values of")],
 )
+@pytest.mark.ci_cases("*-parquet-*")
 def test_tasks_that_disagree_fail_the_job(
     cluster: LocalCluster, tmp_path: Path, first: Any, format: str, message: str
 ) -> None:

@@ -77,6 +77,7 @@ def test_submissions_to_a_cluster(tmp_path: Path) -> None:
         in_threads(check)
 
 
+@pytest.mark.extended
 def test_embedded_clusters_beside_inline_runs(tmp_path: Path) -> None:
     """Their workers must not inherit the temporary directory of an inline run's side files."""
     home, is_done = os.getcwd(), threading.Event()

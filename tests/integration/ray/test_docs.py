@@ -10,6 +10,7 @@ from tests.support.docs.documentation import ROOT, read
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.extended
 def test_ray_documentation_examples_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Examples that use the local Ray must find this one. Other tests remove nodes from theirs.
 

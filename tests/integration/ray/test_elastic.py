@@ -78,6 +78,7 @@ def test_cluster_up_starts_ray_for_a_new_user(tmp_path: Path, first_ray: Path) -
         cluster.down()
 
 
+@pytest.mark.fresh_interpreters
 def test_job_on_temporary_ray_leaves_only_its_output(tmp_path: Path, first_ray: Path) -> None:
     """A Ray started for one job is stopped by pid afterwards, regardless of other Ray instances."""
     text = make_text(tmp_path / "in", files=2)

@@ -104,7 +104,8 @@ def test_new_cluster_resumes_from_the_checkpoint_of_a_killed_driver(nodes: Nodes
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("is_long_running", [False, pytest.param(True, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("is_long_running", [False, True])
+@pytest.mark.extended
 def test_new_ray_does_not_copy_the_project_under_uv_run(is_long_running: bool, home: Path) -> None:
     pytest.importorskip("ray")
     (home / "work/.env").write_text("GREETING=hello")

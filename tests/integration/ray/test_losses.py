@@ -64,6 +64,7 @@ def test_killed_actors_and_attempts_restart_with_same_identity(cluster: RayClust
     assert cluster.members() == before
 
 
+@pytest.mark.extended
 def test_cluster_recovers_from_deleted_node_directory(cluster: RayCluster) -> None:
     """The actor must notice that its files are gone and restart the master."""
     before = cluster.members()
@@ -118,6 +119,7 @@ def test_cluster_survives_loss_of_leader_node(cluster: RayCluster, nodes: Nodes)
     assert [slot for slot in after if after[slot] != before[slot]] == [leader]
 
 
+@pytest.mark.extended
 def test_master_that_outlives_its_node_is_fenced(cluster: RayCluster, nodes: Nodes) -> None:
     """Ray may restart an actor while the old process is alive, and two processes with one identity would vote twice."""
     follower = 2

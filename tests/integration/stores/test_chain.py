@@ -221,11 +221,12 @@ def run_nights(nights: int, pipeline: Pipeline, saboteur: Saboteur, chance: rand
     ("nights", "raw", "clean", "store"),
     [
         (5, "iceberg", "delta", "s3"),
-        pytest.param(20, "delta", "iceberg", "s3", marks=pytest.mark.extended),
-        pytest.param(200, "delta", "iceberg", "disk", marks=pytest.mark.extended),
-        pytest.param(200, "iceberg", "delta", "disk", marks=pytest.mark.extended),
+        (20, "delta", "iceberg", "s3"),
+        (200, "delta", "iceberg", "disk"),
+        (200, "iceberg", "delta", "disk"),
     ],
 )
+@pytest.mark.extended
 def test_database_equals_the_model_after_each_night(
     nights: int, raw: str, clean: str, store: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

@@ -126,6 +126,7 @@ def test_merge_survives_a_kill_at_each_step(db: Db) -> None:
 @only_postgresql
 @pytest.mark.parametrize("point", LOCKING)
 @pytest.mark.parametrize("successor", ["publish", "retract"])
+@pytest.mark.ci_cases("*.before-*")
 def test_paused_publisher_loses_its_transaction(db: Db, point: str, successor: str) -> None:
     """It wakes after a later job has added rows, which it would delete."""
     run_job(db.plan(1))

@@ -49,6 +49,7 @@ def torn(shared: StoreTestbed) -> StoreTestbed:
 
 
 @pytest.mark.parametrize("points", STRUCK, ids=lambda points: points[0])
+@pytest.mark.ci_cases("gcs-*")
 def test_killed_steps_are_finished_by_other_processes(torn: StoreTestbed, points: list[str]) -> None:
     """Each step must be safe to repeat from any point, or a crash would lose or duplicate output."""
     path = torn.new_output()
@@ -76,6 +77,7 @@ def test_output_is_replaced_or_rejected_before_any_work(torn: StoreTestbed) -> N
     torn.check_output(status)
 
 
+@pytest.mark.ci_cases("gcs", "azurite")
 def test_stale_publisher_changes_nothing(torn: StoreTestbed) -> None:
     """A paused machine resumes just before its final request."""
     path = torn.new_output()
@@ -93,6 +95,7 @@ def test_stale_publisher_changes_nothing(torn: StoreTestbed) -> None:
     torn.check_output(status)
 
 
+@pytest.mark.ci_cases("azurite")
 def test_failed_job_preserves_existing_files(torn: StoreTestbed) -> None:
     """A foreign _SUCCESS that appears at the output is preserved, and none of the job's files remain."""
     path = torn.new_output()

@@ -125,6 +125,7 @@ def applied_cases() -> Iterator[object]:
 
 
 @pytest.mark.parametrize(("gateway", "fault", "mode"), list(applied_cases()), indirect=["gateway"])
+@pytest.mark.ci_cases("*-append", "*-repeated-*", "*-403-overwrite")
 def test_commit_that_is_answered_with_an_error_counts_once(gateway: Gateway, fault: str, mode: str) -> None:
     job = ready(gateway.lake, mode)
     injected = gateway.proxy.inject(APPLIED[fault], is_commit)
@@ -376,6 +377,7 @@ def append_despite_faults(rest: Gateway, appends: int, directory: Path) -> list[
     return rows
 
 
+@pytest.mark.extended
 def test_appends_count_once_despite_faults(rest: Gateway, tmp_path: Path) -> None:
     append_despite_faults(rest, 10, tmp_path)
 

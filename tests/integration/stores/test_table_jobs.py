@@ -218,6 +218,7 @@ def test_merge_commits_once_although_tasks_and_publishers_die(kind: str, tmp_pat
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
+@pytest.mark.ci_cases("True")
 def test_resumed_merge_searches_the_table_again_if_it_has_changed(is_changed: bool, tmp_path: Path) -> None:
     lake = Lake("delta", tmp_path)
     kill_run_at("table.publish.loaded", tmp_path, arguments := merge_job(lake, tmp_path))

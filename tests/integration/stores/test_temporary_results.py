@@ -25,6 +25,7 @@ def root(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     return f"s3://test/{uuid.uuid4().hex}"
 
 
+@pytest.mark.ci_cases("s3")
 def test_client_deletes_its_results(root: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with cluster_for(tmp_path, SETTINGS | {"output.temporary_url": root}, masters=1, workers=1) as cluster:
         address = cluster.masters[0].address
@@ -47,6 +48,7 @@ jr.from_items([sys.argv[1]]).map(wait_for).collect(cluster=sys.argv[2])
 """
 
 
+@pytest.mark.ci_cases("disk")
 def test_workers_delete_the_result_of_a_killed_client_after_its_job(root: str, tmp_path: Path) -> None:
     directory = open_directory(root)
     foreign = [f"{new_temporary_url('', 'other', 0)[1:]}/part", "notes/today.txt"]

@@ -44,6 +44,7 @@ def test_kill_points_cover_all_steps() -> None:
 
 
 @pytest.mark.parametrize("points", KILLED, ids=lambda points: points[0])
+@pytest.mark.ci_cases("commit.setup.after", "commit.replace.moved")
 def test_killed_steps_are_finished_by_other_processes(torn: StoreTestbed, points: list[str]) -> None:
     """Each step must be safe to repeat from any point, or a crash would lose or duplicate output."""
     path = torn.new_output()
@@ -59,6 +60,7 @@ def test_killed_steps_are_finished_by_other_processes(torn: StoreTestbed, points
 
 
 @pytest.mark.parametrize("point", ZOMBIES)
+@pytest.mark.ci_cases("commit.publish.before")
 def test_stale_worker_changes_nothing(torn: StoreTestbed, point: str) -> None:
     """A paused machine resumes just before its next request, which must not affect the output."""
     path = torn.new_output()

@@ -39,12 +39,19 @@ def _quiet() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("mutant", list(control_runs()), ids=lambda mutant: mutant.apply.__name__)
+@pytest.mark.ci_cases("dead_client_stays_queued", "state_depends_on_the_process")
 def test_unmutated_system_passes_detecting_seed(mutant: Mutant) -> None:
     """Otherwise detecting the mutant would prove nothing."""
     assert finding(mutant.first, mutant.profile) is None
 
 
 @pytest.mark.parametrize("mutant", ALL.values(), ids=ALL.keys())
+@pytest.mark.ci_cases(
+    "seal_ignores_input_digest",
+    "reader_combines_old_and_new_output",
+    "dead_client_stays_queued",
+    "state_depends_on_the_process",
+)
 def test_mutant_is_detected(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first failing seed must fail in the expected way. `first` is a seed known to fail."""
     mutant.apply(monkeypatch)

@@ -32,6 +32,7 @@ def test_mutant_is_detected(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("mutant", DISTINCT_RUNS, ids=lambda one: one.install.__name__)
+@pytest.mark.extended
 def test_unmodified_engine_passes_the_seed_that_detects_a_mutant(mutant: Mutant) -> None:
     """Otherwise detecting the mutant would prove nothing."""
     assert finding(mutant.play, mutant.first, mutant.variant) is None

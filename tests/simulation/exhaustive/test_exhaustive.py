@@ -28,6 +28,7 @@ def checked(name: str) -> Result:
 
 
 @pytest.mark.parametrize("name", [case(name=name) for name in MODELS])
+@pytest.mark.ci_cases("raft-3", "paxos-3", "*-missed-*")
 def test_no_schedule_breaks_an_invariant(name: str) -> None:
     result = checked(name) if name in WALKED else check(MODELS[name])
     assert result.violation is None, str(result.violation)
@@ -37,6 +38,7 @@ def test_no_schedule_breaks_an_invariant(name: str) -> None:
 @pytest.mark.parametrize(
     ("mutant", "name"), [case(mutant, name=name) for mutant, names in mutants.UNSAFE.items() for name in names]
 )
+@pytest.mark.ci_cases("disjoint_quorums-*")
 def test_mutant_is_found_with_a_schedule(
     mutant: Callable[[pytest.MonkeyPatch], None], name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

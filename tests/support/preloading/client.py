@@ -21,7 +21,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, partial, partialmethod
 from unittest import mock
 
 from jobrunner.cluster.local import _ONCE_RECORDED
@@ -51,7 +51,8 @@ def _start_variables(environment: Mapping[str, str]) -> dict[str, str]:
 class _Preloader:
     """The connection to one `server.py`, which starts with the first request and exits with this process."""
 
-    def __init__(self) -> None:
+    def __init__(self, libraries: tuple[str, ...]) -> None:
+        self._libraries = libraries
         self._owner = os.getpid()
         self._environment = {**os.environ, SEED_VARIABLE: HASH_SEED}
         self._attributes = portability.inherited_attributes()
@@ -77,15 +78,15 @@ class _Preloader:
     def _start_server(self) -> socket.socket:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
-            command = [sys.executable, "-P", server.__file__, str(theirs.fileno())]
+            command = [sys.executable, "-P", server.__file__, str(theirs.fileno()), *self._libraries]
             self._process = subprocess.Popen(command, env=self._environment, pass_fds=[theirs.fileno()], cwd="/")
         assert ours.recv(32) == b"ready", "the preloaded process has failed: see stderr"
         return ours
 
 
 @cache
-def _preloader() -> _Preloader:
-    return _Preloader()
+def _preloader(libraries: tuple[str, ...]) -> _Preloader:
+    return _Preloader(libraries)
 
 
 @contextlib.contextmanager
@@ -111,8 +112,6 @@ def _popen_request(options: dict) -> server.Request | None:
     if not any(argv[: len(program)] == program for program in _PROGRAMS):
         return None
     environment = _with_hash_seed(os.environ if options["env"] is None else options["env"])
-    if not _preloader().can_imitate(environment):
-        return None
     return server.Request(
         argv=argv,
         environment=environment,
@@ -123,23 +122,25 @@ def _popen_request(options: dict) -> server.Request | None:
     )
 
 
-def _fork_or_execute(process: subprocess.Popen, *arguments: object) -> None:
+def _fork_or_execute(process: subprocess.Popen, preloader: _Preloader, *arguments: object) -> None:
     options = inspect.signature(_execute_child).bind(process, *arguments).arguments
     request = _popen_request(options)
-    if request is None:
+    if request is None or not preloader.can_imitate(request.environment):
         _execute_child(process, *arguments)
         return
     redirections = [options[name] for name in ("p2cread", "c2pwrite", "errwrite")]
     streams = [number if redirection == -1 else redirection for number, redirection in enumerate(redirections)]
-    process.pid = _preloader().fork(request, streams)
+    process.pid = preloader.fork(request, streams)
     process._child_created = True
     pipes = [options[name] for name in ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")]
     process._close_pipe_fds(*pipes)
 
 
-def _fork_or_spawn(path: str, argv: Sequence[str], environment: Mapping[str, str], **options: object) -> int:
+def _fork_or_spawn(
+    preloader: _Preloader, path: str, argv: Sequence[str], environment: Mapping[str, str], **options: object
+) -> int:
     is_start_process = list(argv[:3]) == [sys.executable, "-P", "-c"] and portability.__name__ in argv[3]
-    if not is_start_process or not _preloader().can_imitate(environment):
+    if not is_start_process or not preloader.can_imitate(environment):
         return _posix_spawn(path, argv, environment, **options)
     inherited = []
     for descriptor in range(portability.descriptor_end()):
@@ -149,18 +150,18 @@ def _fork_or_spawn(path: str, argv: Sequence[str], environment: Mapping[str, str
     request = server.Request(
         argv=list(argv), environment=dict(environment), directory=os.getcwd(), descriptors=inherited
     )
-    return _preloader().fork(request, inherited)
+    return preloader.fork(request, inherited)
 
 
 @contextlib.contextmanager
-def forked_starts() -> Iterator[None]:
-    """Fork the daemons and commands that the block starts. This needs Linux, and does nothing elsewhere."""
+def forked_starts(libraries: tuple[str, ...]) -> Iterator[None]:
+    """Fork the daemons and commands that the block starts, with `libraries` preloaded too. This needs Linux."""
     if not portability.LINUX:
         yield
         return
-    _preloader()  # It records this process's environment before a test changes it.
+    preloader = _preloader(libraries)  # It records this process's environment before a test changes it.
     with (
-        mock.patch.object(subprocess.Popen, "_execute_child", _fork_or_execute),
-        mock.patch.object(os, "posix_spawn", _fork_or_spawn),
+        mock.patch.object(subprocess.Popen, "_execute_child", partialmethod(_fork_or_execute, preloader)),
+        mock.patch.object(os, "posix_spawn", partial(_fork_or_spawn, preloader)),
     ):
         yield

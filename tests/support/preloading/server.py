@@ -4,6 +4,7 @@ It runs as a script and imports nothing from `tests`, because jobs would see suc
 """
 
 import atexit
+import contextlib
 import fcntl
 import gc
 import io
@@ -46,7 +47,7 @@ class Request(NamedTuple):
     waits_for_line: bool = False  # Like the shell from which `cluster up` starts a daemon.
 
 
-def _preload() -> None:
+def _preload(libraries: list[str]) -> None:
     gc.disable()
     os.environ.update(forkserver._ENVIRONMENT)
     forkserver._import_numpy()
@@ -62,6 +63,9 @@ def _preload() -> None:
         package = import_module(f"jobrunner.{name}")
         for module in pkgutil.iter_modules(package.__path__):
             import_module(f"{package.__name__}.{module.name}")
+    for name in libraries:
+        with contextlib.suppress(ImportError):  # The tests that need it are skipped.
+            import_module(name)
     assert "fsspec" not in sys.modules, "it reads its configuration from the environment on import"
     assert portability.can_fork()
     gc.freeze()
@@ -153,7 +157,7 @@ def _exit(status: int) -> None:
 
 def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # After Ctrl-C, fixtures still need commands to stop their clusters.
-    _preload()
+    _preload(sys.argv[2:])
     with socket.socket(fileno=int(sys.argv[1])) as connection:
         connection.send(b"ready")
         request, attached = _serve(connection)
