@@ -5,7 +5,7 @@ import pytest
 from tests.support.pipelines.comparison import compare
 from tests.support.pipelines.tables import Tables
 
-SEEDS = [*range(30), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(30, 1_000))]
+SEEDS = [*range(20), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(20, 1_000))]
 
 
 @pytest.fixture(scope="module")

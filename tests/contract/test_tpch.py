@@ -31,6 +31,7 @@ def test_query_gives_the_rows_of_duckdb_in_their_order(query: str, data: Path) -
 
 
 @pytest.mark.parametrize("workload", [name for name in WORKLOADS if name not in TPCH])
+@pytest.mark.extended
 def test_workload_writes_the_rows_of_duckdb(workload: str, data: Path, tmp_path: Path) -> None:
     query, _ = split_workload(workload)
     prepare(data, [workload], SCALE)

@@ -64,6 +64,7 @@ def jobrunner(cluster: LocalCluster, *words: str) -> "subprocess.CompletedProces
         ("fatal", "fatal", 1, "give up at once"),
     ],
 )
+@pytest.mark.ci_cases("exit-*", "raise-*", "segfault-*", "fatal-*")
 def test_each_failure_mode_reports_its_cause(
     cluster: LocalCluster, client: Client, tmp_path: Path, how: str, cause: str, attempts: int, words: str
 ) -> None:

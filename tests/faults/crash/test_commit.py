@@ -117,6 +117,7 @@ MASTER_POINTS = [name for name in NAMES if name.startswith("master.") and name !
 
 
 @pytest.mark.parametrize("point", MASTER_POINTS)
+@pytest.mark.ci_cases("master.submit.*", "master.seal.*", "master.commit.*")
 def test_decision_survives_leader_kill(field: Testbed, point: str) -> None:
     """An applied entry is replicated, so the other masters continue from it without redoing work."""
     field.faults.arm(point, "kill")

@@ -75,6 +75,7 @@ def test_leader_kill_loses_no_attempt(patient: Testbed, stage: str) -> None:
     assert_nothing_was_redone(patient.check(handle))
 
 
+@pytest.mark.extended
 def test_two_leader_kills_during_one_job_lose_no_attempt(patient: Testbed) -> None:
     """The second leader must have the full state, and the restarted master must have caught up to vote."""
     handle = patient.submit_until("map", gate="map")
@@ -253,6 +254,7 @@ def command(words: list[str], **env: str) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.parametrize("point", ["client.submit.before", "client.submit.after"])
+@pytest.mark.ci_cases("raft-client.submit.after")
 def test_client_killed_during_submission_can_resubmit(patient: Testbed, point: str) -> None:
     """The client cannot know whether the job was accepted. Resubmitting with the same key runs it exactly once."""
     output, id = patient.new_output(), str(uuid.uuid4())

@@ -44,6 +44,7 @@ job = prices.to_job("jsonl")
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.extended
 def test_each_user_gets_the_results_of_a_local_run(deploy: Deploy) -> None:
     settings = {"output.temporary_url": f"{SHARED}/tmp", "session.ttl_ms": 120_000, "worker.slots": 2}
     cluster = deploy(masters="a", workers="bc", settings=settings)

@@ -1,6 +1,6 @@
 """A chaos test with real masters, workers and clients under seeded random faults.
 
-    JOBRUNNER_SEED=7 JOBRUNNER_CHAOS_SECONDS=3600 pytest tests/faults/linearizability/test_chaos.py -s
+    JOBRUNNER_SEED=7 JOBRUNNER_CHAOS_SECONDS=3600 pytest -m extended tests/faults/linearizability/test_chaos.py -s
 
 Client histories are checked against the models, watch events against the writes, and job outputs for correctness.
 """
@@ -35,13 +35,14 @@ def too_rare(kinds: Counter[str]) -> list[str]:
     ("masters", "settings"),
     [
         pytest.param(3, RAFT, id="raft"),
-        pytest.param(3, PAXOS, id="paxos", marks=pytest.mark.extended),
-        pytest.param(5, FLEXIBLE, id="flexible", marks=pytest.mark.extended),
+        pytest.param(3, PAXOS, id="paxos"),
+        pytest.param(5, FLEXIBLE, id="flexible"),
     ],
 )
+@pytest.mark.extended
 def test_guarantees_hold_under_chaos(tmp_path: Path, masters: int, settings: dict[str, object]) -> None:
     """Combines the faults that other tests cover individually."""
-    again = f"JOBRUNNER_SEED={SEED} JOBRUNNER_CHAOS_SECONDS={SECONDS:g} pytest {Path(__file__).name}"
+    again = f"JOBRUNNER_SEED={SEED} JOBRUNNER_CHAOS_SECONDS={SECONDS:g} pytest -m extended {Path(__file__).name}"
     print(f"to repeat: {again}")
     text = make_text(tmp_path / "in", files=8, lines=60, slow=2)
     with world(tmp_path, seed=SEED, masters=masters, settings=settings) as running:

@@ -265,6 +265,7 @@ def test_counterexample_is_failing_subset_of_history(history: list[Operation]) -
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.extended
 def test_long_history_passes_only_for_correct_object(seed: int) -> None:
     """With eight clients and lost responses, this also shows that the checker scales to real histories."""
     rng = random.Random(seed)

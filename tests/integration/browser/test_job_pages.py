@@ -128,6 +128,7 @@ def test_time_zone_toggle_applies_to_all_times(failed: str, visit: Visit) -> Non
     assert "tz=utc" in page.url
 
 
+@pytest.mark.extended
 def test_all_controls_are_keyboard_accessible(failed: str, visit: Visit) -> None:
     page = visit().open()
     expect(page.locator("tr", has_text="numbers")).to_be_visible()

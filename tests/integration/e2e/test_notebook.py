@@ -55,6 +55,7 @@ def test_cells_show_progress_results_and_user_traceback(outputs: list[list[Any]]
     )
 
 
+@pytest.mark.extended
 def test_example_notebook_runs(tmp_path: Path) -> None:
     book = nbformat.read(ROOT / "examples/explore_sales.ipynb", as_version=4)
     cells = [cell for cell in book.cells if cell.cell_type == "code"]

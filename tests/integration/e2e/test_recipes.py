@@ -72,6 +72,7 @@ def test_repeated_day_replaces_only_itself(tmp_path: Path) -> None:
     assert "files: 1 read, 1 skipped" in names["one_day"].explain()
 
 
+@pytest.mark.extended
 def test_failed_task_is_replayed_in_the_debugger(tmp_path: Path) -> None:
     read(RECIPES / "debugging.md", tmp_path)
     assert not (tmp_path / "traffic").exists()
@@ -305,5 +306,6 @@ def test_dagster_retries_without_duplicates(scheduler_home: Path, monkeypatch: p
     check_retry_added_nothing(scheduler_home)
 
 
+@pytest.mark.extended
 def test_table_maintenance(tmp_path: Path) -> None:
     read(RECIPES / "table-maintenance.md", tmp_path)

@@ -193,6 +193,7 @@ def cases() -> list[Any]:
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(("store", "scenario"), cases())
+@pytest.mark.ci_cases("memory-*")
 def test_failed_call_gives_the_right_result_or_changes_nothing(
     store: str, scenario: Scenario, outage: Outage, request: pytest.FixtureRequest
 ) -> None:

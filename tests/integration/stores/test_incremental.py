@@ -168,6 +168,7 @@ def test_file_has_one_identity(site: Site, tmp_path: Path, monkeypatch: pytest.M
     ],
     indirect=["site"],
 )
+@pytest.mark.ci_cases("*-disk-table.publish.before-*", "*-disk-table.publish.after-*")
 def test_run_after_lost_cluster_loads_once(site: Site, step: str, has_table: bool) -> None:
     site.deliver(1)
     if has_table:

@@ -59,6 +59,7 @@ def write_job(lake: Lake, home: Path, mode: str) -> list[str]:
 
 
 @pytest.mark.parametrize("kind", ["delta", pytest.param("iceberg", marks=pytest.mark.extended)])
+@pytest.mark.extended
 def test_two_clusters_append_once_each_on_s3_although_publishers_die(
     kind: str, tmp_path: Path, seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch, no_credentials: None
 ) -> None:

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from jobrunner.cluster.recovery import restore_cluster, wall_ms
 from jobrunner.master.group.backup import Backup, BackupInfo
 from jobrunner.master.state.commands import Kill
@@ -18,6 +19,7 @@ TASKS = 400_000
 PAGES = 20
 
 
+@pytest.mark.extended
 def test_large_job_queries_do_not_trigger_election(tmp_path: Path) -> None:
     """Listing all attempts for each page would block the leader for longer than the election timeout."""
     state = large_state(TASKS)

@@ -48,7 +48,6 @@ def test_unmutated_system_passes_detecting_seed(mutant: Mutant) -> None:
 @pytest.mark.parametrize("mutant", ALL.values(), ids=ALL.keys())
 @pytest.mark.ci_cases(
     "seal_ignores_input_digest",
-    "reader_combines_old_and_new_output",
     "dead_client_stays_queued",
     "state_depends_on_the_process",
 )
