@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+
 from jobrunner.cluster.recovery import restore_cluster, wall_ms
 from jobrunner.master.group.backup import Backup, BackupInfo
 from jobrunner.master.state.commands import Kill
