@@ -134,3 +134,12 @@ def test_threads_of_native_libraries_prevent_forks_unless_known_to_be_safe() -> 
         "libc.pthread_setname_np(thread, b'some-runtime'); print(portability.can_fork())"
     )
     assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == ["True", "False"]
+
+
+def test_command_imports_the_job_with_the_hash_seed_of_its_tasks(tmp_path: Path) -> None:
+    """The forks that run commands in the long tests already have the seed, so they cannot show this."""
+    (tmp_path / "job.py").write_text("import sys\nprint('randomized:', sys.flags.hash_randomization, file=sys.stderr)")
+    command = [sys.executable, "-m", "jobrunner", "run", "job.py", "job.py", "--inline"]
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONHASHSEED"}
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert "randomized: 0" in result.stderr
