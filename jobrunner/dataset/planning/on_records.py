@@ -39,14 +39,15 @@ from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.columns import Explode, KeepFields, ProjectFields, Where
 from jobrunner.dataset.records.grouping import (
+    Aggregation,
     ByKey,
     ByKeyThenOrder,
     ByOrder,
     ByValue,
     FirstOfGroups,
+    FoldChunks,
     MapGroups,
     Project,
-    ProjectChunks,
     aggregating,
 )
 from jobrunner.dataset.records.joins import BroadcastJoin, Join, JoinSide, Summarize
@@ -175,7 +176,9 @@ class RecordPlanner:
             if not isinstance(last, Project):
                 branch = self._pruned(branch, node)
             elif node.reads is not None and (node.expressions or not branch.gives_single_records):
-                last = ProjectChunks(last.key, last.inputs)
+                assert isinstance(shuffle.combine, Aggregation)
+                last = FoldChunks(last.key, last.inputs, shuffle.combine)
+                shuffle = replace(shuffle, combine=replace(shuffle.combine, gets_partials=True))
             parents.append(self._stages.close(branch.then(last, node.call)))
         return Branch(parents=tuple(parents), shuffle=shuffle).then(after, node.call)
 

@@ -4,7 +4,7 @@
     grouping       aggregate, map_groups, distinct and sort
     joins          shuffle and broadcast joins
     key_reader     reading the keys for those
-    folds          the reducers of aggregate
+    folds          the reducers of aggregate; `chunk_folding` runs the common ones in Arrow
     chunks         the batches on which expressions run: records, and the fields that are named as `mixed_columns`
     evaluation     dividing a chunk by the types of those fields
 

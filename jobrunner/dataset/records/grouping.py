@@ -1,13 +1,13 @@
 """Operators on both sides of a shuffle by key: those of `aggregate`, `map_groups`, `distinct` and `sort`.
 
-aggregate    Project or ProjectChunks ─► Aggregation (as the combine function) ─► shuffle ─► FinishAggregation
+aggregate    Project or FoldChunks ─► Aggregation (as the combine function) ─► shuffle ─► FinishAggregation
 map_groups   ByKey or ByKeyThenOrder ─► shuffle ─► MapGroups
 distinct     ByKey or ByValue ─► First() ─► shuffle ─► FirstOfGroups
 sort         ByOrder ─► shuffle by range ─► Ungroup
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import chain, groupby, islice, repeat
+from itertools import chain, groupby, islice
 from operator import itemgetter
 from types import NoneType
 from typing import Any
@@ -19,7 +19,7 @@ from jobrunner.data.formats.lazy_imports import object_reuse
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.keys import CANONICAL_TYPES, canonical, frozen, sort_encoder, unpinned
 from jobrunner.dataset.operators import Apply, Group, Operator, Pair, positions, records_of, run_positions
-from jobrunner.dataset.plan import Field, Key, expression_of, parse_field
+from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.decorators import FunctionTraits
@@ -249,32 +249,18 @@ class Project(Keyed, frozen=True):
                 yield key, value
 
 
-class ProjectChunks(Project, frozen=True):
-    """Like `Project`, for chunks."""
+class FoldChunks(Project, frozen=True):
+    """Like `Project`, for chunks. Where Arrow has folded many rows, a value is the `Partials` of those."""
+
+    aggregation: "Aggregation"
 
     takes = "chunks"
 
     def run(self, items: Iterator[Any]) -> Iterator[Pair]:
-        return chain.from_iterable(self._pairs(items))
+        from jobrunner.dataset.records.chunk_folding import ChunkFolder
 
-    def _pairs(self, chunks: Iterator[Any]) -> Iterator[Iterable[Pair]]:
-        from jobrunner.dataset.records.evaluation import ChunkEvaluator
-
-        inputs = self.inputs or Key("aggregate")
-        key_evaluator = ChunkEvaluator(self.key.method, list(map(expression_of, self.key.fields)))
-        input_evaluator = ChunkEvaluator(inputs.method, list(map(expression_of, inputs.fields)))
-        for chunk in chunks:
-            fields = [column.values() for column in key_evaluator.evaluate(chunk)]
-            keys = _zipped(fields, is_tuple=self.key.is_tuple) if fields else repeat((), len(chunk))
-            if not CANONICAL_TYPES.issuperset(map(type, chain.from_iterable(fields))):
-                keys = map(canonical, keys)
-            fields = [column.values() for column in input_evaluator.evaluate(chunk)]
-            values = _zipped(fields, is_tuple=inputs.is_tuple) if fields else repeat(None, len(chunk))
-            yield zip(keys, values, strict=True)
-
-
-def _zipped(columns: Sequence[list[Any]], *, is_tuple: bool) -> Iterable[Any]:
-    return zip(*columns, strict=True) if is_tuple else columns[0]
+        folder = ChunkFolder(self.key, self.inputs or Key("aggregate"), self.aggregation.results)
+        return chain.from_iterable(folder.pairs(items))
 
 
 class Aggregation(msgspec.Struct, frozen=True):
@@ -282,6 +268,7 @@ class Aggregation(msgspec.Struct, frozen=True):
 
     results: tuple[AggregateField, ...]
     has_tuples: bool  # Each value of `Project` has several inputs.
+    gets_partials: bool = False  # Some pairs come from `FoldChunks`.
 
     __jobrunner__ = FunctionTraits(functions=())
 
@@ -294,7 +281,8 @@ class Aggregation(msgspec.Struct, frozen=True):
         return "aggregate"
 
     def __call__(self, key: object, values: Iterable[Any]) -> Iterator[tuple[object, Partials]]:
-        for partials in self._gathered(key, iter(values)):
+        gathered = self._with_partials if self.gets_partials else self._gathered
+        for partials in gathered(key, iter(values)):
             yield key, partials
 
     def reduce(self, key: object, values: Iterable[Any]) -> list[object]:

@@ -1,0 +1,132 @@
+"""The map side of `aggregate` for chunks. Arrow folds their rows if each field has one simple type.
+
+Tasks may see different types, so their partial results are merged as Python values, like all other rows.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import repeat
+from typing import Any
+
+import pyarrow as pa
+
+from jobrunner.data.columns.arrow import batch_of, python_values
+from jobrunner.dataset.keys import CANONICAL_TYPES, canonical
+from jobrunner.dataset.operators import Pair
+from jobrunner.dataset.plan import Key, expression_of
+from jobrunner.dataset.records.chunks import Chunk
+from jobrunner.dataset.records.evaluation import ChunkEvaluator
+from jobrunner.dataset.records.folds import AggregateField, Partials
+from jobrunner.dataset.records.mixed_columns import MixedColumn
+from jobrunner.dataset.tables import folding
+from jobrunner.dataset.tables.batches import BATCH_ROWS, concatenated, piece_bytes, take
+from jobrunner.dataset.tables.keys import Groups, groups_of, is_comparable
+
+_ROWS_PER_GROUP_MIN = 4  # Below this, partial results take longer to shuffle than the rows.
+
+
+class ChunkFolder:
+    """One run of `FoldChunks`. Its columns are those of the key, followed by the inputs of the reducers."""
+
+    def __init__(self, key: Key, inputs: Key, results: Sequence[AggregateField]) -> None:
+        self._key = key
+        self._inputs = inputs
+        self._results = results
+        self._width = len(self._key.fields)
+        self._held: list[pa.RecordBatch] = []
+        self._held_rows = self._held_bytes = 0
+        self._pays = True
+
+    def pairs(self, chunks: Iterator[Chunk]) -> Iterator[Iterable[Pair]]:
+        keys = ChunkEvaluator(self._key.method, list(map(expression_of, self._key.fields)))
+        inputs = ChunkEvaluator(self._inputs.method, list(map(expression_of, self._inputs.fields)))
+        for chunk in chunks:
+            columns = [*keys.evaluate(chunk), *inputs.evaluate(chunk)]
+            batch = self._foldable(columns, len(chunk))
+            is_full = self._held_rows >= BATCH_ROWS or self._held_bytes >= piece_bytes()
+            if self._held and (batch is None or is_full or batch.schema != self._held[0].schema):
+                yield self._fold_held()
+            if batch is None:
+                yield self._unfolded(columns, len(chunk))
+            else:
+                self._held.append(batch)
+                self._held_rows += len(batch)
+                self._held_bytes += batch.nbytes
+        if self._held:
+            yield self._fold_held()
+
+    def _foldable(self, columns: Sequence[MixedColumn], rows: int) -> pa.RecordBatch | None:
+        if not self._pays:
+            return None
+        arrays = [column.simple_array() for column in columns]
+        if not all(array is not None and is_comparable(array.type) for array in arrays):
+            return None
+        batch = batch_of({str(number): array for number, array in enumerate(arrays)}, rows)
+        for result in self._results:
+            if result.field and not _can_fold(result.kind, batch.column(self._width + result.column).type):
+                return None
+        return batch
+
+    def _fold_held(self) -> Iterable[Pair]:
+        batch = concatenated(self._held)
+        self._held = []
+        self._held_rows = self._held_bytes = 0
+        groups = groups_of(batch, batch.schema.names[: self._width])
+        count = len(groups.first_rows)
+        if count * _ROWS_PER_GROUP_MIN > len(batch):
+            self._pays = len(batch) < BATCH_ROWS
+            return self._unfolded(_columns_of(batch), len(batch))
+        partials = []
+        for result in self._results:
+            column = batch.column(self._width + result.column) if result.field else None
+            partials.append(_partials(result.kind, column, groups))
+        keys = self._keys(_columns_of(take(batch, groups.first_rows)), count)
+        return zip(keys, map(Partials, _zipped(partials, count, is_tuple=True)), strict=True)
+
+    def _unfolded(self, columns: Sequence[MixedColumn], rows: int) -> Iterable[Pair]:
+        inputs = [column.values() for column in columns[self._width :]]
+        values = _zipped(inputs or [[None] * rows], rows, is_tuple=self._inputs.is_tuple)
+        return zip(self._keys(columns, rows), values, strict=True)
+
+    def _keys(self, columns: Sequence[MixedColumn], rows: int) -> Iterable[object]:
+        fields = [column.values() for column in columns[: self._width]]
+        keys = _zipped(fields, rows, is_tuple=self._key.is_tuple)
+        if all(CANONICAL_TYPES.issuperset(map(type, values)) for values in fields):
+            return keys
+        return map(canonical, keys)
+
+
+def _columns_of(batch: pa.RecordBatch) -> list[MixedColumn]:
+    return [MixedColumn(arrays=[array]) for array in batch.columns]
+
+
+def _zipped(columns: Sequence[list[Any]], rows: int, *, is_tuple: bool) -> Iterable[Any]:
+    if not columns:
+        return repeat((), rows)
+    if is_tuple:
+        return zip(*columns, strict=True)
+    return columns[0]
+
+
+def _can_fold(reducer: str, kind: pa.DataType) -> bool:
+    is_number = pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_null(kind)
+    if reducer in ("Min", "Max"):
+        return bool(is_number or kind in (pa.string(), pa.date32()))
+    return reducer in ("Count", "First") or (reducer in ("Sum", "Mean") and is_number)
+
+
+def _partials(reducer: str, column: pa.Array | None, groups: Groups) -> list[tuple[object, ...]]:
+    """Return a reducer's item of the `Partials` of each group."""
+    counts = python_values(folding.count(column, groups))
+    if column is None or reducer == "Count":
+        return list(zip(counts))
+    if reducer == "First":
+        return list(zip(MixedColumn(arrays=[column]).take(groups.first_rows).values()))
+    if reducer in ("Min", "Max"):
+        states = python_values(folding.extreme(column, groups, is_largest=reducer == "Max"))
+    else:
+        states = python_values(folding.total(column, groups, folding.sum_type(column.type)))
+        if pa.types.is_integer(column.type):
+            states = [int(total or 0) for total in states]
+        if reducer == "Mean":
+            states = list(zip(states, counts, strict=True))
+    return [(state,) if count else () for state, count in zip(states, counts, strict=True)]
