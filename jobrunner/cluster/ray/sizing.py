@@ -10,7 +10,7 @@ import msgspec
 
 WORKERS_MAX = 64
 SLOTS_MAX = 1024
-_SHARED_MILLI_CPUS_MAX = 500  # If the masters are configured to reserve more than this, they keep the rest.
+_SHARED_MILLI_CPUS_MAX = 500  # If the masters together reserve more than this, they keep the rest.
 
 
 class WorkerSizing(msgspec.Struct, frozen=True):

@@ -21,7 +21,7 @@ _NODE = "ray.worker.small"
 
 
 class AutoscaledRay:
-    """A head with capacity for one master, and up to `nodes` single-CPU nodes."""
+    """A head with capacity for one master and one worker, and up to `nodes` single-CPU nodes."""
 
     def __init__(self, nodes: int) -> None:
         create_token()

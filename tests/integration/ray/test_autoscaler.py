@@ -15,13 +15,13 @@ def test_ray_autoscaler_adds_nodes_for_queue_and_removes_idle_ones(tmp_path: Pat
     """Ray must recognise our requests as demand, and our idle actors must not keep its nodes alive."""
     pytest.importorskip("ray")
     ray = AutoscaledRay(nodes=2)
-    settings: dict[str, object] = {"ray.workers_max": 2, "ray.idle_ms": 500, "ray.scale_ms": 200}
+    settings: dict[str, object] = {"ray.workers_max": 3, "ray.idle_ms": 500, "ray.scale_ms": 200}
     cluster = RayCluster(tmp_path, ray.address, masters=1, workers=0, settings=settings)
     try:
         cluster.up()
         assert ray.nodes() == 0
         run = cluster.submit("map")
-        run.wait_at("map", 2)  # One slot per worker, one worker per node.
+        run.wait_at("map", 3)  # One slot per worker, and one worker per node, including the head.
         assert ray.nodes() == 2
         run.gate.open("map")
         run.check()
