@@ -12,7 +12,6 @@ every start in a test marked `fresh_interpreters`, which is for tests of imports
 """
 
 import contextlib
-import ctypes
 import inspect
 import os
 import pickle
@@ -29,7 +28,6 @@ from jobrunner.support.system import portability
 from jobrunner.support.system.hash_seed import HASH_SEED, SEED_VARIABLE
 from tests.support.preloading import server
 
-_PR_SET_CHILD_SUBREAPER = 36
 _DAEMON_SHELL = ["/bin/sh", "-c", _ONCE_RECORDED, "sh"]
 _PROGRAMS = ([sys.executable, "-m", "jobrunner"], [sys.executable, "-P", "-m", "jobrunner"])
 # Python or a preloaded module reads the variables with these prefixes at its start.
@@ -91,12 +89,11 @@ def _preloader(libraries: tuple[str, ...]) -> _Preloader:
 
 @contextlib.contextmanager
 def _adopting_orphans() -> Iterator[None]:
-    prctl = ctypes.CDLL(None).prctl
-    prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    portability.adopt_orphans()
     try:
         yield
     finally:
-        prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+        portability._libc().prctl(portability._PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
 def _popen_request(options: dict) -> server.Request | None:
