@@ -59,7 +59,8 @@ class SqlMerge:
         """Leave one new row for each key. Raises SpecError if the choice would depend on their order."""
         session = self._session
         key = self._key("given")
-        repeated = session.run(f"{self._select_key()} GROUP BY {key} HAVING count(*) > 1 LIMIT 1")
+        texts = ", ".join(f"min(CAST(given.{term} AS text))" for term in self._keys)
+        repeated = session.run(f"SELECT {texts} FROM {self._rows} AS given GROUP BY {key} HAVING count(*) > 1 LIMIT 1")
         if not repeated:
             return
         if self._rule.sequence_by is None:
@@ -71,11 +72,11 @@ class SqlMerge:
             FROM {self._rows} AS given
             WINDOW by_key AS (PARTITION BY {key} ORDER BY {self._sequence("given")} DESC NULLS LAST)) AS ranked"""
         tied = session.run(f"""
-            {self._select_key()} JOIN {ranked} ON given.{row_id} = ranked.own
+            SELECT {texts} FROM {self._rows} AS given JOIN {ranked} ON given.{row_id} = ranked.own
                 JOIN {self._rows} AS best ON best.{row_id} = ranked.winner
             WHERE ranked.place = 1 AND ranked.own <> ranked.winner
                 AND ({self._differs_from("best")} OR {self._deletes("given")} <> {self._deletes("best")})
-            LIMIT 1""")
+            GROUP BY {key} LIMIT 1""")
         if tied:
             raise SpecError(
                 f"two new rows with the key {self._shown(tied[0])} tie in {self._rule.sequence_by!r}, but differ; "
@@ -84,10 +85,10 @@ class SqlMerge:
         session.run(f"DELETE FROM {self._rows} WHERE {row_id} IN (SELECT own FROM {ranked} WHERE own <> winner)")
 
     def _check_spellings(self) -> None:
-        """Raise SpecError if a key seems new only because another program has stored its time as other text."""
+        """Raise SpecError if a key seems new only because another program has spelled its time or UUID differently."""
         session = self._session
-        types = {column.name: column.type for column in self._columns}
-        terms = list(map(session.canonical_term, self._keys, (types[name] for name in self._rule.on)))
+        columns = {column.name: column for column in self._columns}
+        terms = list(map(session.canonical_term, self._keys, (columns[name] for name in self._rule.on)))
         if terms == self._keys:
             return
         table = session.table.sql
@@ -100,12 +101,12 @@ class SqlMerge:
             LIMIT 1""")
         if missed:
             raise SpecError(
-                f"{session.table} has the key {self._shown(missed[0])}, and a new row has that time in another "
-                "spelling, which would not match; convert the new times to text in the table's spelling"
+                f"{session.table} has the key {self._shown(missed[0])}, and a new row has that value in another "
+                "spelling, which would not match; convert the new values to the table's spelling"
             )
 
     def _statements(self) -> MergeSteps[str]:
-        table = self._session.table.sql
+        table = self._session.indexed_rows()
         deletes = self._deletes("given")
         wins = self._matches
         if self._rule.sequence_by is not None:
@@ -125,7 +126,7 @@ class SqlMerge:
         # The sort finds all missing rows before the first is inserted. Otherwise a plan for an empty table might scan
         # the growing table once for each row.
         insert = f"""
-            INSERT INTO {table} ({names(self._stored)})
+            INSERT INTO {self._session.table.sql} ({names(self._stored)})
             WITH _jobrunner_missing AS MATERIALIZED (
                 SELECT {names(self._stored)} FROM {self._rows} AS given
                 WHERE NOT {deletes} AND NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {self._matches}))
@@ -135,16 +136,12 @@ class SqlMerge:
     def _key(self, row: str) -> str:
         return ", ".join(f"{row}.{term}" for term in self._keys)
 
-    def _select_key(self) -> str:
-        texts = ", ".join(f"CAST(given.{term} AS text)" for term in self._keys)
-        return f"SELECT {texts} FROM {self._rows} AS given"
-
     def _shown(self, key: Sequence[str]) -> str:
         return ", ".join(f"{name}={text:.100}" for name, text in zip(self._rule.on, key, strict=True))
 
     def _sequence(self, row: str) -> str:
         (column,) = (column for column in self._columns if column.name == self._rule.sequence_by)
-        return self._session.sort_term(f"{row}.{quoted(column.name)}", column.type)
+        return self._session.sort_term(f"{row}.{quoted(column.name)}", column)
 
     def _deletes(self, row: str) -> str:
         if self._rule.delete_if is None:

@@ -67,10 +67,15 @@ SELECT relkind IN ('r', 'p'), row_security_active(oid), has_any_column_privilege
         AND has_database_privilege(current_database(), 'TEMPORARY')
 FROM pg_class WHERE oid = to_regclass($1)"""
 _UNIQUE_INDEXES = """
-SELECT array_agg(attname::text)
-FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1])
+SELECT json_object_agg(attname, coalesce(' COLLATE ' || nullif(collation_id, 0)::regcollation, ''))
+FROM pg_index CROSS JOIN unnest((indkey::int2[])[0:indnkeyatts - 1], indcollation::oid[]) AS key(number, collation_id)
+    JOIN pg_attribute ON attrelid = indrelid AND attnum = number
 WHERE indrelid = to_regclass($1) AND indisunique AND indisvalid AND indpred IS NULL AND indexprs IS NULL
 GROUP BY indexrelid"""
+# The event 4 is DELETE.
+_RULES = """
+SELECT rulename FROM pg_rewrite WHERE ev_class = to_regclass($1) AND ev_enabled IN ('O', 'A') AND (ev_type <> '4' OR $2)
+"""
 # A DELETE also reaches partitions and the tables that inherit.
 _FAMILY = """
 WITH RECURSIVE family AS (
@@ -186,6 +191,8 @@ class PostgresSession(DatabaseSession):
             raise SpecError(f"the role lacks the privilege INSERT on {self.table}")
         if target.merge and not may_merge:
             raise SpecError(f"a merge needs the privileges SELECT and UPDATE on {self.table}, and TEMPORARY")
+        if target.merge and (rules := self.execute(_RULES, self.table.sql, bool(target.merge.delete_if))):
+            raise SpecError(f"{self.table} has the rule {rules[0][0]}, which a merge cannot apply; make it a trigger")
         if (deletes or (target.merge and target.merge.delete_if)) and not may_delete:
             raise SpecError(f"the role lacks the privilege DELETE on {self.table}")
         if deletes and (others := self.execute(_CASCADING, self.table.sql)):
@@ -221,7 +228,8 @@ class PostgresSession(DatabaseSession):
     def lock(self, *, excludes_writers: bool) -> tuple[TargetColumn, ...] | None:
         if not self.exists(self.table):
             return None
-        mode = "SHARE ROW EXCLUSIVE" if excludes_writers else "ROW EXCLUSIVE"
+        # A weaker lock would admit SELECT FOR UPDATE but not its UPDATE, and we would then wait for that row.
+        mode = "EXCLUSIVE" if excludes_writers else "ROW EXCLUSIVE"
         self.run(f"LOCK TABLE {self.table.sql} IN {mode} MODE")
         return self.columns()
 
@@ -250,12 +258,17 @@ class PostgresSession(DatabaseSession):
                     failpoint("database.publish.inserting")
 
     def unique_indexes(self) -> list[dict[str, str]]:
-        return [{name: quoted(name) for name in key} for (key,) in self.execute(_UNIQUE_INDEXES, self.table.sql)]
+        indexes = self.execute(_UNIQUE_INDEXES, self.table.sql)
+        return [{name: quoted(name) + collation for name, collation in key.items()} for (key,) in indexes]
 
-    def sort_term(self, value: str, type: str) -> str:
-        if type.startswith(("real", "double precision", "numeric")):
+    def indexed_rows(self) -> str:
+        [(is_plain,)] = self.execute("SELECT relkind = 'r' FROM pg_class WHERE oid = to_regclass($1)", self.table.sql)
+        return f"ONLY {self.table.sql}" if is_plain else self.table.sql
+
+    def sort_term(self, value: str, column: TargetColumn) -> str:
+        if column.type.startswith(("real", "double precision", "numeric")):
             return f"nullif({value}, 'NaN')"
-        if type.startswith(("text", "character", "bpchar", "citext")):
+        if column.type.startswith(("text", "character", "bpchar", "citext")):
             return f'({value}::text COLLATE "C")'
         return value
 

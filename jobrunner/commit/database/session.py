@@ -133,11 +133,15 @@ class DatabaseSession(ABC):
     def unique_indexes(self) -> list[dict[str, str]]:
         """Return the columns of each unique index on all rows, with the SQL by which the index compares them."""
 
-    @abstractmethod
-    def sort_term(self, value: str, type: str) -> str:
-        """Return SQL that orders the values of a column of this type as a dataset does, with null for NaN."""
+    def indexed_rows(self) -> str:
+        """Return SQL for the rows that the table's indexes cover, which excludes those of tables that inherit."""
+        return self.table.sql
 
-    def canonical_term(self, value: str, type: str) -> str:
+    @abstractmethod
+    def sort_term(self, value: str, column: TargetColumn) -> str:
+        """Return SQL that orders the values of a column as a dataset does, with null for NaN."""
+
+    def canonical_term(self, value: str, column: TargetColumn) -> str:
         """Return SQL that is equal for all spellings of a value, which an index may take for different values."""
         return value
 

@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+import re
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
@@ -32,6 +33,9 @@ from jobrunner.support.ids import JobId
 
 _CHUNK_BYTES = 1 << 20
 _INFIX = "-jobrunner-"
+# The spellings that we write.
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_TIME = re.compile(r"\d{4}-\d\d-\d\d|(\d{4}-\d\d-\d\d )?\d\d:\d\d:\d\d(\.\d+)?(\+00:00)?")
 _KIND = "SELECT type FROM sqlite_master WHERE name = $1 COLLATE NOCASE AND type IN ('table', 'view')"
 _CASCADING = """
 SELECT other.name FROM sqlite_master AS other, pragma_foreign_key_list(other.name) AS key
@@ -124,15 +128,24 @@ class SqliteSession(DatabaseSession):
         primary = self.execute("SELECT name FROM pragma_table_info($1) WHERE pk", table)  # An integer has no index.
         return [*indexes, {name: quoted(name) for (name,) in primary}]
 
-    def sort_term(self, value: str, type: str) -> str:
-        if type.upper().startswith("DECIMAL TEXT"):
+    def sort_term(self, value: str, column: TargetColumn) -> str:
+        if column.type.upper().startswith("DECIMAL TEXT"):
             return f"{value} COLLATE jobrunner_decimal"
-        return f"{self.canonical_term(value, type)} COLLATE BINARY"
+        return f"{self.canonical_term(value, column)} COLLATE BINARY"
 
-    def canonical_term(self, value: str, type: str) -> str:
-        if type.upper().startswith(("TIMESTAMP", "DATETIME")):
-            return f"jobrunner_time({value})"
-        return value
+    def canonical_term(self, value: str, column: TargetColumn) -> str:
+        """The new values tell what a column holds, because its declared type may be TEXT."""
+        name = quoted(column.name)
+        [(example,)] = self.run(f"SELECT max({name}) FROM {self.temporary.sql}")
+        if _UUID.fullmatch(str(example)):
+            return f"lower(iif(typeof({value}) = 'blob', hex({value}), replace({value}, '-', '')))"
+        if not (_TIME.fullmatch(str(example)) or column.type.upper().startswith(("TIMESTAMP", "DATETIME"))):
+            return value
+        are_numbers = f"SELECT DISTINCT CAST({name} AS NUMERIC) = {name} FROM "
+        kinds = (f"{are_numbers}{table.sql} WHERE {name} NOT IN (0, '')" for table in (self.table, self.temporary))
+        if len(self.run(" UNION ".join(kinds))) > 1:  # A number may count seconds, milliseconds or days.
+            raise SpecError(f"{column.name!r} would have times as both numbers and text; convert them to one spelling")
+        return f"jobrunner_time({value})"
 
     def difference(self, these: Sequence[str], those: Sequence[str]) -> str:
         exact = [f"{value} COLLATE BINARY" for value in these]
@@ -153,7 +166,8 @@ def _compare_decimals(one: str, other: str) -> int:
 def _sortable_time(value: Any) -> Any:
     """Give all forms of ISO 8601 one spelling, since other programs write a T or an offset."""
     with contextlib.suppress(TypeError, ValueError):
-        time = datetime.fromisoformat(value)
+        is_time_of_day = value[2:3] == ":"
+        time = datetime.fromisoformat(f"2000-01-01 {value}" if is_time_of_day else value)
         return time.replace(tzinfo=time.tzinfo or UTC).astimezone(UTC).isoformat(timespec="microseconds")
     return value
 

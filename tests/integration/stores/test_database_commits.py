@@ -212,7 +212,7 @@ def test_overwrite_locks_a_table_that_appears_while_it_publishes(db: Db, monkeyp
 
     monkeypatch.setattr(PostgresSession, "lock", lock_and_lose_race)
     Committer(plan).publish(winners)
-    assert ("ShareRowExclusiveLock",) in modes and db.lines() == whole(1)
+    assert ("ExclusiveLock",) in modes and db.lines() == whole(1)
 
 
 def test_readers_never_see_an_overwritten_table_empty(db: Db) -> None:
