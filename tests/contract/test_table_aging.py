@@ -20,6 +20,7 @@ from jobrunner.commit.lakehouse.loaded_files import read_loaded_files
 from jobrunner.data.formats.lakehouse import formats
 from jobrunner.data.formats.lakehouse.formats import load_snapshot
 from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, TableChange, TableSnapshot
+from jobrunner.support.errors import CorruptData
 from tests.support.formats.tables import KINDS, Lake, before_next_commit, in_order
 
 ROWS = [{"day": day, "n": n} for n, day in enumerate("abab")]
@@ -149,7 +150,8 @@ def test_compaction_survives_a_lost_response(lake: Lake, monkeypatch: pytest.Mon
     assert compact(lake) == (4, 2, 0) and lake.rows() == in_order(ROWS)
 
 
-def test_failed_compaction_leaves_no_file(lake: Lake) -> None:
+def test_failed_compaction_leaves_no_file(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compaction, "file_problems", lambda *_: [])  # As if the file were lost after this check.
     fill(lake)
     Path(latest(lake).scan().files[-1].url).unlink()
     files = lake.files()
@@ -273,3 +275,31 @@ def test_iceberg_commit_keeps_retention_of_main_branch(lake: Lake) -> None:
     main = lake.table().refs()["main"]
     assert {name: getattr(main, name) for name in retention} == retention
     assert len(lake.rows()) == 2
+
+
+def test_damaged_file_is_not_copied(lake: Lake) -> None:
+    fill(lake)
+    path = Path(latest(lake).scan().files[0].url)
+    path.write_bytes(path.read_bytes().replace(b"parquet-cpp", b"parquet-cpq"))
+    with pytest.raises(CorruptData, match="has checksum"):
+        compact(lake)
+    assert len(latest(lake).scan().files) == 4
+
+
+def test_no_bounds_hide_nan(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compaction, "_ROW_GROUP_BYTES", 1)
+    lake.write([{"n": 0.5, "score": 1.5}])
+    lake.write([{"n": 1.5, "score": 2.5}, {"n": 2.5, "score": float("nan")}])
+    compact(lake)
+    group = pq.read_metadata(latest(lake).scan().files[0].url).row_group(1)
+    assert group.column(0).is_stats_set and not group.column(1).is_stats_set
+    lake.table().delete("score < 10")
+    assert [row["n"] for row in lake.rows()] == [2.5]
+
+
+@only_iceberg
+def test_compression_is_kept(lake: Lake) -> None:
+    lake.write(ROWS)
+    lake.table().append(pa.Table.from_pylist([{"day": "a", "n": n} for n in range(1_000)]))
+    compact(lake)
+    assert pq.read_metadata(latest(lake).scan().files[0].url).row_group(0).column(0).compression == "ZSTD"

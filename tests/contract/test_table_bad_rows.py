@@ -112,3 +112,30 @@ def test_default_shows_csv_row_in_or_after_sample(
     row = "'id': 777, 'n': 'many'" if good_rows == 1 else "777,many"
     with pytest.raises(jr.TaskError, match=f"{row}.*on_error="):
         write(lake, jr.read_csv(path), **options)
+
+
+def test_one_bad_cell_does_not_reject_its_whole_column(lake: Lake, tmp_path: Path) -> None:
+    (tmp_path / "new").write_text("id,n\n1,1\nnone,2\n,3\n")
+    with pytest.raises(JobrunnerError, match=r"no value of 'id' .*types="):
+        write(lake, jr.read_csv(tmp_path / "new").map(dict), on_error="skip")
+    declared = jr.read_csv(tmp_path / "new", types={"id": "int64"}).map(dict)
+    write(lake, declared, on_error="skip", settings={"input.bad_records": "skip"})
+    assert numbers(lake) == [0, 1, 3]
+
+
+def test_inferred_column_with_a_fitting_value_rejects_only_bad_rows(lake: Lake, tmp_path: Path) -> None:
+    (tmp_path / "new").write_text("id,n\n,1\n2.5,2\n3,3.5\n")
+    write(lake, jr.read_csv(tmp_path / "new").map(dict), on_error="skip")
+    assert numbers(lake) == [0, 1]
+
+
+def test_empty_text_that_a_check_has_seen_does_not_become_none(lake: Lake) -> None:
+    given = jr.from_items([{"key": "", "n": 1}, {"key": 2, "n": 2}])
+    new = given.rename({"key": "id"})
+    for missing in (given.filter(jr.col("key").is_null()), new.filter(lambda row: row["id"] is None)):
+        with pytest.raises(JobrunnerError, match=r"'id'.*on_error="):
+            write(lake, new, checks={"has id": missing})
+    write(lake, new, checks={"has id": missing}, on_error="skip")
+    assert numbers(lake) == [0, 2]
+    write(lake, new, checks={"positive": new.filter(jr.col("n") < 0)})
+    assert numbers(lake) == [0, 1, 2, 2]

@@ -502,7 +502,7 @@ def test_delta_file_with_a_deletion_vector_is_searched_but_not_rewritten(delta: 
     more = {"deletionVector": found | {"cardinality": 1}, "stats": '{"numRecords":2}'}
     delta_by_hand(delta, [column("id", "long")], {"a.parquet": more}, ["deletionVectors"])
     assert counts(merge(delta, [{"id": 1}])) == (1, 0, 0)
-    with pytest.raises(JobrunnerError, match="has a deletion vector for a"):
+    with pytest.raises(JobrunnerError, match=r"merge: .*a\.parquet has a deletion vector"):
         merge(delta, [{"id": 2}])
     assert delta.read() == [{"id": 1}, {"id": 2}]
 

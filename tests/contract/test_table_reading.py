@@ -21,14 +21,16 @@ from deltalake import write_deltalake
 from pyiceberg import manifest
 from pyiceberg.table.update.snapshot import _FastAppendFiles
 from pyiceberg.typedef import Record
-from pyiceberg.types import LongType, StringType
+from pyiceberg.types import IcebergType, LongType, StringType
 
+import jobrunner as jr
 from jobrunner import Delta, ReadContext, SpecError, compact, open_output
 from jobrunner.commit.registry import committer_at
 from jobrunner.data.formats.inputs import open_split
 from jobrunner.data.formats.lakehouse.scan import ScanFile, make_scan, pack_deletions, read_scan, stored_as
 from jobrunner.support.errors import BadInput
 from tests.support.formats.tables import KINDS, Lake, before_next_commit, in_order
+from tests.support.programs.spark import TABLES_PYTHON, needs_spark, run_spark, table_settings
 
 NOON = datetime(2026, 1, 2, 12, 0, 0, 5, UTC)
 TYPED = pa.table({
@@ -217,7 +219,7 @@ def test_iceberg_file_without_ids_uses_the_name_mapping(iceberg: Lake, tmp_path:
         iceberg.read()
 
 
-def add_deletes(lake: Lake, rows: pa.Table, content: manifest.DataFileContent, *partition: object) -> None:
+def add_deletes(lake: Lake, rows: pa.Table | bytes, content: manifest.DataFileContent, *partition: object) -> None:
     """Commit a delete file, which pyiceberg has no interface for."""
 
     class Writer(manifest.ManifestWriterV2):
@@ -229,9 +231,15 @@ def add_deletes(lake: Lake, rows: pa.Table, content: manifest.DataFileContent, *
             return Writer(spec, self.schema(), self.new_manifest_output(), self.snapshot_id, "null")
 
     path = Path(lake.location, "deletes.parquet")
-    pq.write_table(rows, path)
+    format = manifest.FileFormat.PARQUET
+    if isinstance(rows, bytes):
+        format = manifest.FileFormat.PUFFIN
+        path = path.with_name(f"{zlib.crc32(rows)}.puffin")
+        path.write_bytes(rows)
+    else:
+        pq.write_table(rows, path)
     file = manifest.DataFile.from_args(
-        content=content, file_path=str(path), file_format=manifest.FileFormat.PARQUET, record_count=len(rows),
+        content=content, file_path=str(path), file_format=format, record_count=len(rows),
         partition=Record(*partition), file_size_in_bytes=path.stat().st_size,
     )  # fmt: skip
     with (table := lake.table()).transaction() as transaction, Deletes("append", transaction, table.io) as snapshot:
@@ -350,3 +358,69 @@ def test_deleted_rows_do_not_count_if_no_stored_column_is_read(tmp_path: Path) -
     assert sum(map(len, read_scan(make_scan([], [file])))) == 2
     (batch,) = read_scan(make_scan([stored_as(pa.field("key", pa.uuid()), ["key"])], [file]))
     assert batch.to_pydict() == {"key": [key, key]}
+
+
+def puffin(data_file: str, deleted: list[int]) -> bytes:
+    data = struct.pack("<I", 1681511377) + pyroaring.BitMap64(deleted).serialize()
+    blob = struct.pack(">I", len(data)) + data + struct.pack(">I", zlib.crc32(data))
+    entry = {"type": "deletion-vector-v1", "fields": [], "snapshot-id": -1, "sequence-number": -1}
+    entry |= {"offset": 4, "length": len(blob), "properties": {"referenced-data-file": data_file}}
+    footer = json.dumps({"blobs": [entry]}).encode()
+    return b"PFA1" + blob + b"PFA1" + footer + struct.pack("<II", len(footer), 0) + b"PFA1"
+
+
+def test_iceberg_deletion_vectors_apply_also_to_new_rows(iceberg: Lake, tmp_path: Path) -> None:
+    append(iceberg, pa.table({"n": [-1]}))
+    new = jr.read_iceberg(iceberg.name, catalog=iceberg.catalog, incremental=True, on_changed="skip")
+    copy = Lake("delta", tmp_path, table="copy")
+    new.write_delta(copy.name, mode="append", inline=True)
+    append(iceberg, NUMBERS[:4])
+    path = next(task.file.file_path for task in iceberg.table().scan().plan_files() if task.file.record_count > 1)
+    for deleted in ([2], [0, 2]):
+        add_deletes(iceberg, puffin(path, deleted), manifest.DataFileContent.POSITION_DELETES)
+    new.write_delta(copy.name, mode="append", inline=True)
+    assert iceberg.read() == iceberg.rows() == copy.rows() == [{"n": -1}, {"n": 1}, {"n": 3}]
+
+
+def test_iceberg_defaults_fill_only_the_files_that_lack_the_field(iceberg: Lake) -> None:
+    append(iceberg, pa.table({"n": [1, 2], "inner": [{"a": 1}, None]}))
+    defaults = {"text": "x", "day": date(2026, 1, 2), "time": NOON, "price": Decimal("1.50"), "flag": False}
+    defaults |= {"rate": 0.5, "raw": b"ab", "key": UUID(int=7)}
+    kinds = ["string", "date", "timestamptz", "decimal(5,2)", "boolean", "double", "binary", "uuid"]
+    with iceberg.table().update_schema() as update:
+        update.add_column(("inner", "b"), LongType(), default_value=7)
+        for (name, value), kind in zip(defaults.items(), kinds, strict=True):
+            update.add_column(name, IcebergType.model_validate(kind), default_value=value)
+    iceberg.write([{"n": 3}])
+    table = jr.read_iceberg(iceberg.name, catalog=iceberg.catalog)
+    old = [{"n": 1, "inner": {"a": 1, "b": 7}} | defaults, {"n": 2, "inner": None} | defaults]
+    assert table.filter(jr.col("text") == "x").collect(inline=True) == old
+
+
+@pytest.mark.extended
+@needs_spark(TABLES_PYTHON)
+def test_newer_features_agree_with_spark(tmp_path: Path) -> None:
+    settings = table_settings({"type": "hadoop", "warehouse": str(tmp_path)})
+    delta = Lake("delta", tmp_path)
+    timed = "'delta.enableInCommitTimestamps'='true', 'delta.feature.vacuumProtocolCheck'='supported'"
+    vectors = "'format-version'='3', 'write.delete.mode'='merge-on-read'"
+    statements = [
+        f"CREATE TABLE delta.`{delta.name}` (f double) USING delta TBLPROPERTIES ({timed})",
+        f"CREATE TABLE lake.shop.v3 (id long) PARTITIONED BY (truncate(5, id)) TBLPROPERTIES ({vectors})",
+        "INSERT INTO lake.shop.v3 SELECT * FROM range(10)",
+        "DELETE FROM lake.shop.v3 WHERE id IN (1, 7)",
+        "DELETE FROM lake.shop.v3 WHERE id = 3",
+    ]
+    run_spark(TABLES_PYTHON, f"for statement in {statements}: spark.sql(statement)", tmp_path, settings)
+    iceberg = Lake("iceberg", tmp_path)
+    iceberg.open_catalog().create_namespace("shop")
+    iceberg.open_catalog().register_table(iceberg.name, str(max(tmp_path.glob("shop/v3/metadata/v*.json"))))
+    assert [row["id"] for row in iceberg.read()] == [0, 2, 4, 5, 6, 8, 9]
+    for value in (1.5, math.nan):
+        delta.write([{"f": value}])
+    compact(delta.name)
+    program = (
+        f"assert spark.sql('SELECT * FROM delta.`{delta.name}` WHERE f > 5').count() == 1\n"
+        f"assert spark.sql('DESCRIBE HISTORY delta.`{delta.name}`').count() == 4"
+    )
+    run_spark(TABLES_PYTHON, program, tmp_path, settings)

@@ -60,7 +60,7 @@ def test_delta_bounds_are_rounded_outwards_or_omitted(delta: Path) -> None:
     }  # fmt: skip
     assert first["maxValues"]["text"] == LONG + "\U0010ffff"
     assert first["maxValues"]["at"] == "1970-01-01T00:00:00.003Z"
-    assert first["nullCount"] == dict.fromkeys(list(COLUMNS)[:-2], 0) | {"point": {"y": 1}}
+    assert first["nullCount"] == {name: 0 for name in list(COLUMNS)[:-2] if name != "x"} | {"point": {"y": 1}}
     assert second["minValues"].keys() - second["maxValues"].keys() == {"narrow", "text", "at"}
     assert second["maxValues"]["x"] == 0.5 and "x" not in second["minValues"]
     assert third["nullCount"]["n"] == 2 and third["maxValues"].keys().isdisjoint({"n", "x", "text", "point"})

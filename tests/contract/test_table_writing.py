@@ -547,3 +547,23 @@ def test_dictionaries_and_fixed_bytes_are_stored(lake: Lake) -> None:
     rows = [{"a": "x", "b": b"yz"}]
     lake.write(rows, schema=pa.schema({"a": pa.dictionary(pa.int32(), pa.string()), "b": pa.binary(2)}))
     assert lake.rows() == lake.read() == rows
+
+
+def test_delta_in_commit_timestamps_keep_ascending(delta: Lake) -> None:
+    future_ms = 4_000_000_000_000
+
+    def enable(log: Any) -> None:
+        features = ["vacuumProtocolCheck", "inCommitTimestamp"]
+        log["protocol"].update(minReaderVersion=3, readerFeatures=features[:1])
+        log["protocol"].update(minWriterVersion=7, writerFeatures=features)
+        log["metaData"]["configuration"]["delta.enableInCommitTimestamps"] = "true"
+        log["commitInfo"]["inCommitTimestamp"] = future_ms
+
+    write_deltalake(delta.name, pa.Table.from_pylist(ONE))
+    edit_log(delta, enable)
+    delta.write(ONE)
+    delta.write([ONE[0] | {"more": 1}], schema_mode="merge")
+    delta.write(ONE, "overwrite")
+    entries = sorted(Path(delta.name, "_delta_log").glob("*.json"))
+    first_actions = [json.loads(entry.read_text().splitlines()[0]) for entry in entries]
+    assert [action["commitInfo"]["inCommitTimestamp"] - future_ms for action in first_actions] == [0, 1, 2, 3, 4]

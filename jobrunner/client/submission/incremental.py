@@ -10,6 +10,7 @@ import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import combinations
 
 import msgspec
@@ -19,11 +20,21 @@ from jobrunner.client.submission.idle_runs import IdleRun, nothing_new
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.client.submission.source_tables import find_increments, positions_to_record
-from jobrunner.commit.lakehouse.loaded_files import LoadedFiles, encode_files, file_key, read_loaded_files, shared_paths
+from jobrunner.commit.lakehouse.directory import open_directory
+from jobrunner.commit.lakehouse.loaded_files import (
+    LoadedFiles,
+    encode_files,
+    file_key,
+    read_loaded_files,
+    record_positions,
+    shared_paths,
+    tidy_record,
+)
 from jobrunner.commit.lakehouse.maintenance import location_of
+from jobrunner.commit.lakehouse.protocol import TableJob
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, planned_snapshot
-from jobrunner.data.formats.lakehouse.table import TableAddress, TableSnapshot, table_errors
+from jobrunner.data.formats.lakehouse.table import JobOutcome, TableAddress, TableSnapshot, table_errors
 from jobrunner.data.storage.filesystem import exists
 from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
@@ -31,14 +42,15 @@ from jobrunner.engine.graph.stages import Source
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.error_text import first_few
-from jobrunner.support.errors import SpecError
+from jobrunner.support.errors import CommitRefused, SpecError, StorageFailed
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.spec.plan_values import InputFile
+from jobrunner.support.spec.plan_values import InputFile, NewFiles
 
 logger = logging.getLogger(__name__)
 
 _MODES = ("append", "merge", "overwrite")
 _NAMED_MAX = 4
+_RELOAD = 'to load them again, run this job once with mode="overwrite"'
 _WILDCARD = re.compile(r"[*?\[]")
 
 
@@ -114,6 +126,9 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     loaded = LoadedFiles()
     if format.mode != "overwrite":
         loaded = read_loaded_files(address, snapshot)
+    with table_errors("read", address):
+        if snapshot and loaded.commit and snapshot.has_undone(*loaded.commit):
+            logger.warning("%s was restored, but the rows of undone runs still count as loaded; %s", address, _RELOAD)
     links = dict[str, set[str]]()
     for listing in listings.values():
         for url, paths in listing.links.items():
@@ -139,23 +154,34 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         return replace(request, graph=graph)
     new = [file for source in recorded if source.incremental for file in source.incremental.files]
     increments = [table for source in recorded if source.incremental for table in source.incremental.tables]
+    new_files = replace(encode_files(new, base=loaded.segment, links=links), tables=positions_to_record(increments))
     # An overwrite must reset the record even if the source was replaced by an empty table.
     if not new and not any(table.scan.files or format.mode == "overwrite" for table in increments):
         if snapshot is not None and loaded.segment is not None:
             _warn_if_empty(address, snapshot)
+            if new_files.tables:
+                job = TableJob(open_directory(snapshot.location), address, request.job, settings.output)
+                _record_versions(job, new_files)
         raise _nothing_new(request, snapshot)
     if snapshot is None and format.row_schema() is None and not any(map(_has_data, recorded)):
         raise _nothing_new(request, snapshot)  # A new table needs columns, so these files wait for the first rows.
-    new_files = encode_files(new, base=loaded.segment, links=links)
-    return replace(request, graph=graph, new_files=replace(new_files, tables=positions_to_record(increments)))
+    return replace(request, graph=graph, new_files=new_files)
+
+
+def _record_versions(job: TableJob, new_files: NewFiles) -> None:
+    """Record the versions of source tables without new rows, so that later runs need no older history."""
+    try:
+        job.transact(partial(record_positions, new_files), JobOutcome.COMMITTED)
+    except (CommitRefused, StorageFailed) as error:
+        logger.warning("incremental: the versions of the sources were not recorded: %s", error.message)
+    tidy_record(job.address, job.job)
 
 
 def _warn_if_empty(address: TableAddress, snapshot: TableSnapshot) -> None:
     """The record outlives the rows of a table that another program has replaced."""
     with suppress(SpecError), table_errors("read", address):  # A load may append to a table that it cannot read.
         if not snapshot.scan().files:
-            fix = 'to load them again, run this job once with mode="overwrite"'
-            logger.warning("%s is empty, but the files of earlier runs still count as loaded; %s", address, fix)
+            logger.warning("%s is empty, but the files of earlier runs still count as loaded; %s", address, _RELOAD)
 
 
 def _nothing_new(request: JobRequest, snapshot: TableSnapshot | None) -> IdleRun:

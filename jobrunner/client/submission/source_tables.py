@@ -39,7 +39,8 @@ def find_increments(
             except BrokenHistoryError as error:
                 raise SpecError(
                     f"incremental: since it was last read, {address} {error}, so its new rows cannot be found; run "
-                    'this job once with mode="overwrite", which also replaces the rows from other sources'
+                    'this job once with the same options but mode="overwrite", which also replaces the rows from other '
+                    "sources"
                 ) from None
         increment = TableIncrement(
             address=address,

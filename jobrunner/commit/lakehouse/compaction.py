@@ -12,7 +12,7 @@ import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, suppress
-from typing import BinaryIO, cast
+from typing import BinaryIO, cast, get_args
 from uuid import UUID
 
 import msgspec
@@ -21,9 +21,10 @@ from msgspec.structs import replace
 
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.lakehouse.directory import open_directory
-from jobrunner.commit.lakehouse.maintenance import find_table
+from jobrunner.commit.lakehouse.maintenance import file_problems, find_table
 from jobrunner.commit.lakehouse.protocol import TableJob
 from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.types import contains_type
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
 from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, read_scan
 from jobrunner.data.formats.lakehouse.schemas import encode_schema, mismatch
@@ -42,8 +43,10 @@ from jobrunner.data.formats.lakehouse.table import (
 from jobrunner.data.formats.lakehouse.writer import DataFileWriter, inspect_file
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.tabular.parquet import Compression
+from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.storage.urls import refuse_password, shown_url
-from jobrunner.support.errors import SpecError
+from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import new_job_id
 from jobrunner.support.settings.structs import OutputSection
 
@@ -70,7 +73,7 @@ def compact(url: str | os.PathLike[str], format: OutputFormat | str | None = Non
     """Combine the small files of each partition of a Delta or Iceberg table, in one transaction that changes no row.
 
     The table is named as for `open_output`. Other writers may commit meanwhile, and earlier versions stay readable.
-    Raises SpecError if the table cannot be compacted, and Refused if it does not accept the commit.
+    Raises SpecError if the table cannot be compacted, CorruptData for a damaged file, and Refused if the commit fails.
     """
     address = _table_named(os.fspath(url), format)
     with table_errors("compact", address):
@@ -112,8 +115,12 @@ class _Compaction:
         if others := len(scan.files) - len(partitions):
             limits = _LIMITS[self._address.kind]
             logger.warning("%s: another engine must compact %d files with %s", self._address, others, limits)
+        groups = list(_groups(scan.files, partitions))
+        copied = replace(scan, files=[file for files in groups for file in files])
+        if problems := file_problems(self._directory.url, copied):  # `verify` would not find the damage in a copy.
+            raise CorruptData(f"cannot compact {self._address}: {problems[0]}", url=self._directory.url)
         try:
-            for files in _groups(scan.files, partitions):
+            for files in groups:
                 new = self._write(replace(scan, files=files), partitions[files[0].url])
                 self._written.append((new, files))
             if self._written:
@@ -131,11 +138,14 @@ class _Compaction:
         return CompactionReport(files_removed=removed, files_added=len(self._change.added), files_kept=kept)
 
     def _write(self, scan: SnapshotScan, partition: FilePartition) -> DataFile:
+        floats = [field.name for field in self._schema if contains_type(field.type, pa.types.is_floating)]
         path = f"{self._job.data}/{partition.directory}compacted-{len(self._written):05d}.parquet"
         layout = TableLayout(encode_schema(self._schema), partition=())
         target = LakehouseTarget(self._address, "append", partition=(), layout=layout)
         with closing(OutputWriter(self._directory.open_new(path), path)) as file:
-            with closing(DataFileWriter(cast(BinaryIO, file), self._schema, target)) as writer:
+            with closing(DataFileWriter(cast(BinaryIO, file), self._schema, target, _codec(scan.files))) as writer:
+                for batch in read_scan(scan.select(floats)) if floats else ():
+                    writer.note_nan(batch)
                 for batch in _row_groups(read_scan(scan)):
                     columns = [conform(batch[field.name], field.type, field.name) for field in self._schema]
                     writer.write_batch(pa.RecordBatch.from_arrays(columns, schema=self._schema))
@@ -161,6 +171,13 @@ class _Compaction:
             self._sent.update(file.path for file in added)
             self._transactions.append(mark.transaction)
             snapshot.commit(mark, self._change)
+
+
+def _codec(files: Iterable[ScanFile]) -> Compression:
+    """Return the compression of the largest file."""
+    groups = Footer(max(files, key=lambda file: file.bytes).stored).groups
+    codec = groups[0].column(0).compression.lower() if groups else ""
+    return cast(Compression, codec) if codec in get_args(Compression) else "snappy"
 
 
 def _groups(files: Iterable[ScanFile], partitions: Mapping[str, FilePartition]) -> Iterator[list[ScanFile]]:

@@ -26,7 +26,14 @@ import msgspec
 from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.lakehouse.formats import open_table
-from jobrunner.data.formats.lakehouse.table import LakehouseTarget, TableAddress, TableSnapshot, table_errors
+from jobrunner.data.formats.lakehouse.table import (
+    JobMark,
+    LakehouseTarget,
+    TableAddress,
+    TableChange,
+    TableSnapshot,
+    table_errors,
+)
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
@@ -76,6 +83,7 @@ class _Segment(msgspec.Struct, frozen=True):
     blocks: list[bytes]  # Each is a compressed dict of versions by `file_key`.
     older: list[_SegmentLink]  # All other segments of the record, from the oldest.
     tables: dict[str, TablePosition]  # All source tables, by id. Only the newest segment counts.
+    commit: tuple[JobId, int]  # The job that wrote it, and the version of the table that it committed on.
 
     def links(self) -> list[_SegmentLink]:
         """Return the older segments and this one."""
@@ -132,6 +140,7 @@ class LoadedFiles(msgspec.Struct, frozen=True):
     segment: int | None = None  # The newest, or None if nothing has been loaded.
     blocks: Sequence[bytes] = ()
     tables: Mapping[str, TablePosition] = {}  # By id.
+    commit: tuple[JobId, int] | None = None  # That of the newest segment.
 
     def __iter__(self) -> Iterator[Mapping[str, FileVersion]]:
         """Yield the versions of the loaded files by `file_key`, a limited number at a time."""
@@ -219,9 +228,19 @@ def write_segment(
     if files <= _BLOCK_FILES:  # One block for each small load would be slow to read.
         blocks = list(_encode_blocks(entry for block in _decode_blocks(blocks) for entry in block.items()))
     number = generation << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS)
-    data = msgspec.msgpack.encode(_Segment(number=number, files=files, blocks=blocks, older=older, tables=tables))
+    base = snapshot.version if snapshot else -1
+    segment = _Segment(number=number, files=files, blocks=blocks, older=older, tables=tables, commit=(job, base))
+    data = msgspec.msgpack.encode(segment)
     open_directory(location).put(f"{LOADED}/{record_id}/{number}", hashlib.sha256(data).digest() + data)
     return {_RECORD: record_id, _SEGMENT: number}
+
+
+def record_positions(new_files: NewFiles, snapshot: TableSnapshot | None, mark: JobMark) -> None:
+    """Commit the versions of source tables without any rows, unless the record has changed since it was read."""
+    if snapshot is not None and snapshot.version_of(_SEGMENT) == new_files.base:
+        snapshot.layout("append")  # Refuses a table that we must not write.
+        versions = write_segment(snapshot.location, snapshot, mark.job, new_files, replaces=False)
+        snapshot.commit(mark, TableChange("append", [], versions=versions))
 
 
 def tidy_record(address: TableAddress, job: JobId) -> None:
@@ -261,7 +280,8 @@ class _RecordFiles:
             return LoadedFiles()
         newest = self.read_segment(self.segment)
         segments = [*(self.read_segment(link.number) for link in newest.older), newest]
-        return LoadedFiles(self.segment, [block for segment in segments for block in segment.blocks], newest.tables)
+        blocks = [block for segment in segments for block in segment.blocks]
+        return LoadedFiles(self.segment, blocks, newest.tables, newest.commit)
 
     def read_segment(self, number: int) -> _Segment:
         if self.id is None:

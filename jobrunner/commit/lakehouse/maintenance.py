@@ -351,6 +351,25 @@ def _record_problems(url: str) -> list[str]:
     return []
 
 
+def file_problems(location: str, scan: "SnapshotScan") -> list[str]:
+    """Compare the files of a scan with their recorded sizes and checksums."""
+    problems = list[str]()
+    manifests = _manifests(open_directory(location), scan)
+    parts = {part.path: part for manifest in manifests for part in manifest.parts}
+    for file in scan.files:
+        part = _find_part(file.url, parts)
+        if part is not None:
+            problems += part_problems(location, part, counts_lines=False)
+            continue
+        try:
+            size = stat_input(file.url).bytes
+            if size != file.bytes:
+                problems.append(f"{shown_url(file.url)} has {size} bytes, not {file.bytes}")
+        except FileNotFoundError:
+            problems.append(f"{shown_url(file.url)} is missing")
+    return problems
+
+
 def verify_table(url: str) -> VerifyReport:
     """Check that the files of the current snapshot have their sizes, and those that jobs wrote their checksums."""
     try:
@@ -359,21 +378,7 @@ def verify_table(url: str) -> VerifyReport:
         return VerifyReport(url, problems=[error.message])
     assert output is not None
     scan = output.scan
-    problems = list[str]()
-    manifests = _manifests(open_directory(output.url), scan)
-    parts = {part.path: part for manifest in manifests for part in manifest.parts}
-    for file in scan.files:
-        part = _find_part(file.url, parts)
-        if part is not None:
-            problems += part_problems(output.url, part, counts_lines=False)
-            continue
-        try:
-            size = stat_input(file.url).bytes
-            if size != file.bytes:
-                problems.append(f"{shown_url(file.url)} has {size} bytes, not {file.bytes}")
-        except FileNotFoundError:
-            problems.append(f"{shown_url(file.url)} is missing")
-    problems += _record_problems(url)
+    problems = file_problems(output.url, scan) + _record_problems(url)
     records = sum(file.records for file in scan.files)
     size = sum(file.bytes for file in scan.files)
     return VerifyReport(

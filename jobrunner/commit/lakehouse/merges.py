@@ -31,6 +31,8 @@ def plan_merge(
     """Return the target of a merge, and its encoded `TableFiles`. Raises SpecError, and the library's errors."""
     from jobrunner.data.formats.lakehouse.merging import NO_FILES, table_files
 
+    if target.mode == "overwrite":
+        snapshot = None
     if snapshot is None or target.schema_mode is not None:
         _check_declared(target, rule)
     if snapshot is None:
@@ -81,8 +83,9 @@ def united_footprint(files: Iterable[bytes]) -> Footprint:
 
 def check_merge(target: LakehouseTarget, footprint: Footprint, snapshot: TableSnapshot) -> None:
     """Raise SpecError if another writer may have changed the result of a merge since its submission."""
-    if target.merge is None or footprint.keys is None or snapshot.version == target.merged_version:
+    if target.mode != "merge" or footprint.keys is None or snapshot.version == target.merged_version:
         return
+    assert target.merge is not None
     from jobrunner.data.formats.lakehouse.merging import table_files
 
     with table_errors("look for the changes of other writers in", target.address):

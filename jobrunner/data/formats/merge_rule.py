@@ -22,7 +22,8 @@ class MergeRule(msgspec.Struct, frozen=True):
         others = [column for column in (self.sequence_by, self.delete_if) if column is not None]
         if mode != "merge":
             if self.on or others:
-                raise SpecError(f"{name}: found on, sequence_by or delete_if, allowed: only with mode merge")
+                other = "or with on and mode overwrite for Delta and Iceberg"
+                raise SpecError(f"{name}: on, sequence_by and delete_if work only with mode merge, {other}")
             return
         if not self.on:
             raise SpecError(f'{name}: found mode merge without on, allowed: the columns of the key, as in on="id"')

@@ -26,6 +26,7 @@ from jobrunner.dataset.plan import (
     topological,
 )
 from jobrunner.dataset.planning.branches import Branch, Stages
+from jobrunner.dataset.planning.destination import fixed_columns
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
@@ -107,8 +108,9 @@ def _screened(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> B
         return branches
     from jobrunner.dataset.tables.screening import BatchScreen, RecordScreen  # Lazy, because it imports pyarrow.
 
-    on_records = RecordScreen(policy, format.merge_rule())
-    on_batches = BatchScreen(policy, format.merge_rule(), tuple(plan.unparsed))
+    fixed = fixed_columns(plan)
+    on_records = RecordScreen(policy, format.merge_rule(), fixed)
+    on_batches = BatchScreen(policy, format.merge_rule(), fixed, tuple(plan.unparsed))
     return [branch.then(on_batches if branch.gives_batches else on_records) for branch in branches]
 
 

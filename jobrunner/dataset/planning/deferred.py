@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from jobrunner.client.job import Job
 from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.textual.csv import Csv
@@ -31,7 +32,7 @@ from jobrunner.dataset.plan import (
     with_reads,
 )
 from jobrunner.dataset.planning.compiler import CompiledPlan, Sink, compile_plan
-from jobrunner.dataset.planning.destination import resolve_for_destination
+from jobrunner.dataset.planning.destination import checked_columns, resolve_for_destination
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.dataset.scans.interface import UnreadableSourceError, local_context
 from jobrunner.engine.functions.decorators import FunctionTraits
@@ -80,7 +81,10 @@ class DeferredPlan:
             if node.source.incremental:
                 source = replace(source, incremental=IncrementalOptions(node.source.on_changed))
             stages.append(Stage(f"source-{len(stages) + 1}", StageFunctions(function), sources=(source,)))
-        outputs = {MAIN_OUTPUT: output_format(format)}
+        format = output_format(format)
+        if isinstance(self._root, CheckedNode) and isinstance(format, LakehouseFormat):
+            format = replace(format, _checked=checked_columns(self._root))
+        outputs = {MAIN_OUTPUT: format}
         graph = JobGraph(stages=tuple(stages), outputs=outputs, recipe=summary(self._root), logical_plan=self)
         return Job.from_graph(replace(graph, min_rows=self._min_rows), **options)
 

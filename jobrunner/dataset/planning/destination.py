@@ -114,6 +114,32 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     return usual or resolve(typed, settings)
 
 
+def checked_columns(root: CheckedNode) -> tuple[str, ...] | None:
+    """Return the columns that checks read, and their copies, or None if a check reads whole records."""
+    written = topological(output_of(root))
+    names = set[str]()
+    for node in set(topological(root)).difference(written):
+        if node.reads is None:
+            return None
+        names.update(node.projection.reads if isinstance(node, ProjectNode) else node.reads)
+    for projection in (node.projection for node in written if isinstance(node, ProjectNode)):
+        made = [*projection.computed, *projection.renamed.values()]
+        names |= {name for name in made if projection.copied_column(name) in names}
+    return tuple(sorted(names))
+
+
+def fixed_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
+    """Return the output's columns whose types cannot have been inferred from CSV, or None if that holds for all."""
+    fixed = set(plan.unparsed)
+    infers = False
+    for node in reads_of(output_of(plan.root)):
+        format = node.source.format
+        if type(format) is Csv and format.infer_types is not False and node in plan.schemas:
+            fixed.update(format.types)
+            infers = infers or not fixed.issuperset(plan.schemas[node].names)
+    return tuple(sorted(fixed)) if infers else None
+
+
 def _misfits(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
     """Return the columns of a table that cannot take the types that the plan has for them."""
     from jobrunner.data.columns.conversion import conform  # Lazy, because they import pyarrow.

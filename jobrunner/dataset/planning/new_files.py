@@ -26,6 +26,7 @@ from jobrunner.dataset.plan import (
     SampleNode,
     SortNode,
     UnionNode,
+    output_of,
     topological,
 )
 from jobrunner.dataset.planning.demands import UNKNOWN_COLUMN, trace_filters, without_functions
@@ -51,8 +52,10 @@ def refuse_limits(root: Node) -> None:
 
 
 def refuse_joins(root: Node) -> None:
-    """Raise SpecError for a join of different incremental sources, whose rows meet only if they arrive together."""
+    """Raise SpecError for a join whose result depends on the runs in which its rows arrive."""
     urls: dict[Node, set[str]] = {}  # Those of the incremental sources that each node depends on.
+    only_new = set[Node]()  # The nodes all of whose rows stem from new ones.
+    written = set(topological(output_of(root)))
     for node in topological(root):
         sides = [urls[source] for source in node.inputs]
         urls[node] = set().union(*sides)
@@ -65,6 +68,17 @@ def refuse_joins(root: Node) -> None:
                 "in different runs would never meet; load the side that arrives earlier into a table first, as in "
                 'orders.write_delta("lake/orders", mode="append"), and join the other with jr.read_delta("lake/orders")'
             )
+        kept = node.inputs  # The inputs whose rows need no match.
+        if isinstance(node, JoinNode):
+            kept = kept[: {"left": 1, "anti": 1, "outer": 2}.get(node.spec.how, 0)]
+            misses_rows = any(side not in only_new and other for side, other in zip(kept, sides[::-1], strict=False))
+            if misses_rows and node in written:
+                raise SpecError(
+                    f"join at {node.call.place}: how={node.spec.how!r} would take the rows that earlier runs have read "
+                    'from its incremental side for missing; read that side in full, or use how="inner"'
+                )
+        if urls[node] and only_new.issuperset(kept):
+            only_new.add(node)
 
 
 def row_conditions(root: Node, settings: Settings) -> Mapping[Node, Expression]:

@@ -43,12 +43,13 @@ from jobrunner.data.formats.lakehouse.merging import (
     ordered_bytes,
     united,
 )
-from jobrunner.data.formats.lakehouse.scan import SnapshotScan, read_scan, without_rows
+from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, read_scan, without_rows
 from jobrunner.data.formats.lakehouse.table import Footprint, Interval, KeyRanges
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.formats.tabular.value_ranges import bounds_of
 from jobrunner.data.formats.values.known_columns import KnownColumns
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator, own_rows
@@ -233,8 +234,7 @@ class ByMergeKey(Partitioner, frozen=True):
     rule: MergeRule
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
-        layout = _format().target.layout
-        has_table = layout is not None and bool(layout.table_id)
+        has_table = _format().target.merged_version is not None
         partitions = task().output_partitions
         intervals_max = min(max(_SENT_INTERVALS // partitions, _INTERVALS_MIN), INTERVALS_MAX)
         keys = None
@@ -378,8 +378,10 @@ class Decide(Operator, frozen=True):
         # New rows have a null _FILE, which sorts first, so a new row beats an old one with the same sequence.
         order = [*map(SortKey, self.rule.on), SortKey(_SEQUENCE, descending=True, nulls_last=True), SortKey(_FILE)]
         contest = _Contest(self.rule)
+        files = _table_files().scan.files if old.rows else []
         for batch in sorted_batches((_conformed(batch, row_type) for batch in rows), order):
             winners, places = contest.decide(batch)
+            _check_replaceable(places, files)
             yield writer, winners
             yield from divided(places, Codes(numbers_of(places.column(_FILE)) % partitions, partitions))
 
@@ -390,6 +392,17 @@ class Decide(Operator, frozen=True):
         keys = SpilledBatches(open_spool(), (selected(batch, on) for batch in _having(_DELETES, new)))
         matching = HashJoin("semi", on, on, left=next(iter(old)).schema, right=pa.schema([]))
         return ShuffleJoin(matching, left_edges=1).run(iter([old, keys]))
+
+
+def _check_replaceable(places: pa.RecordBatch, files: Sequence[ScanFile]) -> None:
+    """Fail before any file is written, because deltalake cannot remove a file that has a deletion vector."""
+    changed = numbers_of(places.column(_FILE))[numbers_of(places.column(_ROW)) != _STAYS]
+    for number in np.unique(changed // task().stage_tasks):
+        if files[number].deletion_vector:
+            raise Fatal(
+                f"merge: {shown_url(files[number].url)} has a deletion vector, so deltalake cannot replace it; run "
+                "REORG TABLE ... APPLY (PURGE) in Spark first"
+            )
 
 
 def _common_type(new: Iterable[pa.RecordBatch]) -> pa.StructType | None:

@@ -6,7 +6,7 @@ table lacks is not the fault of one row, so it passes.
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 import pyarrow as pa
@@ -24,12 +24,14 @@ from jobrunner.dataset.operators import Operator, own_rows
 from jobrunner.dataset.origins import task_cursor
 from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.dataset.tables.columns import shown_row
-from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.context import refute, suspect, task
 from jobrunner.engine.runtime.user_code import CursorMark
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX, ErrorPolicy
 
 T = TypeVar("T")
+
+_NOTHING_FITS = "no value of {!r} fits the table; declare its type in read_csv with types="
 
 
 class RecordScreen(Operator, frozen=True):
@@ -37,13 +39,14 @@ class RecordScreen(Operator, frozen=True):
 
     policy: ErrorPolicy
     rule: MergeRule | None
+    fixed: tuple[str, ...] | None  # See `fixed_columns`.
 
     @property
     def policies(self) -> tuple[ErrorPolicy, ...]:
         return (self.policy,)
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        check = _RowCheck(self.rule)
+        check = _RowCheck(self.rule, self.fixed)
         cursor = task_cursor()
         marks: list[CursorMark] = []
 
@@ -53,11 +56,15 @@ class RecordScreen(Operator, frozen=True):
                 yield record
 
         for records in own_rows(marked()):
-            for part in self._parts(partial(check.records, records), len(records), partial(_place, marks, records)):
+            for part in self._parts(
+                check, partial(check.records, records), len(records), partial(_place, marks, records)
+            ):
                 yield from part
             marks.clear()
 
-    def _parts(self, checked: Callable[[slice], T], count: int, place: Callable[[int], CursorMark]) -> Iterator[T]:
+    def _parts(
+        self, check: "_RowCheck", checked: Callable[[slice], T], count: int, place: Callable[[int], CursorMark]
+    ) -> Iterator[T]:
         """Yield the results of `checked` for ranges that cover all good rows, in order, and report the others."""
         bad_records = task().bad_records
         bad_records.calls_of(self.policy).records += count
@@ -76,6 +83,7 @@ class RecordScreen(Operator, frozen=True):
                     if self.policy.on_error == "fail":
                         task_cursor().pinned = mark
                         raise Fatal(f"{error}, in the row {mark.record!r:.300}; {BAD_ROW_FIX}") from None
+                    check.note_rejected(mark.record)
                     bad_records.failed(self.policy, mark.position(), mark.record, str(error))
             else:
                 yield part
@@ -90,9 +98,11 @@ class BatchScreen(RecordScreen, frozen=True):
     gives = "batches"
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        check = _RowCheck(self.rule)
+        check = _RowCheck(self.rule, self.fixed)
         for batch in filter(len, items):
-            yield from self._parts(partial(check.batch, batch, self.unparsed), len(batch), partial(_place_in, batch))
+            yield from self._parts(
+                check, partial(check.batch, batch, self.unparsed), len(batch), partial(_place_in, batch)
+            )
 
 
 def _place(marks: list[CursorMark], records: list[object], row: int) -> CursorMark:
@@ -109,13 +119,30 @@ def _place_in(batch: pa.RecordBatch, row: int) -> CursorMark:
 class _RowCheck:
     """The demands of the job's table on each row. Methods return some rows, or raise ColumnTypeError."""
 
-    def __init__(self, rule: MergeRule | None) -> None:
+    def __init__(self, rule: MergeRule | None, fixed: tuple[str, ...] | None) -> None:
         self._rule = rule or MergeRule(on=())
-        known = load_format(task().plan.output.format).known_columns()
+        format = load_format(task().plan.output.format)
+        known = format.known_columns()
         fields = {field.name: field for field in (known.type if known else ())}
         fields |= {name: pa.field(name, pa.bool_()) for name in [self._rule.delete_if] if name}
         self._required = [name for name, field in fields.items() if not field.nullable]
-        self._columns = KnownColumns(pa.schema(fields.values()), is_open=True, shows_rows=False).all_optional()
+        columns = KnownColumns(pa.schema(fields.values()), is_open=True, shows_rows=False, checked=format._checked)
+        self._columns = columns.all_optional()
+        # One wrong cell changes the inferred type of all others, so each of these columns must prove that a value fits.
+        self._unproven = set[str]() if fixed is None else fields.keys() - fixed
+
+    def note_rejected(self, row: Any) -> None:
+        for name in sorted(self._unproven.intersection(row)):
+            try:
+                self._note_fitting(self._columns.convert_rows(row_values.capture_rows([{name: row[name]}])))
+            except ColumnTypeError:
+                suspect(_NOTHING_FITS.format(name))
+
+    def _note_fitting(self, converted: pa.StructArray) -> None:
+        for name in list(self._unproven):
+            if converted.field(name).null_count < len(converted):
+                self._unproven.remove(name)
+                refute(_NOTHING_FITS.format(name))
 
     def records(self, records: list[object], rows: slice) -> list[object]:
         if all(isinstance(record, dict) for record in records[rows]):  # The writer refuses anything else.
@@ -133,6 +160,7 @@ class _RowCheck:
 
     def _check(self, converted: pa.StructArray) -> None:
         row_values.check_text(converted)
+        self._note_fitting(converted)
         columns = columns_of(pa.RecordBatch.from_struct_array(converted))
         for name in self._rule.on:
             if name not in columns or columns[name].null_count:

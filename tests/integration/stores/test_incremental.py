@@ -564,7 +564,7 @@ def recorded(site: Site, dataset: Any) -> list[int]:
         (lambda new: new.sort("n").limit(1).filter(IN_EU), [1, 2, 3]),
         (lambda new: new.distinct().groupby("region").aggregate(n=jr.Count()).filter(IN_EU), [1]),
         (lambda new: NUMBERS.join(new, on="n", suffix="_new").filter(IN_EU), [1]),
-        (lambda new: NUMBERS.join(new, on="n", how="left").filter(REGION.is_null()), [1, 2, 3]),
+        (lambda new: new.filter(IN_EU).select("n").join(new, on="n", how="left").filter(REGION.is_null()), [1, 2, 3]),
         (lambda new: new.join(new, on="n", how="semi").filter(IN_EU), [1, 2, 3]),
     ],
 )

@@ -15,7 +15,7 @@ from jobrunner.client.submission.incremental import with_new_files
 from jobrunner.client.submission.preparation import make_request
 from jobrunner.support.errors import CommitRefused, SpecError
 from jobrunner.support.settings.structs import Settings
-from tests.support.formats.tables import KINDS, Lake, TableWrite
+from tests.support.formats.tables import KINDS, Lake, TableWrite, before_next_commit
 
 START_AGAIN = 'mode="overwrite", which also replaces the rows from other sources'
 
@@ -117,7 +117,10 @@ def test_compaction_adds_no_rows(chain: Chain) -> None:
     chain.append(5)
     assert chain.write(chain.source().filter(jr.col("n") != 4)) == [1, 2, 3, 5]
     chain.compact()
-    assert chain.load() == [1, 2, 3, 5] and chain.clean.version() == 1
+    assert chain.load() == chain.load() == [1, 2, 3, 5] and chain.clean.version() == 2
+    chain.append(6)
+    chain.expire()  # The quiet run has recorded the compaction.
+    assert chain.load() == [1, 2, 3, 5, 6]
 
 
 def test_vacuumed_new_file_is_named(chain: Chain) -> None:
@@ -128,6 +131,7 @@ def test_vacuumed_new_file_is_named(chain: Chain) -> None:
         path.unlink()
     with pytest.raises(SpecError, match=f"has lost the file .*parquet.*{START_AGAIN}"):
         chain.load()
+    assert chain.load("overwrite") == [1, 2, 3]
 
 
 def test_only_the_history_after_the_recorded_version_is_needed(chain: Chain) -> None:
@@ -148,7 +152,7 @@ def test_deleted_partition_can_be_skipped(chain: Chain, caplog: pytest.LogCaptur
     chain.append(4, day="tue")
     with pytest.raises(SpecError, match=r'(?i)deleted by \w+ \d+ \(delete\).*on_changed="skip"'):
         chain.load()
-    assert chain.load(on_changed="skip") == [1, 2, 3, 4]
+    assert chain.load(on_changed="skip") == [1, 2, 4]
     assert "the output keeps them" in caplog.text
 
 
@@ -169,8 +173,9 @@ def test_rewritten_rows_cannot_be_skipped(chain: Chain, change: str) -> None:
         table.upsert(rows(1, 2, day="tue"), join_cols=["n"])
     else:
         table.overwrite(rows(1, 2))
-    with pytest.raises(SpecError, match=r'\d+ \(\w+\) of the .* has changed.*mode="merge"'):
+    with pytest.raises(SpecError, match=f"has changed or rewritten rows in .*{START_AGAIN}"):
         chain.load(on_changed="skip")
+    assert chain.load("overwrite") == chain.load() == sorted(row["n"] for row in chain.raw.rows())
 
 
 def test_rollback_needs_an_overwrite(chain: Chain) -> None:
@@ -259,3 +264,102 @@ def test_filtered_partition_counts_as_loaded(chain: Chain, caplog: pytest.LogCap
 def test_source_cannot_be_the_output(chain: Chain) -> None:
     with pytest.raises(SpecError, match="is also the output"):
         chain.source().write(chain.raw.name, chain.raw.format(mode="append"), inline=True)
+
+
+def restore(lake: Lake, commit: int) -> None:
+    table = lake.table()
+    if lake.kind == "delta":
+        table.restore(commit)
+    else:
+        table.manage_snapshots().rollback_to_snapshot(table.snapshots()[commit].snapshot_id).commit()
+
+
+def test_deletion_after_a_compaction_fails_only_if_it_may_hit_new_rows(chain: Chain) -> None:
+    chain.append(3)
+    chain.load()
+    for number in (4, 5):
+        chain.append(number, day="tue")
+    chain.compact()
+    chain.raw.table().delete("day = 'mon'")
+    assert chain.load(on_changed="skip") == [1, 2, 3, 4, 5]
+    chain.append(6, day="tue")
+    chain.append(7)
+    chain.compact()
+    chain.raw.table().delete("day = 'tue'")
+    with pytest.raises(SpecError, match=f"was compacted before .*{START_AGAIN}"):
+        chain.load(on_changed="skip")
+    assert chain.load("overwrite") == [7]
+
+
+@pytest.mark.parametrize("kept", [0, 1])
+def test_rollback_of_unread_commits_does_not_stop_the_reader(chain: Chain, kept: int) -> None:
+    chain.append(3)
+    chain.compact()
+    chain.raw.table().delete("n = 1")
+    restore(chain.raw, kept)
+    chain.append(4)
+    assert chain.load() == [1, 2, *[3] * kept, 4]
+
+
+def test_restored_destination_warns(chain: Chain, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    chain.clean = Lake(chain.raw.kind, tmp_path, table="copy")
+
+    def load(mode: str = "append") -> list[int]:
+        chain.source().write(chain.clean.name, chain.clean.format(mode=mode), inline=True)
+        return chain.numbers()
+
+    load()
+    chain.append(3)
+    load()
+    chain.clean.write(rows(9))
+    restore(chain.clean, 1)
+    assert load() == [1, 2, 3] and "was restored" not in caplog.text
+    restore(chain.clean, 0)
+    assert load() == [1, 2] and "was restored" in caplog.text
+    caplog.clear()
+    assert load("overwrite") == load() == [1, 2, 3] and "was restored" not in caplog.text
+
+
+def test_quiet_run_leaves_a_newer_record_and_its_key(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
+    chain.append(3)
+    chain.load()
+    chain.compact()
+
+    def load_meanwhile() -> None:
+        chain.append(4)
+        chain.load()
+
+    before_next_commit(chain.clean, monkeypatch, load_meanwhile)
+    assert chain.write(chain.source(), job_id="night") == chain.load() == [1, 2, 3, 4]
+    chain.append(5)
+    assert chain.write(chain.source(), job_id="night") == [1, 2, 3, 4, 5]
+
+
+def test_merging_load_starts_again(chain: Chain, tmp_path: Path) -> None:
+    chain.clean = Lake(chain.raw.kind, tmp_path, table="latest")
+
+    def load(mode: str) -> list[int]:
+        format = chain.clean.format(mode=mode, on="day", sequence_by="n", delete_if="gone")
+        chain.source().with_columns(gone=jr.col("n") == 9).write(chain.clean.name, format, inline=True)
+        return chain.numbers()
+
+    chain.append(3)
+    chain.append(8, 9, day="tue")
+    assert load("merge") == [3]
+    chain.raw.table().delete("n = 3")
+    assert load("overwrite") == [2]
+    chain.append(4, day="wed")
+    assert load("merge") == [2, 4]
+
+
+def test_join_does_not_take_earlier_rows_for_missing(chain: Chain) -> None:
+    chain.append(3)
+    new = chain.source()
+    full = jr.from_items([{"n": 1}, {"n": 3}])
+    for left, right, how in [(full, new, "left"), (full.union(new), new, "anti"), (new, full, "outer")]:
+        with pytest.raises(SpecError, match="read that side in full"):
+            chain.write(left.join(right, on="n", how=how))
+    checks = {"arrived": full.filter(jr.col("n") == 3).join(new, on="n", how="anti")}
+    assert chain.write(full.join(new, on="n"), checks=checks) == [1, 2, 3]
+    chain.write(full.join(chain.source(incremental=False), on="n", how="left"), "merge", on="n")
+    assert chain.clean.rows() == rows(1, 2, 3).to_pylist()

@@ -13,10 +13,15 @@ from jobrunner.data.storage.filesystem import map_urls, open_input
 from jobrunner.support.spec.plan_values import TablePosition
 
 
+class _DeletionVector(msgspec.Struct, frozen=True, rename="camel"):
+    path_or_inline_dv: str
+    offset: int | None = None
+
+
 class _FileAction(msgspec.Struct, rename="camel"):
     path: str
     data_change: bool = True  # False for a compaction.
-    deletion_vector: object = None
+    deletion_vector: _DeletionVector | None = None
 
 
 class _CommitInfo(msgspec.Struct):
@@ -29,6 +34,7 @@ class _LogAction(msgspec.Struct, rename="camel"):
     commit_info: _CommitInfo | None = None
 
 
+_Files = set[tuple[str, _DeletionVector | None]]  # Those that a commit adds or removes.
 _action_decoder = msgspec.json.Decoder(_LogAction)
 
 
@@ -46,7 +52,16 @@ def read_history(log: str, start: TablePosition, end: int, url_of: Callable[[str
     if end < start.version or len(digests) > 1:
         raise BrokenHistoryError("was rolled back, or replaced by a copy with another history")
     versions = range(start.version + 1, end + 1)
-    return list(map_urls(lambda version: _summarize(log, version, url_of), versions, urls=[log]))
+    commits: list[tuple[HistoryEntry, _Files]] = []
+    for entry, files, is_restore in map_urls(lambda version: _summarize(log, version, url_of), versions, urls=[log]):
+        if not is_restore:
+            commits.append((entry, files))
+        while is_restore and files:  # It cancels out the commits that it undoes.
+            if not commits:
+                raise BrokenHistoryError(f"was rolled back by {entry.name}")
+            _, undone = commits.pop()
+            files ^= undone
+    return [entry for entry, _ in commits]
 
 
 def _read_entry(log: str, version: int) -> bytes:
@@ -54,7 +69,7 @@ def _read_entry(log: str, version: int) -> bytes:
         return file.read()
 
 
-def _summarize(log: str, version: int, url_of: Callable[[str], str]) -> HistoryEntry:
+def _summarize(log: str, version: int, url_of: Callable[[str], str]) -> tuple[HistoryEntry, _Files, bool]:
     try:
         actions = _action_decoder.decode_lines(_read_entry(log, version))
     except FileNotFoundError:
@@ -64,10 +79,10 @@ def _summarize(log: str, version: int, url_of: Callable[[str], str]) -> HistoryE
     name = f"version {version} ({operation})"
     added = {url_of(action.add.path): action.add for action in actions if action.add and action.add.data_change}
     removed = {url_of(action.remove.path) for action in actions if action.remove and action.remove.data_change}
-    if operation == "RESTORE" and (added or removed):
-        raise BrokenHistoryError(f"was rolled back by {name}")
     if "REPLACE TABLE" in operation or operation == "CLONE":
         raise BrokenHistoryError(f"was replaced by {name}")
     has_vectors = any(action.deletion_vector for action in added.values())
     new_files = sorted(added.keys() - removed)  # A file that gets a deletion vector is removed and added again.
-    return HistoryEntry(version=version, name=name, added=new_files, removes_rows=bool(removed) or has_vectors)
+    entry = HistoryEntry(version=version, name=name, added=new_files, removes_rows=bool(removed) or has_vectors)
+    files = filter(None, (action.add or action.remove for action in actions))
+    return entry, {(url_of(file.path), file.deletion_vector) for file in files}, operation == "RESTORE"

@@ -99,9 +99,11 @@ _WRITER_FEATURES = {
     "columnMapping",
     "deletionVectors",
     "generatedColumns",
+    "inCommitTimestamp",
     "invariants",
     "timestampNtz",
     "v2Checkpoint",
+    "vacuumProtocolCheck",
     "variantType",
 }
 _COLUMN_RULES = {
@@ -293,7 +295,7 @@ class _DeltaSnapshot(TableSnapshot):
 
     def _check_features(self) -> None:
         if unknown := set(self._table.protocol().writer_features or ()) - _WRITER_FEATURES:
-            self._refuse(f"needs the writer feature {min(unknown)}")
+            self._refuse(f"needs the writer feature {' and '.join(sorted(unknown))}")
         if self._mapping != "none":
             self._refuse("uses column mapping")
 
@@ -372,6 +374,17 @@ class _DeltaSnapshot(TableSnapshot):
             if (entry.get(_JOB), entry.get(_OUTCOME)) == (job, JobOutcome.COMMITTED):
                 return int(entry["version"])
         return None
+
+    def has_undone(self, job: JobId, base: int) -> bool:
+        if self.version <= base + 1:
+            return False
+        version = self.version  # The one whose rows the table has, going back through its history.
+        for entry in self._request(lambda table: table.history(self.version - base)):
+            if entry.get(_JOB) == job:
+                return int(entry["version"]) > version
+            if entry.get("operation") == "RESTORE" and entry["version"] <= version:
+                version = int(entry["operationParameters"].get("version") or -1)  # It may name only a time.
+        return False
 
     def is_placeholder(self) -> bool:
         return self.version == 0 and any(

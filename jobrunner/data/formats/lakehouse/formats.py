@@ -68,6 +68,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     on_error: BadRecordPolicy = "fail"
     columns: tuple[str, ...] = ()
     _target: str = ""  # Set by the submitter: the `LakehouseTarget` as JSON.
+    _checked: tuple[str, ...] | None = ()  # The columns that checks read, or None for all. See `KnownColumns`.
 
     kind: ClassVar[Kind]
     extension = ".parquet"
@@ -111,7 +112,8 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
     def _check_merge_options(self) -> None:
         name = type(self).__name__
-        MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check(name, mode=self.mode)
+        mode = "merge" if self.mode == "overwrite" and self.on else self.mode
+        MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check(name, mode=mode)
         if self.delete_if and self.delete_if in [field.column for field in self.partition_fields()]:
             raise SpecError(
                 f"{name}: found delete_if {self.delete_if!r} in partition_by, but that column is not stored"
@@ -122,7 +124,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         return policy and msgspec.structs.replace(policy, name=f"write_{self.kind}")
 
     def merge_rule(self) -> MergeRule | None:
-        if self.mode != "merge":
+        if not self.on:
             return None
         return MergeRule(tuple(self.on), self.sequence_by, self.delete_if)
 
@@ -192,7 +194,8 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
     def bound_to(self, target: LakehouseTarget) -> Self:
         """Return the format with which tasks write to a table."""
-        return type(self)(mode=self.mode, on=self.on, _target=msgspec.json.encode(target).decode())
+        encoded = msgspec.json.encode(target).decode()
+        return type(self)(mode=self.mode, on=self.on, _target=encoded, _checked=self._checked)
 
     def check_output_options(self) -> None:
         if self.pinned is not None or self.columns:
@@ -221,14 +224,11 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         if target.rows is None:
             if layout is None or target.schema_mode != "merge":
                 return None
-            return KnownColumns(layout.schema, is_open=True)
+            return KnownColumns(layout.schema, is_open=True, checked=self._checked)
         if layout is not None and layout.table_id and target.schema_mode is None:
-            return KnownColumns(target.rows, is_open=False)
-        return KnownColumns(
-            target.rows,
-            is_open=False,
-            fix="schema= must have all new fields, and none can be added to the values of a map",
-        )
+            return KnownColumns(target.rows, is_open=False, checked=self._checked)
+        fix = "schema= must have all new fields, and none can be added to the values of a map"
+        return KnownColumns(target.rows, is_open=False, fix=fix, checked=self._checked)
 
     def partitioning(self) -> Sequence[str]:
         return [field.column for field in self.target.partition]
@@ -272,7 +272,8 @@ class Delta(LakehouseFormat, frozen=True, kw_only=True):
     "merge" is for datasets. A row replaces all rows of the table that have its values in the columns `on`, or else is
     inserted. The job fails if a key has a None or occurs twice, unless `sequence_by` names a column whose greatest
     value wins. A new row wins a tie against the table, and a tie between different new rows fails the job. A winning
-    row deletes instead if its boolean column `delete_if` is true, which is not stored.
+    row deletes instead if its boolean column `delete_if` is true, which is not stored. With these options,
+    "overwrite" gives what a merge into an empty table would.
 
     Rows must fit the columns of an existing table, unless `schema_mode` is set. "merge" adds their other columns and
     struct fields as nullable, except those that have only None. "overwrite" replaces the schema, and needs that mode.

@@ -4,6 +4,7 @@ Every commit adds a snapshot, even if it has no files: a change of properties al
 """
 
 import contextlib
+import json
 import math
 import os
 import re
@@ -16,8 +17,10 @@ from itertools import chain
 from typing import Any, TypeVar
 from uuid import UUID
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
+from msgspec.structs import replace
 from pyiceberg import manifest
 from pyiceberg.catalog import Catalog, load_catalog
 from pyiceberg.exceptions import (
@@ -33,10 +36,12 @@ from pyiceberg.schema import Schema
 from pyiceberg.table import CommitTableResponse, TableProperties, update
 from pyiceberg.table import Table as IcebergTable
 from pyiceberg.table.delete_file_index import DeleteFileIndex
+from pyiceberg.table.deletion_vector import deletion_vectors_from_puffin_file
 from pyiceberg.table.metadata import TableMetadata, new_table_metadata
 from pyiceberg.table.name_mapping import update_mapping
+from pyiceberg.table.puffin import PuffinFile
 from pyiceberg.table.refs import MAIN_BRANCH, SnapshotRefType
-from pyiceberg.table.snapshots import Operation
+from pyiceberg.table.snapshots import Operation, ancestors_of
 from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
 from pyiceberg.table.update.schema import TABLE_ROOT_ID
 from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
@@ -51,7 +56,14 @@ from jobrunner.data.formats.lakehouse.iceberg_history import read_history
 from jobrunner.data.formats.lakehouse.iceberg_io import StorageFileIO, delete_file, url_of
 from jobrunner.data.formats.lakehouse.iceberg_manifests import IcebergSnapshotWriter, ListedFiles, is_rewritable
 from jobrunner.data.formats.lakehouse.iceberg_trust import check_no_plugin, trusted_config, with_own_io
-from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, make_scan, stored_as
+from jobrunner.data.formats.lakehouse.scan import (
+    ScanFile,
+    SnapshotScan,
+    make_scan,
+    pack_deletions,
+    stored_as,
+    stored_value,
+)
 from jobrunner.data.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, walk, with_only_ids
 from jobrunner.data.formats.lakehouse.table import (
     OVERWRITING,
@@ -71,6 +83,7 @@ from jobrunner.data.formats.lakehouse.table import (
     TableSnapshot,
     TransactionState,
 )
+from jobrunner.data.formats.lakehouse.writer import NAN_COLUMNS, float_leaves
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, has_bounds
 from jobrunner.data.storage.filesystem import exists, map_urls
 from jobrunner.data.storage.listing import list_names
@@ -362,10 +375,15 @@ class _IcebergSnapshot(TableSnapshot):
     def _live_files(self) -> list[manifest.DataFile]:
         return [entry.data_file for entries in self._data_manifests.values() for entry in entries]
 
-    def _index_deletes(self) -> DeleteFileIndex:
+    def _index_deletes(self) -> tuple[DeleteFileIndex, dict[str, bytes]]:
+        """Return the files of position deletes, and the deletion vectors by the path of their data file."""
         index = DeleteFileIndex()
+        puffins = set[str]()
         for entry in chain.from_iterable(self._live_entries(manifest.ManifestContent.DELETES).values()):
             file = entry.data_file
+            if file.file_format == manifest.FileFormat.PUFFIN:
+                puffins.add(file.file_path)
+                continue
             unsupported = ""
             if file.content == manifest.DataFileContent.EQUALITY_DELETES:
                 unsupported = "equality deletes"
@@ -377,31 +395,33 @@ class _IcebergSnapshot(TableSnapshot):
                     "remove its dangling delete files"
                 )
             index.add_delete_file(entry, _partition_key(file))
-        return index
+        # A file may still hold a vector that a later one has superseded, with more rows.
+        vectors = chain.from_iterable(map_urls(_read_vectors, sorted(puffins), urls=[self.location]))
+        return index, {path: packed for _, path, packed in sorted(vectors)}
 
     def scan(self) -> SnapshotScan:
-        index = self._index_deletes()
+        index, vectors = self._index_deletes()
         schema = self._table.scan(snapshot_id=self._pinned).projection()
         mapping = self._table.name_mapping()
-        for number in sorted(schema.field_ids):
-            if schema.find_field(number).initial_default is not None:
-                column = schema.find_column_name(number)
-                raise SpecError(f"{self._address} has a default value for {column}, which jobrunner cannot apply")
         names = None
         if mapping is not None:
             names = dict(_mapped_names(mapping.root))
 
         def change(field: pa.Field) -> pa.Field:
             number = int(field_id(field) or 0)
-            if names is None:
-                return stored_as(field, None, number)
-            return stored_as(field, names.get(number, []), number)
+            default = schema.find_field(number).initial_default
+            if default is not None:
+                if field.type.num_fields:
+                    raise SpecError(f"{self._address} has a nested default for {field.name}; jobrunner cannot apply it")
+                default = default.bytes if isinstance(default, UUID) else stored_value(pa.scalar(default, field.type))
+            return stored_as(field, None if names is None else names.get(number, []), number, default=default)
 
         files = []
         for entry in chain.from_iterable(self._data_manifests.values()):
             file = entry.data_file
             deletes = index.for_data_file(entry.sequence_number or 0, file, _partition_key(file))
-            files.append(self._scan_file(file, deletes, schema))
+            scanned = self._scan_file(file, deletes, schema)
+            files.append(replace(scanned, deletion_vector=vectors.get(file.file_path, b"")))
         return make_scan([rebuild(field, change) for field in schema.as_arrow()], files)
 
     def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
@@ -541,6 +561,11 @@ class _IcebergSnapshot(TableSnapshot):
                 return snapshot.snapshot_id
         return None
 
+    def has_undone(self, job: JobId, base: int) -> bool:
+        ancestors = {snapshot.snapshot_id for snapshot in ancestors_of(self._snapshot, self._table.metadata)}
+        version = self.version_committed_by(job)
+        return base in ancestors if version is None else version not in ancestors
+
     def is_placeholder(self) -> bool:
         summary = self._snapshot.summary if self._snapshot else None
         is_first = self._table.metadata.next_sequence_number() == 2  # After an expiry, any snapshot may be alone.
@@ -575,6 +600,15 @@ class _IcebergSnapshot(TableSnapshot):
         for name in list_names(directory):
             if any(transaction in name for transaction in unapplied):
                 delete_file(f"{directory}/{name}")
+
+
+def _read_vectors(path: str) -> list[tuple[int, str, bytes]]:
+    """Return the deletion vectors of a Puffin file: the number of deleted rows, the data file, and the bitmap."""
+    vectors = []
+    for vector in deletion_vectors_from_puffin_file(PuffinFile(StorageFileIO().new_input(path).open().read(-1))):
+        deleted = vector.to_vector().to_numpy()
+        vectors.append((len(deleted), vector.referenced_data_file, pack_deletions(np.bincount(deleted) == 0)))
+    return vectors
 
 
 def _referenced_columns(metadata: TableMetadata) -> Iterator[str]:
@@ -641,7 +675,9 @@ def _unbounded_columns(footer: pq.FileMetaData) -> Iterator[str]:
     """Yield the columns for which a row group has values but no bounds, as Parquet omits those of long strings.
 
     pyiceberg would take the bounds of the other row groups for those of the file, and filters would skip it.
+    Bounds also ignore NaN, so a DELETE would take them for proof that all rows match.
     """
+    yield from float_leaves(footer.schema, json.loads((footer.metadata or {}).get(NAN_COLUMNS, "[]")))
     for group in map(footer.row_group, range(footer.num_row_groups)):
         for column in map(group.column, range(group.num_columns)):
             found = column.statistics

@@ -22,7 +22,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import OnChanged, TablePosition
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.scan import SnapshotScan
+    from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan
 
 logger = logging.getLogger(__name__)
 
@@ -44,40 +44,52 @@ class TableIncrement(msgspec.Struct, frozen=True):
 def scan_appended(
     address: TableAddress, snapshot: TableSnapshot, start: TablePosition, on_changed: OnChanged
 ) -> SnapshotScan:
-    """Return the rows that were appended after `start`, with the columns of `snapshot`.
+    """Return the rows that were appended after `start` and not deleted since, with the columns of `snapshot`.
 
-    Raises BrokenHistoryError, and SpecError for a commit that has removed or changed rows.
+    Raises BrokenHistoryError, and SpecError for a commit that has deleted rows.
     """
     history = snapshot.history_since(start)
     _check_removals(address, history, on_changed)
     latest = snapshot.scan()
+
+    def files_at(version: int) -> dict[str, ScanFile]:
+        return {file.url: file for file in load_snapshot(address, version).scan().files_named_as(latest)}
+
     known = {file.url: file for file in latest.files}
     for entry in reversed(history):  # In this order, one earlier version has all files that a compaction replaced.
         if not all(url in known for url in entry.added):
-            earlier = load_snapshot(address, entry.version).scan()
-            known.update((file.url, file) for file in earlier.files_named_as(latest))
-    urls = sorted(url for entry in history for url in entry.added)
+            known = files_at(entry.version) | known
+    appended = dict[str, int]()  # The version that added each file.
+    for number, entry in enumerate(history):
+        appended |= dict.fromkeys(entry.added, entry.version)
+        if not (entry.removes_rows and appended):
+            continue
+        before = files_at(history[number - 1].version)
+        after = files_at(entry.version)
+        changed = {url for url in before if after.get(url) != before[url]}
+        if compacted := [known[url] for url in appended if url not in before]:
+            # Only a file that a compaction has written since can hold a copy of those rows.
+            copies = changed.difference(appended, files_at(appended[compacted[0].url]))
+            if any(before[url].may_share_partition(file) for url in copies for file in compacted):
+                raise BrokenHistoryError(f"was compacted before {entry.name} deleted rows")
+        known |= after
+        appended = {url: version for url, version in appended.items() if url in after or url not in before}
+    urls = sorted(appended)
     for url, is_stored in zip(urls, map_urls(exists, urls, urls=[snapshot.location]), strict=True):
         if not is_stored:
             raise BrokenHistoryError(f"has lost the file {shown_url(url)}, as after a vacuum")
-    # Deletions are ignored, so the result does not depend on whether a run came before them.
-    files = [replace(known[url], deletion_vector=b"", position_deletes=()) for url in urls]
-    return replace(latest, files=files)
+    return replace(latest, files=[known[url] for url in urls])
 
 
 def _check_removals(address: TableAddress, history: Sequence[HistoryEntry], on_changed: OnChanged) -> None:
     removals = [entry for entry in history if entry.removes_rows]
     for entry in removals:
         if entry.added:
-            raise SpecError(
-                f"incremental: {entry.name} of {address} has changed or rewritten rows, which cannot be told from new "
-                'ones; read it in full, without incremental, and write with mode="merge", or start again with '
-                'mode="overwrite", which also replaces the rows from other sources'
-            )
+            raise BrokenHistoryError(f"has changed or rewritten rows in {entry.name}")
     if not removals:
         return
     names = first_few([entry.name for entry in removals], _NAMED_MAX)
     problem = f"incremental: rows of {address} were deleted by {names}"
     if on_changed == "fail":
         raise SpecError(f'{problem}; to keep them in the output and go on, pass on_changed="skip" (--on-changed skip)')
-    logger.warning("%s; that is skipped, so the output keeps them", problem)
+    logger.warning("%s; that is skipped, so the output keeps them if they were loaded", problem)

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
 _NAMES = b"names"
+_DEFAULT = b"default"  # The `stored_value` of a field in the files that lack it.
 _BATCH_ROWS = 1 << 17
 _OPEN_BYTES = 1 << 16  # The cost of opening a file, which limits the number of small files in a split.
 
@@ -50,7 +51,7 @@ class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
     bytes: int
     records: int  # Including deleted rows. It is 0 if the table does not record it.
     constants: dict[str, Any] = {}  # Delta's partition values by column: see `stored_value`.
-    deletion_vector: builtins.bytes = b""  # Delta: see `pack_deletions`.
+    deletion_vector: builtins.bytes = b""  # See `pack_deletions`. It includes the `position_deletes`.
     defaults: dict[str, Any] = {}  # Iceberg's partition values, which apply only if the file lacks the column.
     position_deletes: tuple[str, ...] = ()  # Iceberg: the URLs of files that list deleted rows.
     listed_as: str = ""  # The path by which those files refer to this one.
@@ -60,6 +61,12 @@ class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def stored(self) -> InputFile:
         return InputFile(self.url, self.whole_bytes or self.bytes, -1)
+
+    def may_share_partition(self, other: ScanFile) -> bool:
+        theirs = other.defaults | other.constants
+        return all(
+            repr(theirs.get(name, value)) == repr(value) for name, value in (self.defaults | self.constants).items()
+        )
 
 
 class SnapshotScan(msgspec.Struct, frozen=True):
@@ -121,9 +128,11 @@ def make_scan(fields: Sequence[pa.Field], files: Sequence[ScanFile], variants: S
     return SnapshotScan(encode_schema(pa.schema(fields)), sorted(files, key=lambda file: file.url), tuple(variants))
 
 
-def stored_as(field: pa.Field, names: Sequence[str] | None, number: int | None = None) -> pa.Field:
+def stored_as(
+    field: pa.Field, names: Sequence[str] | None, number: int | None = None, *, default: object = None
+) -> pa.Field:
     """Annotate a field with its id, if any, and its possible names in files without ids. None rejects such files."""
-    metadata = {_NAMES: json.dumps(names)}
+    metadata = {_NAMES: json.dumps(names), _DEFAULT: msgspec.msgpack.encode(default).hex()}
     if number is not None:
         metadata[FIELD_ID] = str(number)
     return pa.field(field.name, field.type, metadata=metadata)
@@ -257,7 +266,7 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit) -> Ite
                 if field.name in names:
                     columns.append(_table_column(batch[names[field.name]], field))
                 else:
-                    columns.append(_constant(constants.get(field.name), kind, len(batch)))
+                    columns.append(_constant(constants.get(field.name, _default(field)), kind, len(batch)))
             yield without_rows(batch_of(columns, len(batch), schema), deleted, row)
 
 
@@ -345,6 +354,10 @@ def _plain(field: pa.Field) -> pa.Field:
     return rebuild(field, lambda one: pa.field(one.name, one.type))
 
 
+def _default(field: pa.Field) -> object:
+    return msgspec.msgpack.decode(bytes.fromhex(field.metadata[_DEFAULT].decode()))
+
+
 def _constant(value: Any, kind: pa.DataType, rows: int) -> pa.Array:
     if value is None:
         return pa.nulls(rows, kind)
@@ -387,5 +400,7 @@ def _with_table_names(array: pa.Array, field: pa.Field) -> pa.Array:
         number = _find(child, children(array.type)) if pa.types.is_struct(array.type) else position
         if number is not None:
             renamed[child.name] = _with_table_names(arrays[number], child)
+        elif _default(child) is not None:
+            renamed[child.name] = _constant(_default(child), child.type, len(array))
     kind = with_fields(array.type, [pa.field(name, child.type) for name, child in renamed.items()])
     return with_child_arrays(array, kind, list(renamed.values()))

@@ -245,6 +245,10 @@ class TableSnapshot(ABC):
         """Search the table's history for the version with a job's rows. Return None if that entry has expired."""
 
     @abstractmethod
+    def has_undone(self, job: JobId, base: int) -> bool:
+        """Return True if the history shows a return to before the commit that a job made on the version `base`."""
+
+    @abstractmethod
     def is_placeholder(self) -> bool:
         """Return True if the table was only created to abort a job. Mode "error" treats it as absent."""
 

@@ -28,7 +28,7 @@ from jobrunner.data.formats.lakehouse.schemas import (
 )
 from jobrunner.data.formats.lakehouse.table import DataFile, Kind, LakehouseTarget, PartitionField, TableLayout
 from jobrunner.data.formats.outputs import BadOutput
-from jobrunner.data.formats.tabular.parquet import ParquetRowWriter
+from jobrunner.data.formats.tabular.parquet import Compression, ParquetRowWriter, leaf_columns
 from jobrunner.data.formats.values.known_columns import NEW_COLUMN_FIX
 from jobrunner.data.formats.values.row_buffer import as_bad_output
 from jobrunner.data.storage.filesystem import open_input
@@ -141,7 +141,9 @@ def _unpartitionable(schema: pa.Schema, partition: Sequence[PartitionField]) -> 
 class DataFileWriter(ParquetRowWriter):
     """A writer of one data file. `schema` is the table's, or else inferred and still to be given the table's types."""
 
-    def __init__(self, stream: BinaryIO, schema: pa.Schema, target: LakehouseTarget) -> None:
+    def __init__(
+        self, stream: BinaryIO, schema: pa.Schema, target: LakehouseTarget, compression: Compression = "snappy"
+    ) -> None:
         self._with_nan = set[str]()
         self._stored = None
         if target.layout is None or target.schema_mode:
@@ -150,19 +152,33 @@ class DataFileWriter(ParquetRowWriter):
             is_known = target.layout is not None and not mismatch(list(schema), list(target.layout.schema))
             if not is_known and (reason := unstorable(schema, target.address.kind, is_final=False)):
                 raise BadOutput(reason)
-        super().__init__(stream, schema)
+        super().__init__(stream, schema, compression)
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
         if self._stored is not None:
             columns = [_conformed(batch, field) for field in self._stored]
             batch = pa.RecordBatch.from_arrays(columns, schema=self._stored)
+        self.note_nan(batch)
+        if self._with_nan and self._writer is None:
+            leaves = leaf_columns(self._schema)
+            self._statistics = sorted({leaf.path for leaf in leaves} - float_leaves(leaves, self._with_nan))
         super().write_batch(batch)
+
+    def note_nan(self, batch: pa.RecordBatch) -> None:
+        """Columns that are noted by the first write get no bounds in the footer, by which Spark would skip NaN."""
         self._with_nan.update(name for name in batch.schema.names if _has_nan(batch.column(name)))
 
     def close(self) -> None:
         if self._with_nan:
             self._opened().add_key_value_metadata({NAN_COLUMNS: json.dumps(sorted(self._with_nan))})
         super().close()
+
+
+def float_leaves(leaves: pq.ParquetSchema, columns: Iterable[str]) -> set[str]:
+    """Return the paths of the floats in these columns."""
+    prefixes = tuple(f"{name}." for name in columns)
+    floats = [leaf.path for leaf in leaves if leaf.physical_type in ("FLOAT", "DOUBLE")]
+    return {path for path in floats if f"{path}.".startswith(prefixes)}
 
 
 def _has_nan(column: pa.Array) -> bool:

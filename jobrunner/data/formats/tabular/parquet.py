@@ -170,6 +170,7 @@ class ParquetRowWriter(RowWriter):
         self._stream = stream
         self._schema = schema
         self._compression = compression
+        self._statistics: list[str] | bool = True  # The paths of the columns that get them, or True for all.
         self._writer: pq.ParquetWriter | None = None
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
@@ -189,6 +190,7 @@ class ParquetRowWriter(RowWriter):
                 self._schema,
                 compression=self._compression,
                 use_dictionary=_dictionary_columns(first),
+                write_statistics=self._statistics,
                 store_decimal_as_integer=True,  # Faster, and as Spark and the Iceberg specification do.
             )
         except (pa.ArrowException, OSError) as error:  # If the stream has failed, the caller reports that instead.
@@ -206,9 +208,13 @@ def _dictionary_columns(batch: pa.RecordBatch | None) -> list[str] | bool:
         return True
     sample = batch.slice(0, _SAMPLE_ROWS)
     distinct = {name for name in sample.schema.names if _is_mostly_distinct(sample.column(name))}
+    return [leaf.path for leaf in leaf_columns(batch.schema) if leaf.path not in distinct]
+
+
+def leaf_columns(schema: pa.Schema) -> pq.ParquetSchema:
     empty = io.BytesIO()
-    pq.ParquetWriter(empty, batch.schema).close()
-    return [leaf.path for leaf in pq.read_metadata(empty).schema if leaf.path not in distinct]
+    pq.ParquetWriter(empty, schema).close()
+    return pq.read_metadata(empty).schema
 
 
 def _is_mostly_distinct(column: pa.Array) -> bool:

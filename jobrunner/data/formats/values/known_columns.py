@@ -28,10 +28,19 @@ class KnownColumns:
     """The columns of a table. With `is_open`, other fields keep their own types, and follow the known ones.
 
     An empty text is null in a column of another type, because a `Job` reads an empty CSV field as text.
+    That excludes the `checked` columns, or all for None, since a check has seen a value.
     Methods raise ColumnTypeError.
     """
 
-    def __init__(self, schema: pa.Schema, is_open: bool, *, fix: str = NEW_COLUMN_FIX, shows_rows: bool = True) -> None:
+    def __init__(
+        self,
+        schema: pa.Schema,
+        is_open: bool,
+        *,
+        fix: str = NEW_COLUMN_FIX,
+        shows_rows: bool = True,
+        checked: Sequence[str] | None = (),
+    ) -> None:
         """`fix` ends the message about an unknown field. With `shows_rows`, any other has the first bad row."""
         self._shows_rows = shows_rows
         self._fix = fix
@@ -39,12 +48,14 @@ class KnownColumns:
             self._fix = _MAP_FIX
         self.type = pa.struct(list(schema))
         self._is_open = is_open
-        self._not_text = {field.name for field in schema if family(field.type) is not Family.TEXT}
+        self._checked = checked
+        unchecked = [field for field in schema if checked is not None and field.name not in checked]
+        self._not_text = {field.name for field in unchecked if family(field.type) is not Family.TEXT}
 
     def all_optional(self) -> "KnownColumns":
         """Return the same columns, of which a row may lack any."""
         schema = pa.schema([field.with_nullable(True) for field in self.type])
-        return KnownColumns(schema, self._is_open, fix=self._fix, shows_rows=self._shows_rows)
+        return KnownColumns(schema, self._is_open, fix=self._fix, shows_rows=self._shows_rows, checked=self._checked)
 
     def convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
         """Convert at least one row from `capture_rows`."""
