@@ -1,7 +1,10 @@
-"""Reading the fields of records by name.
+"""The fields of records without a schema, and reading them by name.
 
 A row that lacks a field has None there, as in SQL. But if no record has the field, its name is a mistake, and the
 job fails. No single task can tell, so tasks report what they have seen (see protocol/tally.py).
+
+A field outlives the records that have it. A task notes the names before an operator drops records, follows them through
+the `FieldStep`s of its stage, and sends them to the next stage. The operators are in `records/field_notes.py`.
 """
 
 import sys
@@ -9,9 +12,15 @@ from collections.abc import Mapping, Sequence
 from itertools import repeat
 from typing import Any, TypeVar
 
+import msgspec
+
 from jobrunner.data.columns.fields import as_row
-from jobrunner.engine.functions.context import refute, suspect
+from jobrunner.engine.functions.context import refute, suspect, task
 from jobrunner.support.errors import Fatal
+
+# Each name, and whether it is certain. The results of a function that a filter drops are often of another kind, such as
+# errors, so a join uses their fields only if it gets no records. The name None stands for records that are not rows.
+KnownFields = dict[object, bool]
 
 _Error = TypeVar("_Error", bound=BaseException)
 _SHOWN_FIELDS = 20
@@ -52,7 +61,7 @@ class FieldReader:
         if value is not _MISSING and (is_mapping or not callable(value)):
             if name in self.unseen:
                 self.unseen.remove(name)
-                refute(self._no_record_has(name))
+                refute(_no_record_has(self._method, name))
             return value
         if hasattr(record, "_asdict"):
             row = record._asdict()
@@ -66,9 +75,53 @@ class FieldReader:
             self._suspected.add(name)
             names = ", ".join(map(repr, list(row)[:_SHOWN_FIELDS]))
             suspect(
-                self._no_record_has(name), f"; one has the fields {names:.500}" if row else "; one has no fields at all"
+                _no_record_has(self._method, name),
+                f"; one has the fields {names:.500}" if row else "; one has no fields at all",
             )
         return None
 
-    def _no_record_has(self, name: str) -> str:
-        return f"{self._method}: no record has the field {name!r}"
+
+def _no_record_has(method: str, name: str) -> str:
+    return f"{method}: no record has the field {name!r}"
+
+
+def clash_error(join: str, names: Sequence[object]) -> Fatal:
+    noun = "fields" if len(names) > 1 else "field"
+    shown = ", ".join(map(repr, names))
+    fix = 'pass suffix="_right" to rename those of the right side'
+    return Fatal(f"{join}: both sides have the {noun} {shown:.500}; {fix}")
+
+
+class FieldStep(msgspec.Struct, frozen=True, kw_only=True):
+    """What an operation does with the fields of its input."""
+
+    method: str = ""
+    reads: Sequence[str] = ()
+    keeps_others: bool = True
+    dropped: Sequence[str] = ()
+    renamed: Mapping[Any, str] = {}
+    added: Sequence[str] = ()
+    join: str = ""  # Set if the noted fields are those that this join adds.
+
+    def apply(self, fields: KnownFields) -> KnownFields:
+        """Report the fields that the operation reads as found, and return those of its result."""
+        for name in fields.keys() & self.reads:
+            refute(_no_record_has(self.method, str(name)))
+        kept = [name for name in fields if self.keeps_others and name not in self.dropped]
+        return {self.renamed.get(name, name): fields[name] for name in kept} | dict.fromkeys(self.added, True)
+
+
+def add_known(fields: KnownFields, others: KnownFields) -> None:
+    fields |= {name: is_certain for name, is_certain in others.items() if not fields.get(name)}
+
+
+def known_fields(steps: Sequence[FieldStep]) -> KnownFields:
+    """Return the fields after the first steps of the task's stage, once its records have passed them. Raises Fatal."""
+    fields: KnownFields = {}
+    for position, step in enumerate(steps):
+        fields = step.apply(fields)
+        noted = task().noted_fields.get(position, dict)()
+        if step.join and (clashes := [name for name in noted if noted[name] and fields.get(name)]):
+            raise clash_error(step.join, clashes)
+        add_known(fields, noted)
+    return fields

@@ -26,7 +26,7 @@ from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import object_reuse, pa, value_batches
 from jobrunner.data.formats.textual.text import WHOLE_LINE
 from jobrunner.dataset.expressions.tree import Expression
-from jobrunner.dataset.fields import blame
+from jobrunner.dataset.fields import FieldStep, blame, known_fields
 from jobrunner.dataset.origins import read_ahead, sliced, task_cursor
 from jobrunner.dataset.plan import BatchFormat, Key, Projection
 from jobrunner.engine.functions.context import OutsideTask, SharedSplit, SplitInfo, task
@@ -61,7 +61,6 @@ class Operator(msgspec.Struct, frozen=True):
 
     takes: ClassVar[Takes | Literal["chunks"]] = "records"
     gives: ClassVar[Gives | Literal["chunks"]] = "records"
-    only_filters: ClassVar[bool] = False  # It gives some of its records, unchanged.
     stops_early: ClassVar[bool] = False  # It reads only the first items of each task.
     has_headers: ClassVar[bool] = False  # See `FunctionTraits.takes_headers`.
 
@@ -111,6 +110,7 @@ class Fused(msgspec.Struct, frozen=True):
     operators: tuple[Operator, ...]
     takes: Takes
     gives: Gives
+    steps: tuple[FieldStep, ...] = ()
 
     @property
     def __jobrunner__(self) -> FunctionTraits:
@@ -135,7 +135,7 @@ class Fused(msgspec.Struct, frozen=True):
             if task().split is None:
                 task().split = task().whole_split = SharedSplit(files=0)
         closings: list[Iterator[object]] = []
-        return chain(run_chain(self.operators, iter(stream), self.takes, closings), _finish(closings))
+        return chain(run_chain(self.operators, iter(stream), self.takes, closings), _finish(closings, self.steps))
 
 
 def run_chain(
@@ -178,9 +178,10 @@ def _as_records(items: Iterator[Any], kind: str) -> Iterator[object]:
     return records_in_chunks(items)
 
 
-def _finish(closings: list[Iterator[object]]) -> Iterator[object]:
+def _finish(closings: list[Iterator[object]], steps: tuple[FieldStep, ...]) -> Iterator[object]:
     """Call the close() methods that a `Head` has kept the stream from reaching, and discard their records."""
     deque(chain.from_iterable(closings), 0)
+    known_fields(steps)  # Reports the fields that only dropped records had.
     yield from ()
 
 
@@ -400,7 +401,6 @@ class Map(Apply, frozen=True):
 class Filter(Apply, frozen=True):
     method = "filter"
     may_yield = False
-    only_filters = True
 
     def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
         for record in items:

@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 from jobrunner.data.columns.arrow import array_of, batch_of, cast_bytes, number_column, numbers_of, validity
 from jobrunner.data.columns.types import (
     DIGITS_MAX,
+    LOST_CATEGORY_ORDER,
     NUMBERS,
     ColumnTypeError,
     Family,
@@ -88,6 +89,8 @@ def _recode(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool
         runs = np.searchsorted(numbers_of(column.run_ends), positions, side="right")
         return convert(in_plain_layout(column.values).take(number_column(runs)), target)
     if pa.types.is_dictionary(target):
+        if target.ordered and column.null_count < len(column):
+            raise misfit(path, LOST_CATEGORY_ORDER)
         return convert(column, target.value_type).dictionary_encode().cast(target)
     if pa.types.is_run_end_encoded(target):
         return pc.run_end_encode(convert(column, target.value_type), run_end_type=target.run_end_type)

@@ -9,6 +9,7 @@ import pyarrow as pa
 
 DIGITS_MAX = 38  # Of a decimal128, the widest decimal that all readers support.
 WIDE_DIGITS_MAX = 76  # Of a decimal256.
+LOST_CATEGORY_ORDER = "plain values cannot restore the order of an ordered categorical; make that column a string"
 NO_CATEGORY_ORDER = (
     "an ordered categorical cannot be compared or sorted by its categories; use is_in(), number them with jr.when(), "
     'or .cast("string") for the order of text'

@@ -15,6 +15,7 @@ from jobrunner.client.job import Input
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.values.items import Items
+from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.operators import (
     Apply,
     ByPosition,
@@ -31,7 +32,9 @@ from jobrunner.dataset.plan import (
     CallSite,
     ReadNode,
 )
-from jobrunner.dataset.records.joins import BroadcastJoin, Filtered, Join
+from jobrunner.dataset.records.field_notes import ReceiveFields, SendFields
+from jobrunner.dataset.records.grouping import ByOrder, ByValue
+from jobrunner.dataset.records.joins import BroadcastJoin, Join
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.decorators import Takes
 from jobrunner.engine.functions.total_order import TotalOrder
@@ -69,6 +72,8 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     calls: tuple[CallSite, ...] = ()
     broadcasts: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()  # Lines for `explain`.
+    steps: tuple[FieldStep, ...] = ()
+    tracks_fields: bool = False  # A later operation needs the fields that the `steps` give.
 
     def then(self, operator: Operator, call: CallSite | None = None) -> "Branch":
         """Return the branch with one more operator."""
@@ -85,15 +90,20 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
             return self
         return replace(self, calls=(*self.calls, call))
 
-    def with_filters_joined(self) -> "Branch":
-        """Return the branch with the filters at its end in one `Filtered`."""
-        operators = _ending_on_records(self.operators)
-        at = len(operators)
-        while at and operators[at - 1].only_filters:
-            at -= 1
-        filters = operators[at:]
-        if filters:
-            return replace(self, operators=(*operators[:at], Filtered(filters)))
+    def with_step(self, step: FieldStep) -> "Branch":
+        return replace(self, steps=(*self.steps, step), tracks_fields=True)
+
+    def ended(self, last: Operator, call: CallSite | None = None) -> "Branch":
+        """Like `then`, for the last operator. If that passes whole records to the next stage, their fields follow."""
+        branch = self.then(last, call)
+        if self.tracks_fields and isinstance(last, Store | ByPosition | ByOrder | ByValue):
+            return branch.then(SendFields(self.steps, has_keys=not isinstance(last, Store)))
+        return branch
+
+    def receiving(self, senders: Sequence["Branch"]) -> "Branch":
+        """Continue a new branch, which gives the records of others that have `ended`."""
+        if any(sender.tracks_fields for sender in senders):
+            return self.then(ReceiveFields()).with_step(FieldStep())
         return self
 
     def head(self, count: int, call: CallSite | None = None, *, offset: int = 0) -> "Branch":
@@ -174,7 +184,7 @@ class Stages:
         broadcasts = branch.broadcasts
         gives = branch.operators[-1].gives
         assert gives != "chunks"
-        function = Fused(branch.operators, _input_kind(branch), gives)
+        function = Fused(branch.operators, _input_kind(branch), gives, branch.steps)
         if branch.source is not None:
             assert branch.read is not None
             format = input_format(branch.source.format)
@@ -211,7 +221,7 @@ class Stages:
 
     def close_all(self, branches: Sequence[Branch], last: Operator, call: CallSite | None = None) -> tuple[str, ...]:
         """End each branch with the operator `last`."""
-        ended = [branch.then(last.for_branch(position), call) for position, branch in enumerate(branches)]
+        ended = [branch.ended(last.for_branch(position), call) for position, branch in enumerate(branches)]
         return tuple(map(self.close, ended))
 
     def shared(self, branches: Sequence[Branch], *, with_splits: bool = False) -> list[Branch]:
@@ -237,10 +247,14 @@ class Stages:
         return self._stored(branch, store=Store(), load=Load())
 
     def _stored(self, branch: Branch, *, store: Operator, load: Operator) -> Branch:
-        only_loads = branch.shuffle is None and list(map(type, branch.operators)) == [type(load)]
+        kinds = [type(operator) for operator in branch.operators if not isinstance(operator, ReceiveFields)]
+        only_loads = branch.shuffle is None and kinds == [type(load)]
         if only_loads and not branch.broadcasts:
             return branch
-        return Branch(parents=(self.close(branch.then(store)),), operators=(load,))
+        loading = Branch(parents=(self.close(branch.ended(store)),), operators=(load,))
+        if loading.gives_batches:  # They carry no notes, but the plan may know their columns.
+            return replace(loading, steps=branch.steps, tracks_fields=branch.tracks_fields)
+        return loading.receiving([branch])
 
     def with_broadcasts(self, branch: Branch, stages: Sequence[str]) -> tuple[Branch, tuple[int, ...]]:
         """Return a branch that receives these stages, and their positions among its broadcast edges.
@@ -266,7 +280,8 @@ class Stages:
                 parents = self.close_all(branches, Store(), call)
             else:
                 parents = self.close_all(branches, ByPosition(), call)
-            return Branch(parents=parents, shuffle=ShuffleOptions(is_sorted=not tasks, tasks=tasks)).then(Ungroup())
+            shuffle = ShuffleOptions(is_sorted=not tasks, tasks=tasks)
+            return Branch(parents=parents, shuffle=shuffle).then(Ungroup()).receiving(branches)
         from jobrunner.dataset.tables.exchange import EvenRanges, LoadBatches, StoreBatches
 
         if tasks == 1:

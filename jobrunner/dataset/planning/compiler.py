@@ -147,7 +147,7 @@ class Compiler:
         self.plan = optimize(plan, is_ordered=is_ordered)
         self.stages = Stages()
         self.estimates = Estimates(self.plan)
-        self._records = RecordPlanner(self.plan, self.stages, self.estimates)
+        self._records = RecordPlanner(self.plan, self.stages)
         self._ordered = ordered_nodes(self.plan.root, is_ordered=is_ordered)
         self._tables: dict[Node, TypedBranches] = {}  # The results of the nodes with a schema.
         self._branches: dict[Node, Branches] = {}  # Those of the others.

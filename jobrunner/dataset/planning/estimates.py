@@ -1,4 +1,4 @@
-"""What the submitter can tell about a node without running it: whether it is small, and its field names.
+"""What the submitter can tell about a node without running it: whether it is small.
 
 Sizes are generous, so filters do not reduce them. Those of tables come from footers and statistics. Of sources
 without a schema, only local files are examined, and errors are left for the submission to report.
@@ -6,29 +6,21 @@ without a schema, only local files are examined, and errors are left for the sub
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
-from contextlib import suppress
 
 from jobrunner.client.job import Input
 from jobrunner.client.submission.pipes import pipe_name
-from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.inputs import FileInputFormat, TableSize
 from jobrunner.data.formats.lazy_imports import pa
-from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.textual.lines import LineFormat
-from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.filesystem import read_head
-from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import compression_of, is_local
 from jobrunner.dataset.plan import (
     AggregateNode,
-    ExplodeNode,
     JoinNode,
     JoinSpec,
     LimitNode,
     Node,
-    Projection,
     ProjectNode,
     ReadNode,
     UnionNode,
@@ -54,8 +46,6 @@ _INDEX_BYTES = 8  # For each row of a broadcast table.
 _COMPUTED_BYTES = 32  # The size of the widest number.
 _HEAD_BYTES = 1 << 16
 
-Fields = tuple[object, ...]
-
 
 class Estimates:
     """The estimates for one plan."""
@@ -78,17 +68,6 @@ class Estimates:
     def has_large_input(self) -> bool:
         scanned = [node for node in reads_of(self._plan.root) if node in self._plan.scans]
         return sum(self._plan.pruned_source(node).stored_bytes for node in scanned) > LARGE_INPUT_BYTES
-
-    def fields(self, root: Node) -> Fields | None:
-        """Return the field names that a join assumes if the node turns out to have no records, or None if unknown."""
-        fields: dict[Node, Fields] = {}
-        for node in topological(root):
-            if node in self._plan.schemas:
-                names = self._plan.schemas[node].names
-            else:
-                names = _fields_of(node, [fields[source] for source in node.inputs])
-            fields[node] = tuple(dict.fromkeys(names))
-        return fields[root] or None
 
     def _size(self, root: Node) -> TableSize | None:
         for node in topological(root):
@@ -189,64 +168,3 @@ def _has_few_lines(node: Node) -> bool:
     head = read_head(largest.url, _HEAD_BYTES)
     head_lines = max(head.count(b"\n"), head.count(b"\r"))
     return size * head_lines <= RECORDS_MAX * len(head)
-
-
-def _fields_of(node: Node, inputs: list[Fields]) -> Sequence[object]:
-    """Return the field names of a node, given those of its inputs. They are empty if unknown."""
-    match node:
-        case ReadNode():
-            return _first_fields(node)
-        case AggregateNode():
-            return *node.key.names, *node.reducers
-        case JoinNode():
-            return _joined_fields(node.spec, left=inputs[0], right=inputs[1])
-        case ProjectNode(projection=Projection(keeps_others=False, computed=computed)):
-            return list(computed)
-    if not all(inputs):
-        return ()
-    match node:
-        case UnionNode():
-            return *inputs[0], *inputs[1]
-        case ProjectNode(projection=Projection(unnested=()) as projection):
-            kept = [name for name in inputs[0] if name not in projection.dropped]
-            return *(projection.renamed.get(str(name), name) for name in kept), *projection.computed
-    if isinstance(node, ExplodeNode) or is_selection(node):
-        return inputs[0]
-    return ()
-
-
-def _joined_fields(spec: JoinSpec, *, left: Fields, right: Fields) -> Sequence[object]:
-    left = spec.left_fields or left
-    if spec.filters:
-        return left
-    right = spec.right_fields or right
-    if not left or not right:
-        return ()
-    names = list(left)
-    for name in right:
-        if name in spec.shared:
-            continue
-        if name in left:
-            name = f"{name}{spec.suffix or ''}"
-        names.append(name)
-    return names
-
-
-def _first_fields(node: ReadNode) -> Sequence[object]:
-    """Return the fields of the first item, or of the first line of JSON."""
-    format = node.source.format
-    if isinstance(format, Items) and format.items:
-        return tuple(as_row(format.items[0]) or ())
-    if not isinstance(format, JsonLines):
-        return ()
-    for file in local_files(node.source, node.incremental):
-        if file.bytes <= 0 or compression_of(file.url):
-            continue
-        with suppress(ValueError, LookupError):
-            line = read_head(file.url, _HEAD_BYTES).splitlines()[0]
-            row = json.loads(line.decode(format.encoding or "utf-8-sig"))
-            if not isinstance(row, dict):
-                return ()
-            names = [*(format.columns or [*file_columns(file), *row]), *format._absent, format._path_column]
-            return [name for name in names if name is not None]
-    return ()

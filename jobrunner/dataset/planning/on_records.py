@@ -14,7 +14,8 @@ from msgspec.structs import asdict, replace
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset.expressions.tree import Call, Column, Expression, substitute
-from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, Ungroup
+from jobrunner.dataset.fields import FieldStep
+from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, Store
 from jobrunner.dataset.plan import (
     AggregateNode,
     DistinctNode,
@@ -35,7 +36,7 @@ from jobrunner.dataset.plan import (
     UnionNode,
 )
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
-from jobrunner.dataset.planning.estimates import Estimates
+from jobrunner.dataset.planning.field_tracking import FieldTracker, named_fields
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.columns import Explode, KeepFields, ProjectFields, Where
 from jobrunner.dataset.records.grouping import (
@@ -46,6 +47,7 @@ from jobrunner.dataset.records.grouping import (
     ByValue,
     FirstOfGroups,
     FoldChunks,
+    InOrder,
     MapGroups,
     Project,
     aggregating,
@@ -61,15 +63,19 @@ _Holder = TypeVar("_Holder", Operator, JoinSpec)
 class RecordPlanner:
     """Continues the branches of a node's inputs. They give records, or batches whose columns the plan does not know."""
 
-    def __init__(self, plan: ResolvedPlan, stages: Stages, estimates: Estimates) -> None:
+    def __init__(self, plan: ResolvedPlan, stages: Stages) -> None:
         self._plan = plan
         self._stages = stages
-        self._estimates = estimates
+        self._fields = FieldTracker(plan)
         self._methods = Counter[str]()  # The calls so far that report on field names, by method.
         self._rate_limits = 0
 
     def compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
         """With `is_ordered`, a later operation can observe the order of the result."""
+        noting = [[self._fields.before(node, at, branch) for branch in branches] for at, branches in enumerate(inputs)]
+        return [self._fields.after(node, branch) for branch in self._compile(node, noting, is_ordered=is_ordered)]
+
+    def _compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
         match node:
             case UnionNode():
                 return [branch for branches in inputs for branch in branches]
@@ -89,7 +95,7 @@ class RecordPlanner:
         used = self._used(node)
         if type(source.format) is JsonLines and used is not None:
             source = dataclasses.replace(source, format=source.format.with_fields(used))
-        return Branch(source=source, read=node, calls=(node.call,))
+        return self._fields.after(node, Branch(source=source, read=node, calls=(node.call,)))
 
     def _used(self, node: Node) -> tuple[str, ...] | None:
         """Return the fields of a node without a schema that later nodes use, or None for whole records."""
@@ -109,6 +115,7 @@ class RecordPlanner:
         operator = self._narrow_operator(node)
         continued = []
         for branch in branches:
+            branch = _reading(branch, Key(operator.method, named_fields(node)))
             if branch.gives_batches:
                 continued.append(branch.then(_on_batches(operator), node.call))
             elif branch.gives_single_records:
@@ -117,7 +124,7 @@ class RecordPlanner:
                 continued.append(branch.then(operator, node.call))
         return continued
 
-    def _narrow_operator(self, node: Node) -> Operator:
+    def _narrow_operator(self, node: Node) -> Where | ProjectFields | Explode | Apply:
         match node:
             case FilterNode():
                 return Where(self._retyped(node.condition, node.inputs[0]), self._next_call("filter"))
@@ -171,7 +178,9 @@ class RecordPlanner:
         before, shuffle, after = _shuffle_steps(node, is_ordered=is_ordered)
         before = self._numbered(before, node)
         parents = []
-        for position, branch in enumerate(self._stages.few(branches)):
+        branches = self._stages.few(branches)
+        for position, branch in enumerate(branches):
+            branch = _reading(branch, *(key for key in asdict(before).values() if isinstance(key, Key)))
             last = before.for_branch(position)
             if not isinstance(last, Project):
                 branch = self._pruned(branch, node)
@@ -179,8 +188,9 @@ class RecordPlanner:
                 assert isinstance(shuffle.combine, Aggregation)
                 last = FoldChunks(last.key, last.inputs, shuffle.combine)
                 shuffle = replace(shuffle, combine=replace(shuffle.combine, gets_partials=True))
-            parents.append(self._stages.close(branch.then(last, node.call)))
-        return Branch(parents=tuple(parents), shuffle=shuffle).then(after, node.call)
+            parents.append(self._stages.close(branch.ended(last, node.call)))
+        reducing = Branch(parents=tuple(parents), shuffle=shuffle).then(after, node.call)
+        return reducing.receiving(branches) if isinstance(node, DistinctNode | SortNode) else reducing
 
     def sample(self, node: SampleNode, branches: Branches) -> Branches:
         from jobrunner.dataset.tables.exchange import SampleRecords, SampleRows
@@ -193,35 +203,24 @@ class RecordPlanner:
 
     def _join(self, node: JoinNode, left: Branches, right: Branches, *, is_ordered: bool) -> Branches:
         spec = self._numbered(node.spec, node)
-        left_node, right_node = node.inputs
-        if spec.how in ("left", "outer") and spec.right_fields is None:
-            spec = replace(spec, right_fields=self._estimates.fields(right_node))
-            right = self._side(right, spec.right_fields)
-        if spec.how == "outer" and spec.left_fields is None:
-            spec = replace(spec, left_fields=self._estimates.fields(left_node))
-            left = self._side(left, spec.left_fields)
         if self._plan.strategy(node) != "shuffle":
             return self._broadcast_join(node, spec, left, right)
-        stages = self._stages
         wanted = self._used(node)
         if wanted is not None:
             wanted += tuple(name.removesuffix(spec.suffix) for name in wanted if spec.suffix)
-        left_side = JoinSide(spec.left, spec.how, is_left=True, wanted=wanted)
-        lefts = stages.close_all(stages.few(left), left_side, node.call)
-        right_side = JoinSide(spec.right, spec.how, is_left=False, wanted=wanted)
-        rights = stages.close_all(stages.few(right), right_side, node.call)
+        lefts = self._close_side(left, JoinSide(spec.left, spec.how, is_left=True, wanted=wanted), node)
+        rights = self._close_side(right, JoinSide(spec.right, spec.how, is_left=False, wanted=wanted), node)
         if is_ordered:  # The pieces of a partition would each have several keys, and so be out of order.
             shuffle = ShuffleOptions(is_sorted=True)
         else:
             edges = range(len(rights) + len(lefts))
             shuffle = ShuffleOptions(sides=spec.divisible(left=edges[len(rights) :], right=edges[: len(rights)]))
-        return [Branch(parents=(*rights, *lefts), shuffle=shuffle).then(Join(spec, wanted), node.call)]
+        joining = Branch(parents=(*rights, *lefts), shuffle=shuffle).with_step(FieldStep())
+        return [joining.then(Join(spec, wanted), node.call)]
 
-    def _side(self, branches: Branches, fields: tuple[object, ...] | None) -> Branches:
-        """Return a side of a join whose fields unmatched rows need. Unless they are known, its filters note them."""
-        if fields:
-            return branches
-        return [branch.with_filters_joined() for branch in self._stages.few(branches)]
+    def _close_side(self, branches: Branches, side: JoinSide, node: JoinNode) -> list[str]:
+        reading = [_reading(branch, side.key) for branch in self._stages.few(branches)]
+        return [self._stages.close(branch.then(replace(side, steps=branch.steps), node.call)) for branch in reading]
 
     def _broadcast_join(self, node: JoinNode, spec: JoinSpec, left: Branches, right: Branches) -> Branches:
         stages = self._stages
@@ -229,14 +228,21 @@ class RecordPlanner:
         summary_stages = []
         if spec.suffix and not spec.filters:  # A name clashes if any left row has it.
             left = stages.shared(left)
-            summaries = [branch.then(Summarize(), node.call) for branch in left]
-            summary_stages = [stages.stored_records(branch).parents[0] for branch in summaries]
+            summaries = [branch.then(Summarize(branch.steps), node.call) for branch in left]
+            summary_stages = [stages.close(branch.then(Store())) for branch in summaries]
         joined = []
         for branch in left:
             receiving, edges = stages.with_broadcasts(branch, [*right_stages, *summary_stages])
-            join = BroadcastJoin(spec, edges[: len(right_stages)], edges[len(right_stages) :])
-            joined.append(receiving.then(join, node.call))
+            receiving = _reading(receiving, spec.left)
+            join = BroadcastJoin(spec, len(receiving.steps), edges[: len(right_stages)], edges[len(right_stages) :])
+            joined.append(receiving.then(join, node.call).with_step(FieldStep(join=spec.name)))
         return joined
+
+
+def _reading(branch: Branch, *keys: Key) -> Branch:
+    for key in keys if branch.tracks_fields else ():
+        branch = branch.with_step(FieldStep(method=key.method, reads=key.columns or ()))
+    return branch
 
 
 def _shuffle_steps(node: KeyedNode, *, is_ordered: bool) -> tuple[Operator, ShuffleOptions, Operator]:
@@ -246,9 +252,13 @@ def _shuffle_steps(node: KeyedNode, *, is_ordered: bool) -> tuple[Operator, Shuf
         case DistinctNode():
             return ByValue(node.key), replace(by_key, combine=First()), FirstOfGroups()
         case SortNode(count=0):
-            return ByOrder(node.key, node.descending, breaks_ties=True), ShuffleOptions(is_sorted=True), Ungroup()
+            return (
+                ByOrder(node.key, node.descending, breaks_ties=True),
+                ShuffleOptions(is_sorted=True),
+                InOrder(node.key),
+            )
         case SortNode():
-            return ByOrder(node.key, node.descending, node.count), ShuffleOptions(tasks=1), Ungroup()
+            return ByOrder(node.key, node.descending, node.count), ShuffleOptions(tasks=1), InOrder(node.key)
         case MapGroupsNode(order=Key() as order):
             by_order = ByKeyThenOrder(node.key, order, node.descending)
             return by_order, replace(by_key, sort_values=True), MapGroups(node.function, is_sorted=True)

@@ -180,7 +180,10 @@ def _matched_keys(plan: ResolvedPlan, node: JoinNode) -> Node:
     distinct = DistinctNode(node.call, (keys,), Key("join", names))
     matched = replace(node, inputs=(distinct, records), spec=replace(node.spec, how="semi"))
     schema = pa.schema(map(plan.schemas[table].field, names))
-    plan.schemas.update(dict.fromkeys((keys, distinct, matched), schema))
+    plan.schemas.update(dict.fromkeys((keys, distinct), schema))
+    # Python values cannot restore the order of categories.
+    plain = [kind.value_type if pa.types.is_dictionary(kind) else kind for kind in schema.types]
+    plan.schemas[matched] = pa.schema(zip(names, plain, strict=True))
     return matched
 
 

@@ -7,10 +7,12 @@ import pyarrow as pa
 from jobrunner.data.columns.rows import is_struct_with_union
 from jobrunner.data.columns.types import (
     DIGITS_MAX,
+    LOST_CATEGORY_ORDER,
     NUMBERS,
     WIDE_DIGITS_MAX,
     Family,
     NoCommonType,
+    contains_type,
     family,
     is_list,
     is_ordered_categorical,
@@ -76,6 +78,9 @@ def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | Non
     if schema is not None:
         derived = _after(node, schema)
     if isinstance(node, MapNode | MapGroupsNode) and node.schema is not None:
+        for field in node.schema:
+            if node.call.method != "map_batches" and contains_type(field.type, is_ordered_categorical):
+                raise SpecError(f"schema: {field.name!r}: {LOST_CATEGORY_ORDER}, or use map_batches()")
         return plain_schema(node.schema)
     return derived
 

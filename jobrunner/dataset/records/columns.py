@@ -86,7 +86,6 @@ class Where(Operator, frozen=True):
     method: str = "filter"
 
     takes = gives = "chunks"
-    only_filters = True
 
     def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
         from jobrunner.dataset.expressions.arrays import is_true

@@ -3,7 +3,7 @@
 aggregate    Project or FoldChunks ─► Aggregation (as the combine function) ─► shuffle ─► FinishAggregation
 map_groups   ByKey or ByKeyThenOrder ─► shuffle ─► MapGroups
 distinct     ByKey or ByValue ─► First() ─► shuffle ─► FirstOfGroups
-sort         ByOrder ─► shuffle by range ─► Ungroup
+sort         ByOrder ─► shuffle by range ─► InOrder
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -21,6 +21,7 @@ from jobrunner.dataset.keys import CANONICAL_TYPES, canonical, frozen, sort_enco
 from jobrunner.dataset.operators import Apply, Group, Operator, Pair, positions, records_of, run_positions
 from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
+from jobrunner.dataset.records.joins import KeyTypes, Kind, mixed_keys
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.decorators import FunctionTraits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Collect, Count, First, Reducer
@@ -75,12 +76,17 @@ class ByOrder(Keyed, frozen=True):
     breaks_ties: bool = False
     branch: int = 0
 
-    def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
+    def run(self, items: Iterator[object]) -> Iterator[Pair]:
+        kinds = set[Kind]()
+        yield from self._pairs(KeyTypes(kinds.update).watch(keyed_records(self.key, items)))
+        yield None, sorted(kinds)
+
+    def _pairs(self, keyed: Iterator[Pair]) -> Iterator[tuple[bytes, object]]:
         encode = sort_encoder(self.descending)
         if self.breaks_ties:
-            placed = zip(keyed_records(self.key, items), run_positions(self.branch, _TIED_RECORDS), strict=False)
+            placed = zip(keyed, run_positions(self.branch, _TIED_RECORDS), strict=False)
             return ((encode(key) + position, record) for (key, record), position in placed)
-        pairs = ((encode(key), record) for key, record in keyed_records(self.key, items))
+        pairs = ((encode(key), record) for key, record in keyed)
         if self.count:
             return self._smallest(pairs)
         return pairs
@@ -102,6 +108,19 @@ class ByOrder(Keyed, frozen=True):
                 kept = []
                 added_bytes = 0
         yield from sorted(kept, key=itemgetter(0))[: self.count]
+
+
+class InOrder(Keyed, frozen=True):
+    """The records of `ByOrder`, whose tasks also send the kinds of their keys."""
+
+    has_headers = True
+
+    def run(self, items: Iterator[Group]) -> Iterator[object]:
+        key, headers = next(items)
+        assert key is None, key
+        for message in mixed_keys("sort", (self.key, set(chain.from_iterable(headers)))):
+            raise Fatal(message)
+        return chain.from_iterable(map(itemgetter(1), items))
 
 
 # --- map_groups ------------------------------------------------------------------------------------------------------

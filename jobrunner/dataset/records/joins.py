@@ -9,26 +9,27 @@ last. A semi or anti join needs only the keys of the right side, and not their r
 
 Unmatched rows need the other side's field names, and the check for keys that cannot match needs both sides' types.
 Each map task therefore sends a summary to every reduce task, under the key None, which no record has in this shuffle.
-A side without records has the fields that the plan expects, or else those of the records that its last filters dropped.
+It includes the fields of the records that were dropped before the join: see `dataset/fields.py`.
 """
 
 import tempfile
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import date, datetime, time, timedelta
 from functools import cached_property, partial
-from itertools import chain, islice
+from itertools import chain
 from numbers import Number
 from types import NoneType
-from typing import IO, Any, TypeVar
+from typing import IO, Any, TypeVar, cast
 
 import msgspec
 
 from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
+from jobrunner.dataset.fields import FieldStep, KnownFields, add_known, clash_error, known_fields
 from jobrunner.dataset.keys import canonical
-from jobrunner.dataset.operators import Group, Operator, Pair, run_chain
+from jobrunner.dataset.operators import Group, Operator, Pair
 from jobrunner.dataset.plan import How, JoinSpec, Key
+from jobrunner.dataset.records.field_notes import FIELDS_MAX, without_sent_fields
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.context import refute, suspect, task
 from jobrunner.support.errors import Fatal
@@ -46,8 +47,6 @@ _KINDS: dict[type, str] = {
 }  # fmt: skip
 _FOREIGN_KINDS = {"datetime64": _NAIVE, "timedelta64": _KINDS[timedelta], "UUID": "a UUID"}  # By the name of the class.
 _OTHER = "other"
-_FIELDS_MAX = 10_000
-_DROPPED_FIELDS_MAX = 500
 _CHUNK_BYTES = 64 << 10  # Pickles that are loaded at once.
 _RECENT_KEYS_MAX = 1_024
 _HELD_BYTES_MAX = 2 << 20  # Pickled size of the right records of one key that stay in memory.
@@ -59,6 +58,7 @@ class Summary(msgspec.Struct):
     fields: Fields = {}  # Those of the rows, in order of appearance. All values are None.
     kinds: set[Kind] = set()
     has_other_records: bool = False  # Some records are not rows.
+    known: KnownFields = {}
 
     def add_record(self, record: object) -> None:
         row = as_row(record)
@@ -69,17 +69,18 @@ class Summary(msgspec.Struct):
 
     def add_fields(self, names: Iterable[object]) -> None:
         self.fields.update(dict.fromkeys(names))
-        if len(self.fields) > _FIELDS_MAX:
+        if len(self.fields) > FIELDS_MAX:
             raise Fatal(
-                f"join: the rows have more than {_FIELDS_MAX} different field names; nest such data in one field"
+                f"join: the rows have more than {FIELDS_MAX} different field names; nest such data in one field"
             )
 
     def packed(self) -> tuple[object, ...]:
         """Return a form whose pickle is the same in every attempt."""
-        return tuple(self.fields), sorted(self.kinds), self.has_other_records
+        return tuple(self.fields), sorted(self.kinds), self.has_other_records, self.known
 
     def add_packed(self, packed: Sequence[Any]) -> None:
-        fields, kinds, has_other_records = packed
+        fields, kinds, has_other_records, known = packed
+        add_known(self.known, known)
         self.add_fields(fields)
         self.kinds.update(kinds)
         self.has_other_records |= has_other_records
@@ -92,46 +93,31 @@ class Summary(msgspec.Struct):
     def is_empty(self) -> bool:
         return not (self.fields or self.has_other_records)
 
-
-class _Dropped(list[Any]):
-    """The packed summary of a task's records, in their place, if its filters have dropped them all."""
-
-
-class Filtered(Operator, frozen=True):
-    """The filters at the end of a side whose fields the plan does not know."""
-
-    filters: tuple[Operator, ...]
-
-    def start(self, items: Iterator[object], closings: list[Iterator[object]]) -> Iterator[object]:
-        summary = Summary()
-        first: list[object] = []
-
-        def until_one_is_kept(records: Iterator[object]) -> Iterator[object]:
-            for record in records:
-                if record is not None and len(summary.fields) < _DROPPED_FIELDS_MAX:  # None often means "unparsable".
-                    summary.add_record(record)
-                yield record
-                if first:
-                    return
-
-        def result(kept: Iterator[object]) -> Iterator[Iterable[object]]:
-            first.extend(islice(kept, 1))
-            if first:
-                yield chain(first, kept)
-            else:
-                yield [_Dropped(summary.packed())]
-
-        items = chain(until_one_is_kept(items), items)
-        return chain.from_iterable(result(run_chain(self.filters, items, "records", closings)))
+    def complete(self, expected: Iterable[object] | None) -> None:
+        """Make `fields` and `known` the fields of the whole side. The user has `expected` some if it has no records."""
+        assumed = []
+        if self.is_empty:
+            assumed = list(self.known if expected is None else expected)
+        certain = [] if self.has_only_other_records else [name for name in self.known if self.known[name]]
+        self.known = dict.fromkeys(assumed, False) | dict.fromkeys([*self.fields, *certain], True)
+        self.has_other_records |= None in assumed
+        self.add_fields(name for name in self.known if name is not None)
 
 
-class _KeyTypes:
+class KeyTypes:
     """A check for null keys, which passes the kinds of values in each new type of key to `on_kinds`."""
 
     def __init__(self, on_kinds: Callable[[set[Kind]], None]) -> None:
         self._on_kinds = on_kinds
         self._are_null: dict[type | tuple[type, ...], bool] = {}  # By the types of keys without a datetime.
         self._reported: set[Kind] = set()
+
+    def watch(self, pairs: Iterator[Pair]) -> Iterator[Pair]:
+        """Yield the pairs, and pass on the kinds of their keys."""
+        for pair in pairs:
+            if type(pair[0]) not in self._are_null:
+                self.is_null(pair[0])
+            yield pair
 
     def is_null(self, key: object) -> bool:
         """Return whether a canonical key is None, or a tuple that contains None."""
@@ -205,41 +191,49 @@ def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[
         elif rights.isdisjoint({_NAIVE, _AWARE}):
             fix += f', or read a CSV column as numbers with types={{"{field}": "int64"}}'
         yield f"{spec.name}: {found}; {fix}", bool(lefts & {*rights, _OTHER})
+    # One side of each kind is an error too, so a task of a broadcast join need not see both kinds on the left.
+    for message in mixed_keys(spec.name, (spec.left, left), (spec.right, right)):
+        yield message, False
+
+
+def mixed_keys(method: str, *sides: tuple[Key, set[Kind]]) -> Iterator[str]:
+    """Yield an error message for each named field of a key that has both text and numbers."""
+    fields = {}
+    for key, kinds in sides:
+        for index, kind in kinds:
+            if key.fields and key.is_tuple == (index >= 0) and isinstance(key.fields[index], str):
+                fields[index, kind] = key.fields[index]
+    for index, kind in sorted(fields):
+        if kind == _KINDS[str] and (index, _KINDS[Number]) in fields:
+            yield f"{method}: the key {fields[index, kind]!r} has both text and numbers; convert it with cast()"
 
 
 class _Merger:
     """The records that a join emits. Raises Fatal if field names clash."""
 
-    def __init__(
-        self, spec: JoinSpec, left: Summary, right: Summary, dropped: dict[str, Summary], *, copies: bool
-    ) -> None:
-        """`dropped` summarizes what the filters of the "left" and the "right" side have dropped."""
+    def __init__(self, spec: JoinSpec, left: Summary, right: Summary, *, copies: bool) -> None:
         self._name = spec.name
         self._shared = spec.shared
         self._left = left
         self._right = right
         self._copies = copies
-        self._is_right_empty = right.is_empty
         self._unknown: set[str] = set()  # The sides whose fields are unknown.
-        has_both_sides = not (left.is_empty or right.is_empty)
         for name, side, expected in (("left", left, spec.left_fields), ("right", right, spec.right_fields)):
-            if not side.is_empty:
-                continue
-            if expected is not None:
-                side.add_fields(expected)
-                continue
-            side.add_packed(dropped[name].packed())
-            if side.is_empty:
+            side.complete(expected)
+            if side.is_empty and expected is None:
                 self._unknown.add(name)
+        self._is_right_assumed = not all(right.known.values())
         clashes = [name for name in right.fields if name in left.fields and name not in self._shared]
-        if clashes and spec.suffix is None and has_both_sides:
-            raise self._clash(clashes)
+        certain = [name for name in clashes if left.known[name] and right.known[name]]
+        if certain and spec.suffix is None:
+            raise clash_error(spec.name, certain)
         self._renames = {name: f"{name}{spec.suffix}" for name in clashes if spec.suffix}
         taken = [name for name in self._renames.values() if name in left.fields or name in right.fields]
         if taken:
             raise Fatal(f"join: suffix={spec.suffix!r} makes the name {taken[0]!r}, which is taken; choose another")
         self._right_nulls = self.added_fields(right.fields)
         self.added_names = frozenset(self._right_nulls)
+        self.added_known = cast(KnownFields, self.added_fields(dict(right.known)))
 
     def added_fields(self, row: Fields) -> Fields:
         """Return the fields that a right row adds to a left one."""
@@ -284,7 +278,7 @@ class _Merger:
             return left, None
         if "right" in self._unknown:
             self._warn_of_unknown_fields("right")
-        if self._is_right_empty:  # Assumed fields must neither fail the job nor replace a value.
+        if self._is_right_assumed:  # Assumed fields must neither fail the job nor replace a value.
             return row | self._right_nulls | row
         return self.merged(row, self._right_nulls)
 
@@ -306,14 +300,8 @@ class _Merger:
 
     def merged(self, row: Fields, added: Fields) -> Fields:
         if not self.added_names.isdisjoint(row):
-            raise self._clash([name for name in self._right_nulls if name in row])
+            raise clash_error(self._name, [name for name in self._right_nulls if name in row])
         return row | added
-
-    def _clash(self, names: list[object]) -> Fatal:
-        noun = "fields" if len(names) > 1 else "field"
-        shown = ", ".join(map(repr, names))
-        fix = 'pass suffix="_right" to rename those of the right side'
-        return Fatal(f"{self._name}: both sides have the {noun} {shown:.500}; {fix}")
 
 
 def _is_flat(row: Fields) -> bool:
@@ -357,6 +345,7 @@ class JoinSide(Operator, frozen=True):
     how: How
     is_left: bool
     wanted: tuple[str, ...] | None  # If they are known, the only fields that later operators use.
+    steps: tuple[FieldStep, ...] = ()
 
     def run(self, items: Iterator[Any]) -> Iterator[Pair]:
         from jobrunner.engine.functions.keys import LastKey
@@ -365,14 +354,10 @@ class JoinSide(Operator, frozen=True):
         is_left = self.is_left
         keeps_unmatched = self.how == "outer" or (is_left and self.how in ("left", "anti"))
         has_only_keys = not is_left and self.how in ("semi", "anti")
-        is_null = _KeyTypes(summary.kinds.update).is_null
+        is_null = KeyTypes(summary.kinds.update).is_null
         known = summary.fields.keys()
         recent = _RecentKeys()
-        first = list(islice(items, 1))
-        if first and type(first[0]) is _Dropped:
-            yield None, (is_left, first[0])
-            return
-        pairs = keyed_records(self.key, chain(first, items))
+        pairs = keyed_records(self.key, items)
         if has_only_keys:
             pairs = ((key, None) for key, _ in pairs)
         for key, record in pairs:
@@ -388,6 +373,7 @@ class JoinSide(Operator, frozen=True):
                 yield key, record
             elif not has_only_keys or recent.add(key):
                 yield key, _Right((record,))
+        summary.known = known_fields(self.steps)
         yield None, (is_left, summary.packed())
 
 
@@ -399,25 +385,24 @@ class Join(Operator, frozen=True):
     has_headers = True
 
     def run(self, items: Iterator[Group]) -> Iterator[object]:
-        kept = {"left": Summary(), "right": Summary()}
-        dropped = defaultdict[str, Summary](Summary)
+        left = Summary()
+        right = Summary()
         key, headers = next(items)
         assert key is None, key
         for is_left, packed in headers:
-            side = "left" if is_left else "right"
-            if type(packed) is _Dropped:
-                dropped[side].add_packed(packed)
-            else:
-                kept[side].add_packed(packed)
-        left = kept["left"]
-        right = kept["right"]
+            side = left if is_left else right
+            side.add_packed(packed)
         for message, is_disproved in _type_errors(self.spec, left.kinds, right.kinds):
             if not is_disproved:
                 raise Fatal(message)
         if self.spec.filters:
+            left.complete(self.spec.left_fields)
             results = self._filter(items)
         else:
-            results = self._join(_Merger(self.spec, left, right, dropped, copies=self.copies), items)
+            merger = _Merger(self.spec, left, right, copies=self.copies)
+            add_known(left.known, merger.added_known)
+            results = self._join(merger, items)
+        task().noted_fields[0] = left.known.copy
         blank = left.fields | right.fields
         if not blank.keys() >= set(self.wanted or ()):  # The error for a misspelt name lists the fields that exist.
             results = (blank | row if type(row) is dict else row for row in results)
@@ -534,10 +519,13 @@ class _RecordSpool:
 class Summarize(Operator, frozen=True):
     """One record, which lists the field names."""
 
+    steps: tuple[FieldStep, ...]
+
     def run(self, items: Iterator[object]) -> Iterator[object]:
         summary = Summary()
         for record in items:
             summary.add_record(record)
+        summary.known = known_fields(self.steps)
         yield summary.packed()
 
 
@@ -549,6 +537,7 @@ class BroadcastJoin(Operator, frozen=True):
     """
 
     spec: JoinSpec
+    step: int  # Its position among the stage's `FieldStep`s.
     edges: tuple[int, ...]
     summary_edges: tuple[int, ...] = ()
     copies: bool = False  # As in `Join`.
@@ -562,12 +551,17 @@ class BroadcastJoin(Operator, frozen=True):
             return self._filter(items)
         return self._probe(items)
 
+    def right_records(self, known: KnownFields) -> Iterator[Any]:
+        """Yield the right side, and add its fields to `known`."""
+        yield from without_sent_fields(_broadcast(self.edges), known)
+        FieldStep(method=self.spec.right.method, reads=self.spec.right.columns or ()).apply(known)
+
     def _filter(self, items: Iterator[object]) -> Iterator[object]:
         right_kinds: set[Kind] = set()
-        is_null = _KeyTypes(right_kinds.update).is_null
-        rights = (record for record in _broadcast(self.edges) if type(record) is not _Dropped)
+        is_null = KeyTypes(right_kinds.update).is_null
+        rights = self.right_records({})
         right_keys = {_lookup_key(key) for key, _ in keyed_records(self.spec.right, rights) if not is_null(key)}
-        is_null = _KeyTypes(partial(_check_types, self.spec, right=right_kinds)).is_null
+        is_null = KeyTypes(partial(_check_types, self.spec, right=right_kinds)).is_null
         keeps_matched = self.spec.how == "semi"
         for key, record in keyed_records(self.spec.left, items):
             is_matched = not is_null(key) and _lookup_key(key) in right_keys
@@ -619,22 +613,17 @@ class _JoinTable:
         left = Summary()
         for packed in _broadcast(join.summary_edges):
             left.add_packed(packed)
-        self._left_types = _KeyTypes(partial(_check_types, join.spec, right=self._right.kinds))
+        self._left_types = KeyTypes(partial(_check_types, join.spec, right=self._right.kinds))
         self.settled_types: set[type] = set()
-        records = []
-        dropped = defaultdict[str, Summary](Summary)
-        for record in _broadcast(join.edges):
-            if type(record) is _Dropped:
-                dropped["right"].add_packed(record)
-            else:
-                records.append(record)
+        records = list(join.right_records(self._right.known))
         keys = self._keys_of(records)
         if {dict}.issuperset(map(type, records)):
             self._right.add_fields(chain.from_iterable(records))
         else:
             for record in records:
                 self._right.add_record(record)
-        self.merger = _Merger(join.spec, left, self._right, dropped, copies=join.copies)
+        self.merger = _Merger(join.spec, left, self._right, copies=join.copies)
+        task().noted_fields[join.step] = self.merger.added_known.copy
         self.keys = keys
         self.records = records
         self.rows: dict[object, list[Fields]] = {}
@@ -686,7 +675,7 @@ class _JoinTable:
 
     def _keys_of(self, records: list[object]) -> list[object]:
         """Return the keys for the table, with None for those that join nothing."""
-        is_null = _KeyTypes(self._right.kinds.update).is_null
+        is_null = KeyTypes(self._right.kinds.update).is_null
         keys = [key for key, _ in keyed_records(self._join.spec.right, iter(records))]
         examples = dict(zip(map(type, keys), keys, strict=True))
         if examples.keys() <= _PLAIN_KEYS:

@@ -202,6 +202,7 @@ class Task:
     warnings: set[str] = field(default_factory=set, init=False)  # These three are as in AttemptNotes.
     suspected: dict[str, str] = field(default_factory=dict, init=False)
     refuted: set[str] = field(default_factory=set, init=False)
+    noted_fields: dict[int, Callable[[], dict[object, bool]]] = field(default_factory=dict, init=False)  # Of a dataset.
     _progress_at: float = field(default=0.0, init=False)
 
     def __post_init__(self, given_params: Params) -> None:

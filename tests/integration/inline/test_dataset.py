@@ -276,7 +276,7 @@ def test_nat_joins_nothing_and_sorts_last(broadcast: bool) -> None:
 
 @both_joins
 def test_join_keys_match_as_in_a_dict(broadcast: bool) -> None:
-    left = jr.from_items([{"k": key, "n": n} for n, key in enumerate([1, "1", True, None, math.nan])])
+    left = jr.from_items([{"k": key, "n": n} for n, key in enumerate([1, b"1", True, None, math.nan])])
     right = jr.from_items([{"k": key} for key in (1.0, None, float("nan"))])
     assert [row["n"] for row in collect(left.join(right, "k", broadcast=broadcast), mappers=10)] == [0, 2, 4]
 

@@ -39,6 +39,10 @@ KEPT = (
 @pytest.mark.parametrize("name", COLUMNS)
 def test_rows_of_a_batch_convert_back_to_it(name: str) -> None:
     batch = batch_of(name)
+    if name == "dictionary":
+        with pytest.raises(ColumnTypeError, match="ordered categorical"):
+            batch_of_rows(rows_of(batch), batch.schema)
+        batch = batch.cast(pa.schema({name: pa.dictionary(pa.int8(), pa.string())}))
     assert batch_of_rows(rows_of(batch), batch.schema).equals(batch)
     assert batch_of_rows([], batch.schema).schema == batch.schema
     assert rows_of(batch_of_rows([{}], batch.schema)) == [{name: None}]

@@ -1,0 +1,93 @@
+"""The places at which tasks note the fields of records without a schema. See `dataset/fields.py`."""
+
+from msgspec.structs import replace
+
+from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.dataset import plan as nodes
+from jobrunner.dataset.fields import FieldStep
+from jobrunner.dataset.plan import Node, is_selection, topological
+from jobrunner.dataset.planning.branches import Branch
+from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.records.field_notes import NoteBatchFields, NoteChunkFields, NoteFields
+
+
+class FieldTracker:
+    """Adds `FieldStep`s to the branches of the nodes whose fields a later operation names or joins."""
+
+    def __init__(self, plan: ResolvedPlan) -> None:
+        self._plan = plan
+        self._wanted = {node: set[str | None]() for node in topological(plan.root)}  # None stands for all fields.
+        for node, later in reversed(self._wanted.items()):
+            step = _step_of(node)
+            for position, source in enumerate(node.inputs):
+                wanted = self._wanted[source]
+                if isinstance(node, nodes.JoinNode):
+                    wanted.update((node.keys[position].columns or ()) if node.spec.filters else [None])
+                else:
+                    wanted.update(named_fields(node))
+                if step.keeps_others and node not in plan.schemas:
+                    wanted |= later.difference(step.added, step.renamed.values())
+        self._has_limit = any(isinstance(node, nodes.LimitNode) and self._wanted[node] for node in self._wanted)
+
+    def before(self, node: Node, position: int, branch: Branch) -> Branch:
+        """Return a branch of one of a node's inputs, which notes its fields if the node may drop records."""
+        source = node.inputs[position]
+        wanted = self._wanted[node]
+        if source in self._plan.schemas:
+            if node in self._plan.schemas or None not in self._wanted[source]:
+                return branch
+            return branch.with_step(FieldStep(added=self._plan.schemas[source].names))
+        if not wanted or position or not self._drops(node) or (is_selection(source) and self._drops(source)):
+            return branch
+        note = NoteFields
+        in_chunks = isinstance(node, nodes.FilterNode) and not node.functions
+        if branch.gives_batches:
+            note = NoteBatchFields
+        elif not branch.gives_single_records and (branch.operators or in_chunks or self._has_limit):
+            note = NoteChunkFields
+        names = None if None in wanted else tuple(sorted(map(str, wanted)))
+        is_certain = not any(map(_is_made_by_function, topological(source)))
+        may_peek = not any(operator.functions for operator in branch.operators)
+        noting = note(step=len(branch.steps), wanted=names, is_certain=is_certain, may_peek=may_peek)
+        return branch.then(noting).with_step(FieldStep())
+
+    def after(self, node: Node, branch: Branch) -> Branch:
+        """Return a branch of a node, with the node's effect on the fields."""
+        step = _step_of(node)
+        if not self._wanted[node] or node in self._plan.schemas:
+            step = FieldStep(keeps_others=False)
+        if branch.tracks_fields or (step.added and not step.keeps_others):
+            return replace(branch.with_step(step), tracks_fields=step.keeps_others or bool(step.added))
+        return branch
+
+    def _drops(self, node: Node) -> bool:
+        if isinstance(node, nodes.JoinNode):  # A shuffle join summarizes its sides anyway.
+            return node.spec.how != "left" and self._plan.strategy(node) != "shuffle"
+        if isinstance(node, nodes.SortNode):
+            return node.count > 0
+        return is_selection(node) or isinstance(node, nodes.ExplodeNode)
+
+
+def named_fields(node: Node) -> tuple[str, ...]:
+    if isinstance(node, nodes.ProjectNode):
+        return node.projection.reads
+    return tuple(name for key in node.keys for name in key.columns or ())
+
+
+def _is_made_by_function(node: Node) -> bool:
+    return isinstance(node, nodes.MapNode | nodes.MapGroupsNode) and not is_selection(node)
+
+
+def _step_of(node: Node) -> FieldStep:
+    match node:
+        case nodes.ReadNode() if isinstance(node.source.format, JsonLines):
+            return FieldStep(keeps_others=False, added=node.source.format.columns)
+        case nodes.AggregateNode():
+            return FieldStep(keeps_others=False, added=(*node.key.names, *node.reducers))
+        case nodes.ProjectNode(projection=projection):
+            dropped = (*projection.dropped, *projection.unnested)
+            added = tuple(projection.computed)
+            return FieldStep(
+                keeps_others=projection.keeps_others, dropped=dropped, renamed=projection.renamed, added=added
+            )
+    return FieldStep(keeps_others=not _is_made_by_function(node))

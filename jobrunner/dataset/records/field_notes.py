@@ -1,0 +1,110 @@
+"""The operators that note the fields of records, and pass them between stages. See `dataset/fields.py`."""
+
+from collections import deque
+from collections.abc import Collection, Iterator
+from itertools import chain
+from typing import Any
+
+from jobrunner.data.columns.fields import as_row
+from jobrunner.dataset.fields import FieldStep, KnownFields, add_known, known_fields
+from jobrunner.dataset.operators import Operator
+from jobrunner.engine.functions.context import task
+
+FIELDS_MAX = 10_000
+
+
+class NoteFields(Operator, frozen=True):
+    """The records, unchanged. Their fields are noted for a step of the stage, until all `wanted` ones have occurred."""
+
+    step: int
+    wanted: tuple[str, ...] | None
+    is_certain: bool
+    may_peek: bool  # Reading an item calls no function of the user.
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        fields: KnownFields = {}
+        noting = self._noting(items, fields)
+
+        def noted() -> KnownFields:
+            if self.may_peek and not fields:  # As after limit(0).
+                next(noting, None)
+            return fields
+
+        task().noted_fields[self.step] = noted
+        return chain(noting, items)
+
+    def _noting(self, items: Iterator[object], fields: KnownFields) -> Iterator[object]:
+        seen = set[object]()
+        for item in items:
+            names = item if type(item) is dict else self.names_in(item, seen)
+            if seen.issuperset(names):
+                yield item
+                continue
+            seen.update(names)
+            fields |= {name: self.is_certain and name is not None for name in names}
+            yield item
+            if len(seen) > FIELDS_MAX or (self.wanted and seen.issuperset(self.wanted)):
+                return
+
+    def names_in(self, item: Any, seen: set[object]) -> Collection[object]:
+        """Return the fields of an item. Those in `seen` may be left out."""
+        row = {} if item is None else as_row(item)  # None often means "unparsable".
+        return [None] if row is None else row
+
+
+class NoteChunkFields(NoteFields, frozen=True):
+    takes = gives = "chunks"
+
+    def names_in(self, item: Any, seen: set[object]) -> Collection[object]:
+        rows = item.records if item.are_dicts else [NoteFields.names_in(self, row, seen) for row in item.records]
+        if len(seen.union(*rows)) == len(seen):
+            return list(item.computed)
+        return dict.fromkeys(chain(*rows, item.computed))
+
+
+class NoteBatchFields(NoteFields, frozen=True):
+    takes = gives = "batches"
+
+    def names_in(self, item: Any, seen: set[object]) -> Collection[object]:
+        return list(item.schema.names)
+
+
+class _SentFields(list[KnownFields]):
+    """A record that only holds the fields of a task."""
+
+
+class SendFields(Operator, frozen=True):
+    """The pairs for the next stage, and one more with the fields. Its key is None unless the others have keys."""
+
+    steps: tuple[FieldStep, ...]
+    has_keys: bool
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        yield from items
+        fields = known_fields(self.steps)
+        key = f"\0{fields!a}".encode() if self.has_keys else None  # `distinct` keeps one value for each key.
+        yield key, _SentFields([fields])
+
+
+class ReceiveFields(Operator, frozen=True):
+    """The inverse of `SendFields`, which is the first step of its stage."""
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        fields: KnownFields = {}
+        records = without_sent_fields(items, fields)
+
+        def received() -> KnownFields:
+            deque(records, maxlen=0)  # A limit may have stopped before the fields.
+            return fields
+
+        task().noted_fields[0] = received
+        return chain(records)  # Unlike a generator, it is not closed together with its consumer.
+
+
+def without_sent_fields(records: Iterator[object], fields: KnownFields) -> Iterator[object]:
+    """Yield the records of an earlier stage, and add what `SendFields` has put among them to `fields`."""
+    for record in records:
+        if type(record) is _SentFields:
+            add_known(fields, *record)
+        else:
+            yield record
