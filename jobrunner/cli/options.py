@@ -146,7 +146,7 @@ def _job_overrides(
         str | None,
         typer.Option("--memory", metavar="SIZE", help="Memory per task, such as 4GiB.  [default: one slot's share]"),
     ] = None,
-    gpus: Annotated[int | None, typer.Option("--gpus", metavar="N", help="GPUs per task.  [default: 0]")] = None,
+    gpus: Annotated[float | None, typer.Option("--gpus", metavar="N", help="GPUs per task.  [default: 0]")] = None,
     concurrency: Annotated[
         int | None,
         typer.Option("--concurrency", metavar="N", help="Calls of map in flight per task.  [default: 16 if async]"),

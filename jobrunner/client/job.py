@@ -187,7 +187,7 @@ class Job(JobDefinition):
                    run with `resume` reuses no task after one of them has changed. They are not shipped.
     cpus, memory:  Resource request of each map and reduce task, such as 4 and "8GiB" (or a byte count). Defaults to one
                    slot's share; a task that requests more occupies several slots.
-    gpus:          Number of GPUs per task. CUDA_VISIBLE_DEVICES restricts each task to its own.
+    gpus:          GPUs per task, or a fraction of one. CUDA_VISIBLE_DEVICES restricts each task to its own.
     on_error:      Action when `map` raises for a record: "fail" fails the job, "skip" counts and skips the record, and
                    "keep" also stores it, for `open_output(url, name="bad_records")`. The job still fails if every call
                    does, or more than the run's `max_error_rate` allows, or else `input.bad_records_max`.
@@ -224,7 +224,7 @@ class Job(JobDefinition):
     retry_delay: float | None = None
     cpus: float | None = None
     memory: int | str | None = None
-    gpus: int | None = None
+    gpus: float | None = None
     reuse_processes: bool = False
     concurrency: int | None = None
     rate_limit: float | None = None

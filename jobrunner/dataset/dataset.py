@@ -56,7 +56,7 @@ from jobrunner.engine.functions.reducers import (
     Reducer,
 )
 from jobrunner.engine.functions.user_function import short_name
-from jobrunner.engine.graph.limits import check_call_limits, read_retry_delay
+from jobrunner.engine.graph.limits import StepResources, check_call_limits, read_retry_delay
 from jobrunner.engine.shipping.loop_variables import note_variables
 from jobrunner.protocol.run_options import CheckOptions, CollectOptions, TaskOptions, WriteOptions, takes_options
 from jobrunner.support.errors import SpecError
@@ -93,10 +93,17 @@ class FilterKeywords(TypedDict, total=False):
     retry_delay: float | None
 
 
-class MapKeywords(FilterKeywords, total=False):
-    """The keyword arguments of `Dataset.map` and `Dataset.flat_map`, for their overloads."""
+class StepKeywords(TypedDict, total=False):
+    """The keyword arguments of `map_groups`, for its overloads."""
 
     schema: SchemaLike
+    cpus: float | None
+    gpus: float | None
+    memory: int | str | None
+
+
+class MapKeywords(FilterKeywords, StepKeywords):
+    """The keyword arguments of `Dataset.map` and `Dataset.flat_map`, for their overloads."""
 
 
 class Dataset(Generic[T]):
@@ -168,6 +175,9 @@ class Dataset(Generic[T]):
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
         retry_delay: float | None = None,
+        cpus: float | None = None,
+        gpus: float | None = None,
+        memory: int | str | None = None,
     ) -> "Dataset[Any]":
         """Replace each record by `fn(record)`.
 
@@ -179,10 +189,17 @@ class Dataset(Generic[T]):
         `on_error`, `retries` and `retry_delay` handle the exceptions of `fn`, here and in `flat_map` and `filter`: see
         `Job`. Kept records need an output, so `collect`, `count` and the like only skip and count them, unless given
         `output=`.
+
+        `cpus`, `gpus` and `memory` (bytes, or text such as "8GiB") are reserved for each task that calls `fn`, here and
+        in `flat_map`, `map_batches` and `map_groups`. They default to those of the run. `gpus=0.5` lets two tasks share
+        a device. Functions with different requests run in different stages, and the records keep their order.
         """
         policy = error_policy(on_error, retries)
         delay_s = read_retry_delay(retry_delay, retries=retries)
-        return self._apply("map", fn, concurrency, rate_limit, schema=schema, policy=policy, retry_delay_s=delay_s)
+        resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
+        return self._apply(
+            "map", fn, concurrency, rate_limit, schema=schema, resources=resources, policy=policy, retry_delay_s=delay_s
+        )
 
     @overload
     def flat_map(
@@ -206,11 +223,24 @@ class Dataset(Generic[T]):
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
         retry_delay: float | None = None,
+        cpus: float | None = None,
+        gpus: float | None = None,
+        memory: int | str | None = None,
     ) -> "Dataset[Any]":
         """Replace each record by the records that `fn(record)` yields or returns. None means no records."""
         policy = error_policy(on_error, retries)
         delay_s = read_retry_delay(retry_delay, retries=retries)
-        return self._apply("flat_map", fn, concurrency, rate_limit, schema=schema, policy=policy, retry_delay_s=delay_s)
+        resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
+        return self._apply(
+            "flat_map",
+            fn,
+            concurrency,
+            rate_limit,
+            schema=schema,
+            resources=resources,
+            policy=policy,
+            retry_delay_s=delay_s,
+        )
 
     @overload
     def filter(self, fn: Expression) -> "Dataset[T]": ...
@@ -250,6 +280,9 @@ class Dataset(Generic[T]):
         schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
+        cpus: float | None = None,
+        gpus: float | None = None,
+        memory: int | str | None = None,
     ) -> "Dataset[Row]":
         """Pass the records to `fn` in batches, and continue with the rows that it returns or yields.
 
@@ -268,7 +301,8 @@ class Dataset(Generic[T]):
         if batch_format == "pandas":
             _check_pandas("map_batches")
         options: dict[str, Any] = {"batch_size": batch_size, "batch_format": batch_format}
-        return self._apply("map_batches", fn, concurrency, rate_limit, schema=schema, **options)
+        resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
+        return self._apply("map_batches", fn, concurrency, rate_limit, schema=schema, resources=resources, **options)
 
     def _apply(
         self,
@@ -722,8 +756,7 @@ class GroupedDataset(Generic[T]):
         fn: Callable[[Any, Iterator[T]], Row],
         sort_by: KeyOf[T] | None = None,
         descending: bool | Sequence[bool] = False,
-        *,
-        schema: SchemaLike = None,
+        **options: Unpack[StepKeywords],
     ) -> Dataset[Row]: ...
     @overload
     def map_groups(
@@ -731,8 +764,7 @@ class GroupedDataset(Generic[T]):
         fn: Callable[[Any, Iterator[T]], Iterable[U] | None],
         sort_by: KeyOf[T] | None = None,
         descending: bool | Sequence[bool] = False,
-        *,
-        schema: SchemaLike = None,
+        **options: Unpack[StepKeywords],
     ) -> Dataset[U]: ...
     @overload
     def map_groups(
@@ -740,8 +772,7 @@ class GroupedDataset(Generic[T]):
         fn: Callable[[], Callable[[Any, Iterator[T]], Iterable[U] | None]],
         sort_by: KeyOf[T] | None = None,
         descending: bool | Sequence[bool] = False,
-        *,
-        schema: SchemaLike = None,
+        **options: Unpack[StepKeywords],
     ) -> Dataset[U]: ...
     @overload
     def map_groups(
@@ -749,8 +780,7 @@ class GroupedDataset(Generic[T]):
         fn: Callable[[Any, Iterator[T]], U],
         sort_by: KeyOf[T] | None = None,
         descending: bool | Sequence[bool] = False,
-        *,
-        schema: SchemaLike = None,
+        **options: Unpack[StepKeywords],
     ) -> Dataset[U]: ...
     def map_groups(
         self,
@@ -759,6 +789,9 @@ class GroupedDataset(Generic[T]):
         descending: bool | Sequence[bool] = False,
         *,
         schema: SchemaLike = None,
+        cpus: float | None = None,
+        gpus: float | None = None,
+        memory: int | str | None = None,
     ) -> Dataset[Any]:
         """Replace each group by the records that `fn(key, records)` yields or returns. It may return a single row.
 
@@ -774,7 +807,8 @@ class GroupedDataset(Generic[T]):
         elif descending is not False:
             raise SpecError("map_groups: found descending= without sort_by=, allowed: both or neither")
         call = called("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
-        return Dataset(MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema))
+        resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
+        return Dataset(MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources))
 
 
 def _called_with(method: str, arguments: str, expressions: Iterable[Expression]) -> CallSite:

@@ -19,6 +19,7 @@ from jobrunner.engine.functions.decorators import is_async
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Std, Sum
 from jobrunner.engine.functions.user_function import short_name
+from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.engine.shipping.loop_variables import note_variables
 from jobrunner.support.errors import SpecError
@@ -365,6 +366,7 @@ class MapNode(Node, frozen=True, eq=False):
     policy: ErrorPolicy | None = None
     batch_size: int | None = None
     batch_format: BatchFormat = "arrow"
+    resources: StepResources = StepResources()
 
     @property
     def keys(self) -> tuple[Key, ...]:
@@ -409,6 +411,7 @@ class MapGroupsNode(KeyedNode, frozen=True, eq=False):
     order: Key | None
     descending: Directions
     schema: "pa.Schema | None"
+    resources: StepResources
 
     @property
     def keys(self) -> tuple[Key, ...]:

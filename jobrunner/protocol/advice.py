@@ -185,7 +185,7 @@ def _size(count: float) -> str:
 
 
 def _idle_slots(status: JobStatus, timeline: Timeline) -> _Finding | None:
-    if not timeline.is_split_by_size or status.resources != TaskResources():
+    if not timeline.is_split_by_size or any(stage.resources != TaskResources() for stage in status.stages):
         return None
     readers = {
         str(stage.name): stage.tasks for stage in status.stages if stage.kind is TaskKind.MAP and not stage.edges

@@ -88,6 +88,7 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     output: str = MAIN_OUTPUT  # The output that a final stage writes.
     is_side: bool = False  # It runs no function, and writes the rows that its parent has stored for it.
     balancing: BalancingRule | None = None  # None: task N of a reduce stage reads partition N.
+    resources: ResourceRequest = ResourceRequest()  # Of each task.
 
     @property
     def reads_splits(self) -> bool:
@@ -226,7 +227,7 @@ class SubmitJob(Message, frozen=True):
     queue: str = DEFAULT_QUEUE
     priority: Priority = Priority.NORMAL
     slots_max: Natural = 0  # Limit on concurrent slots. 0: unlimited.
-    resources: ResourceRequest = ResourceRequest()  # Applies to each map and reduce task.
+    resources: ResourceRequest = ResourceRequest()  # That of the stages without a request of their own.
     speculative_max: Natural = 10  # Limit on speculative attempts.
     sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as given, with secrets masked. For display only.
     lock_service: str = ""  # Lock service for the output's external lock. "": use the masters' setting.

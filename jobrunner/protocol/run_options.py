@@ -387,7 +387,7 @@ class TaskOptions(TypedDict, total=False):
     memory: Annotated[
         int | str | None, Option(_OF_JOB, 'Memory per task, such as "4GiB".', shown_default="one slot's share")
     ]
-    gpus: Annotated[int | None, Option(_OF_JOB, "GPUs per task.")]
+    gpus: Annotated[float | None, Option(_OF_JOB, "GPUs per task. With 0.5, two tasks share one.")]
     reuse_processes: Annotated[bool, Option(_OF_JOB, "Let tasks see the state that earlier ones have left.", False)]
 
 

@@ -89,6 +89,22 @@ class FunctionSeconds(Value, frozen=True):
         return text
 
 
+class TaskResources(Value, frozen=True):
+    """The resources requested for each task. Null means the default share of one slot."""
+
+    cpus: float | None = None
+    memory_bytes: int | None = None
+    gpus: float = 0
+
+    @classmethod
+    def of(cls, request: ResourceRequest) -> "TaskResources":
+        return cls(request.milli_cpus / 1000 or None, request.memory_bytes or None, request.milli_gpus / 1000)
+
+    def __str__(self) -> str:
+        milli_cpus = round((self.cpus or 0) * 1000)
+        return str(ResourceRequest(milli_cpus, self.memory_bytes or 0, round(self.gpus * 1000)))
+
+
 class StageStatus(Value, frozen=True):
     """All map tasks, or all reduce tasks, of one step of a job.
 
@@ -103,6 +119,7 @@ class StageStatus(Value, frozen=True):
     lists. `functions` has the time in each of those functions, the slowest first, and is empty in lists.
 
     `operation` names the operations of a dataset that the stage serves, alone or with others. It is null for a `Job`.
+    `resources` is what each of its tasks requests.
     """
 
     name: StageName
@@ -123,6 +140,7 @@ class StageStatus(Value, frozen=True):
     input_bytes: int | None = None
     functions: tuple[FunctionSeconds, ...] = ()
     operation: str | None = None
+    resources: TaskResources = TaskResources()
 
     def describe_totals(self) -> str:
         """Describe what the finished tasks have read of the job's input, and what they have written."""
@@ -155,6 +173,7 @@ def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, do
         reruns=dict(sorted(totals.reruns.items())),
         label=submit.labels.get(spec.name) or None,
         operation=submit.operations.get(spec.name),
+        resources=TaskResources.of(spec.resources),
         rows=totals.rows,
         bytes=totals.bytes,
         input_rows=totals.input_rows,
@@ -213,18 +232,6 @@ class Advice(Value, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.finding} {self.remedy} {self.command or ''}".rstrip()
-
-
-class TaskResources(Value, frozen=True):
-    """The resources requested for each task. Null means the default share of one slot."""
-
-    cpus: float | None = None
-    memory_bytes: int | None = None
-    gpus: int = 0
-
-    def __str__(self) -> str:
-        milli_cpus = round((self.cpus or 0) * 1000)
-        return str(ResourceRequest(milli_cpus=milli_cpus, memory_bytes=self.memory_bytes or 0, gpus=self.gpus))
 
 
 class ExternalLockState(StrEnum):
@@ -342,10 +349,6 @@ def base_job_status(submit: SubmitJob, tally: JobTally, state: JobState, stages:
 
     The masters, or an inline run, then replace the fields that only they know.
     """
-    request = submit.resources
-    resources = TaskResources(
-        cpus=request.milli_cpus / 1000 or None, memory_bytes=request.memory_bytes or None, gpus=request.gpus
-    )
     return JobStatus(
         id=submit.job,
         name=submit.name,
@@ -369,7 +372,7 @@ def base_job_status(submit: SubmitJob, tally: JobTally, state: JobState, stages:
         queue=submit.queue,
         priority=submit.priority,
         slots_max=submit.slots_max or None,
-        resources=resources,
+        resources=TaskResources.of(submit.resources),
         sources=submit.sources,
         job_id=text_of(submit.key),
     )

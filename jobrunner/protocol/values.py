@@ -65,7 +65,7 @@ class ResourceRequest(Value, frozen=True, omit_defaults=True):
 
     milli_cpus: int = 0
     memory_bytes: int = 0
-    gpus: int = 0
+    milli_gpus: int = 0  # A multiple of 1,000, or a part of one device.
 
     def __str__(self) -> str:
         """Format for display, such as "4 cpus, 8 GiB and 1 gpu"."""
@@ -74,8 +74,8 @@ class ResourceRequest(Value, frozen=True, omit_defaults=True):
             parts.append(_amount(self.milli_cpus / 1000, "cpu"))
         if self.memory_bytes:
             parts.append(f"{self.memory_bytes / (1 << 30):.3g} GiB")
-        if self.gpus:
-            parts.append(_amount(self.gpus, "gpu"))
+        if self.milli_gpus:
+            parts.append(_amount(self.milli_gpus / 1000, "gpu"))
         if len(parts) < 2:
             return "".join(parts)
         return f"{', '.join(parts[:-1])} and {parts[-1]}"
@@ -100,7 +100,7 @@ class AttemptSize(Value, frozen=True, omit_defaults=True):
 
     slots: int = 1
     memory_bytes: int = 0
-    gpus: int = 0
+    milli_gpus: int = 0
 
 
 class EndCause(StrEnum):

@@ -6,8 +6,10 @@ from collections import defaultdict
 from pathlib import Path
 
 import pytest
+from threadpoolctl import threadpool_info
 
-from jobrunner import Job, task
+from jobrunner import Job, from_items, task
+from jobrunner.support.system.portability import cpu_count
 from jobrunner.testing import LocalCluster
 from tests.support.clusters.crash_cluster import LONG_LEASES
 
@@ -59,3 +61,20 @@ def test_tasks_get_exclusive_gpus_and_more_memory_on_retry(tmp_path: Path) -> No
         assert list(large.wait(200).results()) == [f"bytes\t{500 * MIB}"]
         attempts = large.status().stages[0].attempts
         assert attempts["memory"] >= 1 and attempts["failed"] == 0
+
+
+def add_resources(seen: list[object]) -> list[object]:
+    blas_threads = {pool["num_threads"] for pool in threadpool_info() if pool["internal_api"] == "openblas"}
+    assert blas_threads <= {int(os.environ["OMP_NUM_THREADS"])}
+    return [*seen, (os.environ["OMP_NUM_THREADS"], os.environ["MKL_NUM_THREADS"], os.getenv("CUDA_VISIBLE_DEVICES"))]
+
+
+@pytest.mark.long
+@pytest.mark.skipif(cpu_count() < 2, reason="needs two CPUs")
+def test_each_step_gets_its_own_threads_and_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "CUDA_VISIBLE_DEVICES"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("MKL_NUM_THREADS", "7")
+    steps = from_items([[0], [1]]).map(add_resources, cpus=2, gpus=0).map(add_resources, gpus=0).map(add_resources)
+    rows = steps.collect(gpus=0.5, masters=1, slots=1, settings=LONG_LEASES | {"worker.gpus": "GPU-a"})
+    assert rows == [[number, ("2", "7", None), ("1", "7", None), ("1", "7", "GPU-a")] for number in range(2)]

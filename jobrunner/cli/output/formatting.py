@@ -274,6 +274,9 @@ def _resource_lines(status: JobStatus) -> Iterator[str]:
         yield f"lock       {status.lock.name} at {status.lock.service}: {status.lock.state}"
     if status.resources != TaskResources():
         yield f"resources  {status.resources} for each task"
+    for stage in status.stages:
+        if stage.resources != status.resources:
+            yield f"resources  {str(stage.resources) or 'one slot'} for each task of {stage.name}"
 
 
 def _stage_lines(stage: StageStatus, *, shows_links: bool) -> Iterator[str]:

@@ -94,8 +94,8 @@ def _cached_work(settings: Settings, user: str, output: str) -> "KeptWork":
 
 def _check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: int) -> None:
     """Raise SpecError if the per-task resource request fits no worker of the embedded cluster."""
-    resources = built.submit.resources
-    if resources == ResourceRequest():
+    requests = [stage.resources for stage in built.submit.stages if stage.resources != ResourceRequest()]
+    if not requests:
         return
     from jobrunner.master.state.resources import describe_workers, fits_any
     from jobrunner.worker.resources import worker_capacity
@@ -104,8 +104,9 @@ def _check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: i
     for number in range(workers):
         capacity, _ = worker_capacity(settings, slots=slots, number=number, workers=workers)
         shapes.append((slots, capacity))
-    if not fits_any(resources, shapes):
-        raise SpecError(f"cpus, memory, gpus: found {resources} for each task, but {describe_workers(shapes)}")
+    for resources in requests:
+        if not fits_any(resources, shapes):
+            raise SpecError(f"cpus, memory, gpus: found {resources} for each task, but {describe_workers(shapes)}")
 
 
 def run_built(cluster: "JobCluster", built: "BuiltJob", on_status: OnStatus | None = None) -> Outcome:

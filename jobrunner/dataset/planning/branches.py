@@ -39,8 +39,10 @@ from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.decorators import Takes
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.graph.builder import GraphBuilder
+from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.protocol.client import EDGES_MAX
+from jobrunner.protocol.values import ResourceRequest
 
 _BRANCHES_MAX = (EDGES_MAX - 1) // 2  # Of one input of a stage, which may have two.
 _NAMED_CALLS_MAX = 4
@@ -74,6 +76,8 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     notes: tuple[str, ...] = ()  # Lines for `explain`.
     steps: tuple[FieldStep, ...] = ()
     tracks_fields: bool = False  # A later operation needs the fields that the `steps` give.
+    resources: StepResources | None = None  # Those of its user functions, or None if it has none yet.
+    knows_splits: bool = False  # It restores the `task().split` of an earlier stage.
 
     def then(self, operator: Operator, call: CallSite | None = None) -> "Branch":
         """Return the branch with one more operator."""
@@ -177,6 +181,14 @@ class Stages:
         return operations
 
     def close(self, branch: Branch) -> str:
+        name = self._add(branch)
+        if branch.resources is not None:
+            self.builder.request(name, branch.resources)
+            if requested := str(branch.resources.with_defaults(ResourceRequest())):
+                self.notes[name] += (f"each task: {requested}",)
+        return name
+
+    def _add(self, branch: Branch) -> str:
         name = _stage_name(len(self.notes) + 1, branch.calls)
         self.notes[name] = branch.notes
         self._calls[name] = branch.calls
@@ -228,12 +240,24 @@ class Stages:
         """Store the records of a node with several consumers. `with_splits` keeps the `task().split` of a source."""
         if not with_splits:
             return list(map(self.stored, self.few(branches)))  # Each union of the consumers doubles the branches.
-        (branch,) = branches
-        if not branch.gives_batches:
-            return [self.stored(branch.then(MarkSplits())).then(RestoreSplits())]
-        from jobrunner.dataset.tables.exchange import AddSplitColumn, RemoveSplitColumn
+        return list(map(self._stored_with_splits, branches))
 
-        return [self.stored(branch.then(AddSplitColumn())).then(RemoveSplitColumn())]
+    def ready_for(self, branch: Branch, resources: StepResources) -> Branch:
+        """Return a branch that a function with this request can continue. One with another request is closed."""
+        if branch.resources in (None, resources):
+            return branch
+        if branch.source is not None or branch.knows_splits:
+            return self._stored_with_splits(branch)
+        return self.stored(branch)
+
+    def _stored_with_splits(self, branch: Branch) -> Branch:
+        if branch.gives_batches:
+            from jobrunner.dataset.tables.exchange import AddSplitColumn, RemoveSplitColumn
+
+            restored = self.stored(branch.then(AddSplitColumn())).then(RemoveSplitColumn())
+        else:
+            restored = self.stored(branch.then(MarkSplits())).then(RestoreSplits())
+        return replace(restored, knows_splits=True)
 
     def stored(self, branch: Branch) -> Branch:
         """Return a branch that only loads the records of this one, so that it can be continued in several ways."""

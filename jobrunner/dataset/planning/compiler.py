@@ -17,6 +17,8 @@ from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter,
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.plan import (
     CheckedNode,
+    MapGroupsNode,
+    MapNode,
     Node,
     ReadNode,
     ordered_nodes,
@@ -32,6 +34,7 @@ from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.scans.interface import PrunedSource
+from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.loop_variables import check_loop_variables
 from jobrunner.support.spec.error_policy import ErrorPolicy
@@ -166,10 +169,14 @@ class Compiler:
         for node in nodes:
             if isinstance(node, CheckedNode):
                 continue
-            self._compile(node)
-            branches = self._tables[node].branches if node in self._tables else self._branches[node]
+            if node.functions:
+                self._compile_with_resources(node)
+            else:
+                self._compile(node)
+            branches = self._branches_of(node)
             if uses[node] > 1 or any(len(branch.operators) > FUSED_OPERATORS_MAX for branch in branches):
-                self._store(node, with_splits=isinstance(node, ReadNode) and node in before_functions)
+                with_splits = isinstance(node, ReadNode) and node in before_functions
+                self._set_branches(node, self.stages.shared(branches, with_splits=with_splits))
         output = output_of(self.plan.root)
         if output in self._tables and self.plan.needs_result and needs_order:
             return self._on_tables.in_order(self._tables[output], in_one_task=in_one_task).branches
@@ -195,13 +202,29 @@ class Compiler:
             return self._on_tables.unordered(self._tables[node]).branches
         return self._branches[node]
 
-    def _store(self, node: Node, *, with_splits: bool) -> None:
+    def _branches_of(self, node: Node) -> Branches:
         if node in self._tables:
-            table = self._tables[node]
-            branches = self.stages.shared(table.branches, with_splits=with_splits)
-            self._tables[node] = msgspec.structs.replace(table, branches=branches)
+            return self._tables[node].branches
+        return self._branches[node]
+
+    def _set_branches(self, node: Node, branches: Branches) -> None:
+        if node in self._tables:
+            self._tables[node] = msgspec.structs.replace(self._tables[node], branches=branches)
         else:
-            self._branches[node] = self.stages.shared(self._branches[node], with_splits=with_splits)
+            self._branches[node] = branches
+
+    def _compile_with_resources(self, node: Node) -> None:
+        """Compile a node whose functions must share no stage with those that request other resources."""
+        resources = node.resources if isinstance(node, MapNode | MapGroupsNode) else StepResources()
+        first_resources = resources if isinstance(node, MapNode) else StepResources()
+        # The function of `map_groups` runs after a shuffle, so only its key functions continue the input's stages.
+        if not isinstance(node, MapGroupsNode) or len(node.functions) > 1:
+            for source in node.inputs:
+                ready = [self.stages.ready_for(branch, first_resources) for branch in self._branches_of(source)]
+                self._set_branches(source, ready)
+        self._compile(node)
+        marked = [msgspec.structs.replace(branch, resources=resources) for branch in self._branches_of(node)]
+        self._set_branches(node, marked)
 
     def _compile(self, node: Node) -> None:
         if isinstance(node, ReadNode):

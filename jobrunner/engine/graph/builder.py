@@ -26,6 +26,7 @@ from jobrunner.engine.functions.decorators import takes_of, traits_of
 from jobrunner.engine.functions.reducers import BuiltinReducer, Distinct
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.user_function import combiner_of, forward, function_name
+from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.errors import SpecError
@@ -143,6 +144,10 @@ class GraphBuilder:
             label=label or label_of(reduce),
         )
         return self.add(stage)
+
+    def request(self, stage: str, resources: StepResources) -> None:
+        """Give the tasks of a stage other resources than those of the run."""
+        self._stages[stage] = replace(self._stages[stage], resources=resources)
 
     def write(
         self,

@@ -4,6 +4,8 @@ import re
 from collections.abc import Sequence
 from decimal import Decimal
 
+import msgspec
+
 from jobrunner.engine.functions.decorators import is_async, takes_split
 from jobrunner.engine.functions.rate_limit import CONCURRENCY_MAX, RATE_MAX, RATE_MIN, RETRY_DELAY_MAX_S, RETRY_DELAY_S
 from jobrunner.protocol.values import ResourceRequest
@@ -21,10 +23,28 @@ _UNITS = {"": 1, "b": 1} | {
 
 
 def read_resource_request(
-    cpus: float | None = None, memory: int | str | None = None, gpus: int | None = None
+    cpus: float | None = None, memory: int | str | None = None, gpus: float | None = None
 ) -> ResourceRequest:
     """Validate and return a task's resource request. None means one slot's share. Raises SpecError."""
-    return ResourceRequest(_milli_cpus(cpus), _memory_bytes(memory), _gpus(gpus))
+    return ResourceRequest(_milli_cpus(cpus), _memory_bytes(memory), _milli_gpus(gpus))
+
+
+class StepResources(msgspec.Struct, frozen=True):
+    """The ResourceRequest of one step of a dataset. None stands for the value of the run."""
+
+    milli_cpus: int | None = None
+    memory_bytes: int | None = None
+    milli_gpus: int | None = None
+
+    @classmethod
+    def read(cls, *, cpus: float | None, memory: int | str | None, gpus: float | None) -> "StepResources":
+        """Validate a step's arguments. Raises SpecError."""
+        milli_gpus = None if gpus is None else _milli_gpus(gpus)
+        return cls(_milli_cpus(cpus) or None, _memory_bytes(memory) or None, milli_gpus)
+
+    def with_defaults(self, defaults: ResourceRequest) -> ResourceRequest:
+        given = {name: amount for name, amount in msgspec.structs.asdict(self).items() if amount is not None}
+        return msgspec.structs.replace(defaults, **given)
 
 
 def _milli_cpus(cpus: object) -> int:
@@ -35,12 +55,14 @@ def _milli_cpus(cpus: object) -> int:
     return round(cpus * 1000)
 
 
-def _gpus(gpus: object) -> int:
+def _milli_gpus(gpus: object) -> int:
     if gpus is None:
         return 0
-    if isinstance(gpus, bool) or not isinstance(gpus, int) or not 0 <= gpus <= GPUS_MAX:
-        raise SpecError(f"gpus: found {gpus!r}, allowed: an integer from 0 to {GPUS_MAX}")
-    return gpus
+    if isinstance(gpus, int | float) and not isinstance(gpus, bool):
+        is_whole = 0 <= gpus <= GPUS_MAX and gpus == int(gpus)
+        if is_whole or 0.001 <= gpus < 1:
+            return int(round(gpus * 1000, 6))  # Rounded down, so that six tasks with 1/6 fit on one device.
+    raise SpecError(f"gpus must be a whole number up to {GPUS_MAX} or a fraction of one, such as 0.5, not {gpus!r}")
 
 
 def _memory_bytes(memory: object) -> int:

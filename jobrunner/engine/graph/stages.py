@@ -18,6 +18,7 @@ from jobrunner.engine.functions.decorators import (
 )
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer
+from jobrunner.engine.graph.limits import StepResources
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
@@ -115,6 +116,7 @@ class Stage(msgspec.Struct, frozen=True):
     sides: tuple[tuple[int, ...], ...] = ()
     output: str = ""  # The output that it writes, or "" if other stages read it.
     label: str = ""  # The user's functions that it runs, for display.
+    resources: StepResources = StepResources()
 
     @property
     def is_reduce(self) -> bool:

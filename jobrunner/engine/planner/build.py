@@ -36,7 +36,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.secret_masking import mask_params
 from jobrunner.protocol.status import limit_note
-from jobrunner.protocol.values import DEFAULT_QUEUE, MAIN_OUTPUT, Priority, TaskKind
+from jobrunner.protocol.values import DEFAULT_QUEUE, MAIN_OUTPUT, Priority, ResourceRequest, TaskKind
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import Hash, StageName
@@ -257,7 +257,10 @@ class _StagePlanner:
         self._has_given_reducers = bool(request.options["reducers"])
         self._keeps_unread_records = division.section.bad_records == "keep"
         self._is_in_memory = 0 <= division.bytes * _IN_MEMORY_FACTOR < shuffling.host_bytes
-        self._buffer_bytes = _fitting(settings.shuffle.buffer_bytes_max, settings.attempt.memory_bytes)
+        self._resources = _default_resources(request.graph, settings)
+        limits = [stage.resources.with_defaults(self._resources).memory_bytes for stage in self._graph.stages]
+        self._memory_bytes = min(filter(None, limits), default=0)
+        self._buffer_bytes = _fitting(settings.shuffle.buffer_bytes_max, self._memory_bytes)
         reducers = [stage for stage in self._graph.stages if stage.is_reduce]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
         self._tasks = self._count_tasks(split_counts)
@@ -266,7 +269,8 @@ class _StagePlanner:
         self._regrouped = self._find_regrouped(formats)
 
     def plan(self) -> list[StagePlan]:
-        specs = [*self._graph_specs(), *self._side_specs()]
+        specs = list(self._graph_specs())
+        specs += [replace(spec, resources=self._resources) for spec in self._side_specs()]
         check_graph(specs)
         rules = balancing_rules(
             self._graph,
@@ -371,6 +375,7 @@ class _StagePlanner:
                 edges=tuple(edges),
                 first_split=first_split,
                 output=stage.output or MAIN_OUTPUT,
+                resources=stage.resources.with_defaults(self._resources),
             )
 
     def _side_specs(self) -> Iterator[StageSpec]:
@@ -415,10 +420,14 @@ class _StagePlanner:
             compression = "none" if self._is_in_memory else "lz4"
         resolved: dict[str, Any] = asdict(section) | {
             "buffer_bytes_max": self._buffer_bytes,
-            "fetch_bytes_max": _fitting(FETCH_BYTES_MAX, self._settings.attempt.memory_bytes),
+            "fetch_bytes_max": _fitting(FETCH_BYTES_MAX, self._memory_bytes),
             "compression": compression,
         }
         return ShufflePlan(reducers=reducers, sort_values=sort_values, cuts=cuts, **resolved)
+
+
+def _default_resources(graph: JobGraph, settings: Settings) -> ResourceRequest:
+    return replace(graph.resources, memory_bytes=settings.attempt.memory_bytes)
 
 
 def _side_spec(parent: Stage, position: int, suffix: str, *, tasks: int, output: str) -> StageSpec:
@@ -537,7 +546,7 @@ def build_job(
         queue=options["queue"] or DEFAULT_QUEUE,
         priority=Priority(options["priority"]),
         slots_max=options["slots_max"] or 0,
-        resources=replace(request.graph.resources, memory_bytes=settings.attempt.memory_bytes),
+        resources=_default_resources(request.graph, settings),
     )
     return BuiltJob(
         plan=plan,

@@ -154,6 +154,7 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     memory_bytes: int = 0  # The attempt's memory limit, or 0 for none.
     outputs: tuple[EncodedOutputs, ...] = ()  # The MapOutputs of each of `start.inputs`, or the Winners to publish.
     gpus: tuple[str, ...] = ()  # Assigned to the slot for its whole lifetime.
+    thread_variables: tuple[str, ...] = ()  # Those that follow the task's CPUs, since the worker has not set them.
     finished: tuple[str, ...] = ()  # The directories in which to keep finished work. See AgentConfig.
     split: str = ""  # Path of the attempt's TaskSplit, if the plan has a stored listing.
 

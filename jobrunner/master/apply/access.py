@@ -178,10 +178,7 @@ def eligible_workers(
 
     A draining worker counts only while it is still running attempts of the job.
     """
-    if stage.spec.kind in COMMIT_KINDS:
-        resources = DEFAULT_REQUEST
-    else:
-        resources = job.submit.resources
+    resources = stage.spec.resources
     if not fits_any(resources, state.assigned.shapes):  # The job waits for a larger worker and reports that.
         resources = DEFAULT_REQUEST
     for id, session in state.sessions.live.items():

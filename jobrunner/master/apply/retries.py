@@ -59,7 +59,7 @@ def fail_attempt(
         lost_output.copy_failed(state, job, stage, partition)
     if item.cause not in CHARGED:
         return Verdict.ACCEPTED
-    if item.cause == EndCause.MEMORY and grow_memory(job, stage, running, session, state.assigned.shapes):
+    if item.cause == EndCause.MEMORY and grow_memory(stage, running, session, state.assigned.shapes):
         return Verdict.ACCEPTED
     stage.faults[partition] = stage.faults.get(partition, 0) + 1
     if stage.faults[partition] >= job.submit.failures_max or is_useless:

@@ -388,7 +388,7 @@ class Controller:
     def _may_move(self, state: MasterState, token: Token, next: JobRecord | None) -> bool:
         """Return whether a queued attempt can move to another worker. Previously failed tasks are not moved."""
         running = state.assigned.by_token.get(token)
-        if running is None or running.size.slots > 1 or running.size.gpus or running.kind in COMMIT_KINDS:
+        if running is None or running.size.slots > 1 or running.size.milli_gpus or running.kind in COMMIT_KINDS:
             return False
         if next is not None and next.submit.job == running.attempt.job:
             return False

@@ -4,7 +4,7 @@ Any instruction can be lost, so the difference is recomputed each time and corre
 instruction. `sent`, `stopped` and `forgotten` record what was sent, with the instruction's sequence number.
 
 An attempt that waits for lost map output is stopped only if it cannot lend what it holds to the tasks that recompute
-it: a process keeps its GPUs until it exits, and a draining worker takes no tasks.
+it: these may need other resources, and a draining worker takes no tasks.
 """
 
 from collections.abc import Container
@@ -198,12 +198,10 @@ def _is_resumable(job: JobRecord | None) -> bool:
 
 def _must_not_wait(state: MasterState, running: AssignedAttempt) -> bool:
     """Return whether an attempt waits for tasks to which it cannot lend what it holds."""
-    # A process cannot lend its GPUs, and a draining worker gets no new tasks. Such a reader would hold its GPUs against
-    # the very map that it waits for, or keep its worker from leaving.
-    is_draining = state.sessions.is_draining(state.sessions.live[running.session])
-    if not running.size.gpus and not is_draining:
-        return False
+    # Such a reader would hold its resources against the very map that it waits for, or keep its worker from leaving.
     job, stage = state.records_of(running.attempt)
+    if job.may_lend() and not state.sessions.is_draining(state.sessions.live[running.session]):
+        return False
     return job.input_lost(stage, running.attempt.partition)
 
 

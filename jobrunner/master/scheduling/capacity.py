@@ -217,25 +217,30 @@ class FittingWorkers:
         self._capacity = capacity
         self._is_overdue = is_overdue
         self._heaps: dict[tuple[WorkerShape, bool], list[tuple[int, SessionId]]] = {}
-        self._gpus: dict[SessionId, int] = {}  # GPUs allocated in this tick.
+        self._milli_gpus: dict[SessionId, int] = {}  # Allocated in this tick.
         self.served: set[JobId] = set()  # Jobs that got a wide task placed in this tick.
         self.wanted: dict[JobId, int] = {}  # Per job, the most slots that its waiting task takes on any worker.
 
     def resource_request_of(self, job: JobRecord, stage: StageRecord, partition: int) -> ResourceRequest:
         return task_resource_request(job, stage, partition, self._state.assigned.shapes)
 
-    def take(self, resources: ResourceRequest, slots_max: float, refuses: Refuses) -> tuple[SessionId, int] | None:
+    def take(
+        self, resources: ResourceRequest, slots_max: float, refuses: Refuses, *, first: SessionId | None = None
+    ) -> tuple[SessionId, int] | None:
         """Return a worker on which the task fits now and the slots it takes there, or None.
 
-        The task may take at most `slots_max` slots. Workers for which `refuses` is true are skipped.
+        The task may take at most `slots_max` slots. Workers for which `refuses` is true are skipped, and the worker
+        `first` is preferred.
         """
+        if first is not None and not refuses(first) and (slots := self.take_at(first, resources, slots_max)):
+            return first, slots
         for shape in sorted(self._state.assigned.shapes, key=_size_of):  # Save large workers for large tasks.
             slots = slots_for(resources, shape)
             id = None
             if 0 < slots <= slots_max:
-                id = self._take_of(shape, slots, resources.gpus, refuses)
+                id = self._take_of(shape, slots, resources.milli_gpus, refuses)
             if id is not None:
-                self._give(id, slots, resources.gpus)
+                self._give(id, slots, resources.milli_gpus)
                 return id, slots
         return None
 
@@ -244,29 +249,29 @@ class FittingWorkers:
         capacity = self._capacity
         if id not in capacity.free or id in capacity.held:
             return 0
-        if resources.gpus and resources.gpus > self._free_gpus(id):
+        if resources.milli_gpus and resources.milli_gpus > self._free_milli_gpus(id):
             return 0
         slots = slots_for(resources, self._state.assigned.shape_of(id))
         if not 0 < slots <= min(slots_max, capacity.slots_of[id] - capacity.free[id]):
             return 0
-        self._give(id, slots, resources.gpus)
+        self._give(id, slots, resources.milli_gpus)
         return slots
 
-    def _take_of(self, shape: WorkerShape, slots: int, gpus: int, refuses: Refuses) -> SessionId | None:
-        heap = self._heap(shape, has_gpus=gpus > 0)
+    def _take_of(self, shape: WorkerShape, slots: int, milli_gpus: int, refuses: Refuses) -> SessionId | None:
+        heap = self._heap(shape, has_gpus=milli_gpus > 0)
         all_slots, _ = shape
         passed = []
         chosen = None
         while heap and chosen is None:
             over, id = heap[0]
             now = self._capacity.attempts(id) - all_slots
-            if id in self._capacity.held or now >= 0 or (gpus and not self._free_gpus(id)):
+            if id in self._capacity.held or now >= 0 or (milli_gpus and not self._free_milli_gpus(id)):
                 heappop(heap)
             elif now != over:
                 heapreplace(heap, (now, id))
             elif -over < slots:
                 break  # The others have even fewer free slots.
-            elif gpus > self._free_gpus(id) or refuses(id):
+            elif milli_gpus > self._free_milli_gpus(id) or refuses(id):
                 passed.append(heappop(heap))
             else:
                 chosen = id
@@ -284,14 +289,15 @@ class FittingWorkers:
             self._heaps[shape, has_gpus] = heap
         return heap
 
-    def _free_gpus(self, id: SessionId) -> int:
+    def _free_milli_gpus(self, id: SessionId) -> int:
         session = self._state.sessions.live[id]
-        return session.capacity.gpus - self._state.assigned.gpus.get(id, 0) - self._gpus.get(id, 0)
+        taken = self._state.assigned.milli_gpus.get(id, 0) + self._milli_gpus.get(id, 0)
+        return 1000 * session.capacity.gpus - taken
 
-    def _give(self, id: SessionId, slots: int, gpus: int) -> None:
+    def _give(self, id: SessionId, slots: int, milli_gpus: int) -> None:
         self._capacity.update(id, self._capacity.slots_of[id], self._capacity.attempts(id) + slots)
-        if gpus:
-            self._gpus[id] = self._gpus.get(id, 0) + gpus
+        if milli_gpus:
+            self._milli_gpus[id] = self._milli_gpus.get(id, 0) + milli_gpus
 
     # --- reservations -------------------------------------------------------------------------------------------------
 
@@ -310,14 +316,16 @@ class FittingWorkers:
         if not fitting:
             return
         among: Iterable[SessionId] = (id for id in self._capacity.slots_of if id not in barred)
-        if resources.gpus:
+        if resources.milli_gpus:
             among = [
-                id for id in among if resources.gpus <= self._free_gpus(id) or not self._may_use_gpus(task.job, id)
+                id
+                for id in among
+                if resources.milli_gpus <= self._free_milli_gpus(id) or not self._may_use_gpus(task.job, id)
             ]
         candidates = (id for id in among if id not in held and assigned.shape_of(id) in fitting)
 
         def readiness(id: SessionId) -> tuple[int, int, SessionId]:
-            missing_gpus = max(0, resources.gpus - self._free_gpus(id))
+            missing_gpus = max(0, resources.milli_gpus - self._free_milli_gpus(id))
             return missing_gpus, self._capacity.attempts(id) - self._capacity.slots_of[id], id
 
         chosen = min(candidates, key=readiness, default=None)
@@ -327,12 +335,12 @@ class FittingWorkers:
     def _may_use_gpus(self, job: JobId, id: SessionId) -> bool:
         """Return whether a job is using a worker's GPUs, or may have been allocated some in this tick."""
         # An overdue job must reserve the worker now: no slot may be free again before the GPU goes to the same rival.
-        if id in self._gpus and (job in self.served or not self._is_overdue(job)):
+        if id in self._milli_gpus and (job in self.served or not self._is_overdue(job)):
             return True
         assigned = self._state.assigned
-        if id not in assigned.gpus:
+        if id not in assigned.milli_gpus:
             return False
-        return any(one.size.gpus and one.attempt.job == job for one in assigned.by_session[id].values())
+        return any(one.size.milli_gpus and one.attempt.job == job for one in assigned.by_session[id].values())
 
     def serve_held(self, limits: SlotLimits) -> list[tuple[WideTask, SessionId]]:
         """Return the tasks that now fit on their reserved workers. Cancel reservations whose task cannot run."""
@@ -346,9 +354,9 @@ class FittingWorkers:
                 del self._capacity.held[id]
                 continue
             free_slots = self._capacity.slots_of[id] - self._capacity.attempts(id)
-            if slots <= free_slots and resources.gpus <= self._free_gpus(id):
+            if slots <= free_slots and resources.milli_gpus <= self._free_milli_gpus(id):
                 del self._capacity.held[id]
-                self._give(id, slots, resources.gpus)
+                self._give(id, slots, resources.milli_gpus)
                 limits.given.add(self._state.jobs[task.job].submit, slots)
                 placed.append((task, id))
                 self.served.add(task.job)

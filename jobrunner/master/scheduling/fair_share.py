@@ -201,7 +201,7 @@ class Claimant(msgspec.Struct, eq=False):
 
 def _assigned_slots(job: JobRecord) -> int:
     """Return the slots needed by all of a job's attempts, including queued ones."""
-    if job.submit.resources == DEFAULT_REQUEST:
+    if job.requests() == {DEFAULT_REQUEST}:
         return job.running_count
     return sum(one.size.slots for stage in job.stages.values() for one in stage.attempts())
 

@@ -157,4 +157,4 @@ def _may_borrow(job: JobRecord, stage: StageRecord) -> bool:
     """Return whether a stage's open tasks recompute lost output, and would not have to wait themselves."""
     # Readers may fill every slot of the cluster, and yet there is no deadlock: the earliest stage with lost output has
     # all its input, so its tasks can borrow those slots and finish.
-    return stage.is_recorded and job.inputs_complete(stage) and not job.submit.resources.gpus
+    return stage.is_recorded and job.inputs_complete(stage) and job.may_lend()

@@ -36,7 +36,7 @@ from jobrunner.master.scheduling.locality import DataLocalMaps, InputLocator
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState, setup_queue_of
-from jobrunner.master.state.resources import fits_any, needs_extra_resources
+from jobrunner.master.state.resources import has_fitting_task, needs_extra_resources
 from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.values import TaskKind
 from jobrunner.support.backoff import Backoff
@@ -196,7 +196,7 @@ class Placer:
         if full and not any(self._prefetch_depth(one.job, one.stages[0]) for one in jobs):
             return  # All slots are running long attempts.
         # A job that fits no worker would always be the longest waiter and block aging for all other jobs.
-        jobs = [one for one in jobs if fits_any(one.job.submit.resources, self._state.assigned.shapes)]
+        jobs = [one for one in jobs if has_fitting_task(one.job, one.stages, self._state.assigned.shapes)]
         order = FairOrder(jobs, self._state.assigned.slots, self._memory, slots=self._capacity.slots, now=self._now)
         may_wait = True  # Prefetching is allowed.
         while (first := order.first()) is not None and len(self.placements) < self._max:
@@ -279,7 +279,9 @@ class Placer:
             resources = self._fitting.resource_request_of(job, tasks.stage, partition)
             failed = self._failures.of(id, name, partition)
             barred = unfit_workers(self._state, job, tasks.stage, partition, self._capacity)
-            taken = self._fitting.take(resources, most, self._refuses(failed, barred))
+            refuses = self._refuses(failed, barred)
+            nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.edges else None
+            taken = self._fitting.take(resources, most, refuses, first=nearest)
             if taken is None and failed:  # The other workers may all be too small.
                 taken = self._fitting.take(resources, most, barred.__contains__)
             if taken is not None:
@@ -289,8 +291,9 @@ class Placer:
             if not holds:
                 self._fitting.hold(WideTask(id, name, partition), resources, most, barred)
                 holds = True
-            if resources == job.submit.resources and not others_may_differ(job, tasks.stage, partition):
-                return 0  # No other task has a smaller request.
+            is_typical = resources == tasks.stage.spec.resources and not (tasks.stage.memory or tasks.stage.moving)
+            if is_typical and not others_may_differ(job, tasks.stage, partition):
+                tasks.leave_stage()  # None of its tasks fits, but another stage may have another request.
             tasks.passed += 1
         return 0
 

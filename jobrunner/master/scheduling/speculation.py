@@ -122,7 +122,7 @@ class StragglerFinder:
                 break
             del self._slow[token]  # If it is not placed now, its worker's next heartbeat adds it back.
             running = state.assigned.by_token.get(token)
-            if running is None or running.size.gpus:
+            if running is None or running.size.milli_gpus:
                 continue
             task = running.attempt
             job, stage = state.records_of(task)
@@ -139,7 +139,7 @@ class StragglerFinder:
             if running.kind not in COMMIT_KINDS:
                 resources = task_resource_request(job, stage, task.partition, state.assigned.shapes)
                 slots = slots_for(resources, state.assigned.shape_of(chosen))
-                if not limits.allows(job, slots):
+                if not slots or not limits.allows(job, slots):
                     continue
                 limits.given.add(job.submit, slots)
             budgets[task.job] -= 1

@@ -367,8 +367,9 @@ class RequestDispatcher:
         queues = {DEFAULT_QUEUE: None} | settings.queues
         if message.queue not in queues:
             raise Refused(f"queue: found {message.queue}, allowed: {', '.join(queues)}")
-        if text := views.explain_unsatisfiable(state, message.resources):
-            raise Refused(f"job {message.job}: {text}")
+        for spec in message.stages:
+            if text := views.explain_unsatisfiable(state, spec.resources):
+                raise Refused(f"job {message.job}: {text}")
         if len(state.active) >= settings.limits.jobs_running_max:
             raise Refused(f"{len(state.active)} jobs are already running: limits.jobs_running_max")
 

@@ -121,6 +121,7 @@ def _check_job(job: SubmitJob) -> None:
         _check_run_report(job.report)
     for spec in job.stages:
         _check_lengths(_ID_CHARS_MAX, {"locations": spec.locations})
+        _check_amounts("resources", spec.resources)
     _check_range("number of large blobs", len(job.large_blobs), 0, _LARGE_BLOBS_MAX)
     for large in job.large_blobs:
         _check_form("blob", large.hash, _HASH, "a SHA-256 hash")

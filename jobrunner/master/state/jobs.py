@@ -31,7 +31,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
-from jobrunner.protocol.values import BalancingRule, OutputFile, PartitionShare, TaskKind
+from jobrunner.protocol.values import BalancingRule, OutputFile, PartitionShare, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import Denial, combine_digests
 from jobrunner.support.ids import AttemptId, SessionId, StageName
 from jobrunner.support.spec.column_types import is_row_schema
@@ -447,11 +447,22 @@ class JobRecord(msgspec.Struct):
     def may_start(self, stage: StageRecord) -> bool:
         """Return whether a stage's tasks may be assigned: its input is complete, or all that was lost is being rerun.
 
-        Where workers are lost all the time, the input may never be complete. Tasks with GPUs cannot wait for input.
+        Where workers are lost all the time, the input may never be complete.
         """
-        if self.submit.resources.gpus:
-            return self.inputs_complete(stage)
-        return all(one.complete or (one.is_recorded and not one.open_count) for one in self.parents(stage))
+        missing = [parent for parent in self.parents(stage) if not parent.complete]
+        if not missing:
+            return True
+        return all(parent.is_recorded and not parent.open_count for parent in missing) and self.may_lend()
+
+    def requests(self) -> set[ResourceRequest]:
+        """Return the resource requests of the job and of its stages."""
+        return {self.submit.resources, *(spec.resources for spec in self.submit.stages)}
+
+    def may_lend(self) -> bool:
+        """Return whether an attempt may wait for lost input, because its slots suit the tasks that recompute it."""
+        if len(self.requests()) > 1 or self.submit.resources.milli_gpus:  # A process keeps its GPUs until it exits.
+            return False
+        return not any(stage.memory for stage in self.stages.values() if stage.is_recorded)
 
     def open_stages(self) -> list[StageRecord]:
         """Return the stages with assignable tasks, maps before reduces. If a commit task is due, return only that."""

@@ -182,7 +182,7 @@ class AssignmentIndex:
         self._free: dict[SessionId, int] = {}  # Unoccupied slots.
         self.slots_total = 0  # Across all live workers.
         self.shapes: dict[WorkerShape, int] = {}  # Number of live workers of each shape.
-        self.gpus: dict[SessionId, int] = {}  # GPUs assigned to attempts.
+        self.milli_gpus: dict[SessionId, int] = {}  # Assigned to attempts.
         self.waiting: dict[SessionId, OrderedDict[int, SubmitJob]] = {}  # Queued attempts, by token.
         self.set_ups: dict[JobId, int] = {}  # Assigned setup attempts of each job, including speculative ones.
         self.by_session: dict[SessionId, dict[int, AssignedAttempt]] = {}  # By token, in assignment order.
@@ -210,7 +210,7 @@ class AssignmentIndex:
         self.by_session.pop(session, None)
         self.tasks.pop(session, None)
         self._free.pop(session, None)
-        self.gpus.pop(session, None)
+        self.milli_gpus.pop(session, None)
         if shape := self._shape_of.pop(session, None):
             slots, _ = shape
             self.slots_total -= slots
@@ -237,8 +237,8 @@ class AssignmentIndex:
         session = running.session
         slots = running.size.slots
         self.tasks[session] += slots
-        if running.size.gpus:
-            self.gpus[session] = self.gpus.get(session, 0) + running.size.gpus
+        if running.size.milli_gpus:
+            self.milli_gpus[session] = self.milli_gpus.get(session, 0) + running.size.milli_gpus
         if slots > self._free[session] or self.waiting.get(session):
             waiting = self.waiting.get(session) or self.waiting.setdefault(session, OrderedDict())
             waiting[running.token] = submit
@@ -262,8 +262,8 @@ class AssignmentIndex:
         session = running.session
         slots = running.size.slots
         self.tasks[session] -= slots
-        if running.size.gpus:
-            _decrease(self.gpus, session, running.size.gpus)
+        if running.size.milli_gpus:
+            _decrease(self.milli_gpus, session, running.size.milli_gpus)
         waiting = self.waiting.get(session)
         had_slots = not waiting or waiting.pop(running.token, None) is None
         if had_slots and not (waiting and self._hand_over_slots(waiting, submit, slots)):

@@ -9,6 +9,7 @@ at that size is charged to the task.
 All functions are deterministic, because every master must reach the same state.
 """
 
+from collections import Counter
 from collections.abc import Iterable
 from operator import attrgetter
 
@@ -16,7 +17,7 @@ from msgspec.structs import astuple, replace
 
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
-from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskState
 from jobrunner.protocol.values import AttemptSize, Capacity, ResourceRequest
 
 WorkerShape = tuple[int, Capacity]  # Slot count and total capacity.
@@ -37,7 +38,7 @@ def slots_for(resources: ResourceRequest, shape: WorkerShape) -> int:
         _share(resources.milli_cpus, capacity.milli_cpus, slots),
         _share(resources.memory_bytes, capacity.memory_bytes, slots),
     )
-    if taken > slots or resources.gpus > capacity.gpus:
+    if taken > slots or resources.milli_gpus > 1000 * capacity.gpus:
         return 0
     if isinstance(resources, WholeWorker):
         return slots
@@ -57,9 +58,9 @@ def fits_any(resources: ResourceRequest, shapes: Iterable[WorkerShape]) -> bool:
 
 def needs_extra_resources(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool:
     """Return whether any of the job's tasks may need several slots or a GPU on workers of these shapes."""
-    resources = job.submit.resources
-    if resources != DEFAULT_REQUEST and (resources.gpus or any(slots_for(resources, shape) != 1 for shape in shapes)):
-        return True
+    for resources in job.requests():
+        if resources.milli_gpus or any(slots_for(resources, shape) != 1 for shape in shapes):
+            return True
     return any(
         stage.memory or any(job.runs_alone(stage, partition) for partition in job.losses.get(name, ()))
         for name, stage in job.stages.items()
@@ -72,7 +73,9 @@ def task_resource_request(
     """Return a task's resource request, given the shapes of all live workers."""
     if stage.spec.kind in COMMIT_KINDS:
         return DEFAULT_REQUEST
-    resources = job.submit.resources
+    resources = stage.spec.resources
+    if partition in stage.moving:  # A copy does not call the stage's functions.
+        resources = job.submit.resources
     grown = stage.memory.get(partition, 0)
     if grown:
         possible = min(grown, largest_memory(shapes, resources))
@@ -80,6 +83,29 @@ def task_resource_request(
     if job.losses and job.runs_alone(stage, partition):
         return WholeWorker(*astuple(resources))
     return resources
+
+
+def open_requests(job: JobRecord, stage: StageRecord, shapes: Iterable[WorkerShape]) -> Counter[ResourceRequest]:
+    """Count the open tasks of a stage by their resource requests."""
+    counts = Counter[ResourceRequest]()
+    for partition in (*stage.memory, *(task for task in stage.moving if task not in stage.memory)):
+        if stage.state_of(partition) == TaskState.OPEN:
+            resources = task_resource_request(job, stage, partition, shapes)
+            counts[ResourceRequest(*astuple(resources))] += 1
+    if ordinary := stage.open_count - counts.total():
+        counts[stage.spec.resources] += ordinary
+    return counts
+
+
+def has_fitting_task(job: JobRecord, stages: Iterable[StageRecord], shapes: Iterable[WorkerShape]) -> bool:
+    """Return whether a worker of one of these shapes could run an open task of these stages."""
+    for stage in stages:
+        requests: Iterable[ResourceRequest] = (stage.spec.resources,)
+        if stage.memory or stage.moving:
+            requests = open_requests(job, stage, shapes)
+        if any(fits_any(resources, shapes) for resources in requests):
+            return True
+    return False
 
 
 def largest_memory(shapes: Iterable[WorkerShape], resources: ResourceRequest) -> int:
@@ -97,7 +123,7 @@ def size_at(resources: ResourceRequest, session: WorkerSession) -> AttemptSize |
         return None
     # Running in isolation does not raise the memory limit.
     own = slots_for(ResourceRequest(*astuple(resources)), (session.slots, session.capacity))
-    return AttemptSize(taken, resources.memory_bytes or _memory_of(own, session), resources.gpus)
+    return AttemptSize(taken, resources.memory_bytes or _memory_of(own, session), resources.milli_gpus)
 
 
 def _memory_of(slots: int, session: WorkerSession) -> int:
@@ -107,11 +133,11 @@ def _memory_of(slots: int, session: WorkerSession) -> int:
 
 
 def grow_memory(
-    job: JobRecord, stage: StageRecord, running: AssignedAttempt, session: WorkerSession, shapes: Iterable[WorkerShape]
+    stage: StageRecord, running: AssignedAttempt, session: WorkerSession, shapes: Iterable[WorkerShape]
 ) -> bool:
     """Double the memory for a task's next attempt. Return False if no worker has more."""
     had = running.size.memory_bytes or _memory_of(running.size.slots, session)
-    if running.kind in COMMIT_KINDS or not had or largest_memory(shapes, job.submit.resources) <= had:
+    if running.kind in COMMIT_KINDS or not had or largest_memory(shapes, stage.spec.resources) <= had:
         return False
     stage.memory[running.attempt.partition] = 2 * had
     return True
@@ -119,7 +145,7 @@ def grow_memory(
 
 def describe_workers(shapes: Iterable[WorkerShape]) -> str:
     """Describe the capacity of the largest workers."""
-    sizes = {ResourceRequest(one.milli_cpus, one.memory_bytes, one.gpus): None for _, one in shapes}
-    by_size = attrgetter("memory_bytes", "milli_cpus", "gpus")
+    sizes = {ResourceRequest(one.milli_cpus, one.memory_bytes, 1000 * one.gpus): None for _, one in shapes}
+    by_size = attrgetter("memory_bytes", "milli_cpus", "milli_gpus")
     texts = [str(size) for size in sorted(sizes, key=by_size, reverse=True)[:_NAMED_MAX]]
     return f"the workers have {'; '.join(texts)}"

@@ -17,11 +17,17 @@ from jobrunner.master.leader.reconciler import WorkerReconciler
 from jobrunner.master.state.job_lifecycle import NEEDS_LOCK, JobPhase, commit_task_due
 from jobrunner.master.state.jobs import JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any, needs_extra_resources
+from jobrunner.master.state.resources import (
+    DEFAULT_REQUEST,
+    describe_workers,
+    fits_any,
+    needs_extra_resources,
+    open_requests,
+)
 from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.status import ExternalLockStatus, JobAhead, JobStatus
-from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
+from jobrunner.protocol.values import DEFAULT_QUEUE, ResourceRequest, TaskKind
 from jobrunner.support.ids import SessionId, StageName
 from jobrunner.support.system.clock import rfc3339
 
@@ -70,13 +76,14 @@ def wait_reason(
         return _commit_task_reason(state, job, due, since_ms)
     if workers and _is_importing(state, job, workers):
         return WaitReason(IMPORTS, since_ms)
-    resources = job.submit.resources
     shapes = state.assigned.shapes
-    if not fits_any(resources, shapes):
-        return WaitReason(f"a worker with {resources} for each task", since_ms, describe_workers(shapes))
     resource = ""
-    if resources != DEFAULT_REQUEST and needs_extra_resources(job, shapes):
-        resource = _capacity_for(job)
+    for stage in job.open_stages():
+        for resources in open_requests(job, stage, shapes):
+            if not fits_any(resources, shapes):
+                return WaitReason(f"a worker with {resources} for each task", since_ms, describe_workers(shapes))
+            if resources != DEFAULT_REQUEST and needs_extra_resources(job, shapes):
+                resource = _capacity_for(job, resources)
     resource = _whole_worker_for(job) or resource
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
         if job.exclusions.has_any:
@@ -201,12 +208,12 @@ def _slot_of(job: JobRecord) -> str:
     return f"a slot of queue {job.submit.queue}"
 
 
-def _capacity_for(job: JobRecord) -> str:
+def _capacity_for(job: JobRecord, resources: ResourceRequest) -> str:
     if job.submit.queue == DEFAULT_QUEUE:
         queue = ""
     else:
         queue = f"in queue {job.submit.queue} and "
-    return f"capacity for {job.submit.resources} {queue}at one worker"
+    return f"capacity for {resources} {queue}at one worker"
 
 
 def _whole_worker_for(job: JobRecord) -> str:

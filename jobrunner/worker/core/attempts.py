@@ -14,7 +14,7 @@ A slot runs the code of one job, its owner. Commit tasks have dedicated slots, s
 from collections.abc import Iterable
 from heapq import heappop, heappush
 
-from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
 from jobrunner.protocol.worker import (
     AttemptFailure,
     Ended,
@@ -187,7 +187,7 @@ class AttemptTable:
         if any(slot.owner == owner for slot in slots):
             return []
         free = self.slots_max - sum(slot.width for slot in slots)
-        return [self._open_slot(owner) for _ in range(min(count, free))]
+        return [self._open_slot(owner, AttemptSize()) for _ in range(min(count, free))]
 
     def end_idle(self, owner: JobId) -> list[Action]:
         """Kill the owner's idle slots."""
@@ -438,9 +438,9 @@ class AttemptTable:
 
     # --- slots -------------------------------------------------------------------------------------------------------
 
-    def _open_slot(self, owner: JobId | None, width: int = 1, gpus: tuple[str, ...] = ()) -> StartSlot:
+    def _open_slot(self, owner: JobId | None, size: AttemptSize, gpus: tuple[str, ...] = ()) -> StartSlot:
         self._slot_last += 1
-        self._slots[self._slot_last] = Slot(owner, width=width, gpus=gpus)
+        self._slots[self._slot_last] = Slot(owner, width=size.slots, gpus=gpus, milli_gpus=size.milli_gpus)
         return StartSlot(self._slot_last, owner)
 
     def _kill(self, number: int, why: str) -> Action:
@@ -516,7 +516,7 @@ class AttemptTable:
         if not choice.has_capacity:
             return actions
         if not choice.idle:
-            actions.append(self._open_slot(owner, size.slots, choice.gpus))
+            actions.append(self._open_slot(owner, size, choice.gpus))
         return [*actions, self._send(choice.idle or self._slot_last, attempt)]
 
     def _send(self, number: int, attempt: LocalAttempt) -> RunAttempt:

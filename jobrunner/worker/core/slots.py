@@ -70,6 +70,7 @@ class Slot(msgspec.Struct):
     forget_again: JobId | None = None  # A job that was forgotten while this slot could still write its files.
     width: int = 1  # Number of slots that it occupies.
     gpus: tuple[str, ...] = ()
+    milli_gpus: int = 0  # Its share of these devices, in total.
     waits_in: JobStage | None = None  # The stage of its attempt, while that waits for input and occupies no slot.
 
     def vacate(self) -> None:
@@ -107,7 +108,7 @@ def choose_slot(
         if slot.is_dying or slot.waits_in is not None or (slot.owner is None) != (owner is None):
             continue
         if slot.token is None:
-            if slot.owner == owner and (slot.width, len(slot.gpus)) == (size.slots, size.gpus):
+            if slot.owner == owner and (slot.width, slot.milli_gpus) == (size.slots, size.milli_gpus):
                 return SlotChoice(number)
             idle.append(number)
         used += slot.width
@@ -117,11 +118,15 @@ def choose_slot(
         used -= slots[to_evict[-1]].width
     if used + size.slots > slots_max:
         return SlotChoice(has_capacity=False)
-    if not size.gpus:
+    if not size.milli_gpus:
         return SlotChoice(to_evict=tuple(to_evict))
-    taken = {gpu for slot in slots.values() for gpu in slot.gpus}
-    free = tuple(gpu for gpu in gpus if gpu not in taken)[: size.gpus]
-    if len(free) < size.gpus:  # Evict idle slots that hold GPUs. The attempt waits until they have exited.
+    taken = dict.fromkeys(gpus, 0)
+    for slot in slots.values():
+        for gpu in slot.gpus:
+            taken[gpu] += slot.milli_gpus // len(slot.gpus)
+    count = max(1, size.milli_gpus // 1000)
+    free = tuple(gpu for gpu in gpus if taken[gpu] + size.milli_gpus // count <= 1000)[:count]
+    if len(free) < count:  # Evict idle slots that hold GPUs. The attempt waits until they have exited.
         holders = tuple(number for number in idle + to_evict if slots[number].gpus)
         return SlotChoice(to_evict=holders, has_capacity=False)
     return SlotChoice(to_evict=tuple(to_evict), gpus=free)

@@ -86,6 +86,7 @@ from jobrunner.worker.directory import (
 from jobrunner.worker.logs import AttemptLog, LogArchive, keep_for_replay, log_directory, replay_blobs, replay_file
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.process.pool import ImportFailure, Pool
+from jobrunner.worker.process.thread_pools import unset_thread_variables
 from jobrunner.worker.resources import MemoryWatch, WatchedAttempt, memory_message, memory_share
 
 logger = logging.getLogger(__name__)
@@ -127,6 +128,7 @@ class Agent:
         self._preparing: dict[Token, asyncio.Task[None]] = {}
         self._has_replay_blobs: set[JobId] = set()  # Unfinished jobs whose large blobs are kept for replay.
         self._memory = MemoryWatch()
+        self._thread_variables = unset_thread_variables()
         self._actions: deque[actions.Action] = deque()  # The head is in progress.
         self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots)
         self._totals = WorkerTotals()
@@ -521,6 +523,7 @@ class Agent:
             memory_bytes=self._memory_limit(start),
             outputs=outputs,
             gpus=gpus,
+            thread_variables=self._thread_variables,
             finished=self._finished,
             split=split,
         )

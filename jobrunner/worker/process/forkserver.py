@@ -35,6 +35,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.system import portability
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.worker.process import processes
+from jobrunner.worker.process.thread_pools import unset_thread_variables
 from jobrunner.worker.resources import MEMORY_SIGNAL
 
 if TYPE_CHECKING:
@@ -42,12 +43,6 @@ if TYPE_CHECKING:
 
 _NO_FORK_S = 0.2
 _POLL_S = 5.0  # Fallback in case user code replaces the SIGCHLD handler that normally wakes the loop.
-_ENVIRONMENT = {
-    "OPENBLAS_NUM_THREADS": "1",
-    "OMP_NUM_THREADS": "1",
-    "MKL_NUM_THREADS": "1",
-    "JE_ARROW_MALLOC_CONF": "background_thread:false",
-}
 _NUMPY_DISABLED = "NPY_DISABLE_CPU_FEATURES"
 _AVX_512 = "X86_V4 AVX512_SKX AVX512_CLX AVX512_CNL AVX512_ICL AVX512_SPR"
 
@@ -254,7 +249,8 @@ def _base_main(sock: socket.socket, preload: Sequence[str]) -> None:
     processes.begin_child([sock.fileno()])
     portability.adopt_orphans()
     processes.keep_freed_memory()
-    os.environ.update(_ENVIRONMENT)
+    os.environ.update(dict.fromkeys(unset_thread_variables(), "1"))
+    os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
     os.environ.pop(IN_TASK, None)  # Whatever started this worker may have been running a task.
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
     with gc_paused():
@@ -307,6 +303,7 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     from jobrunner.protocol.worker import MapOutputs, Winners
 
     assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.
+    pyarrow.set_cpu_count(1)  # It would follow the worker's OMP_NUM_THREADS, and each thread needs its own buffers.
     for name in preload:
         with contextlib.suppress(ImportError):  # The submitter reports a missing extra.
             import_module(name)

@@ -49,6 +49,7 @@ from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.worker.core.attempts import USER_KINDS
 from jobrunner.worker.process.commit_task import ProgressTicker, check_paths, explain_failure, run_commit_task
 from jobrunner.worker.process.processes import flush_stdio, keep_freed_memory, return_freed_memory
+from jobrunner.worker.process.thread_pools import resize_thread_pools
 from jobrunner.worker.resources import GRACE_S, MEMORY_SIGNAL, VISIBLE_GPUS, memory_message, tree_bytes
 
 _CHECK_VALID_S = 0.25
@@ -77,6 +78,7 @@ class SlotProcess:
         self._code_file = code_file
         self._memory_bytes = 0  # The attempt's limit. 0 while idle or after MemoryError was raised.
         self._heap_limit = 0  # The limit for which malloc was last tuned.
+        self._threads = 1
         self._spent = False  # The attempt may have left state in this process.
         self._returned_memory_at = -GRACE_S
         self._ticker: ProgressTicker | None = None
@@ -204,6 +206,10 @@ class SlotProcess:
             return refusal
         stage = self._stages[start.attempt.stage]
         self._spent = stage.stateful
+        threads = max(1, self._plan.stage(start.attempt.stage).resources.milli_cpus // 1000)
+        if threads != self._threads:
+            self._threads = threads
+            resize_thread_pools(run.thread_variables, threads)
         if run.split:
             with open(run.split, "rb") as file:
                 self._plan = with_own_split(stage.plan, file.read())

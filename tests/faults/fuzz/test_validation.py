@@ -131,7 +131,7 @@ class Scene(FuzzedMaster):
     [
         ({"name": "x" * 2_000}, "name: found 2000 characters"),
         ({"job": "nonsense"}, "job: found 'nonsense'"),
-        ({"resources": ResourceRequest(gpus=-1)}, "resources.gpus: found -1"),
+        ({"resources": ResourceRequest(milli_gpus=-1)}, "resources.milli_gpus: found -1"),
         ({"stages": []}, "number of stages: found 0"),
         ({"output": ""}, "length of the output: found 0"),
         ({"stages": [StageSpec(CLEANUP, TaskKind.MAP, 1, True)]}, "stage: found cleanup"),

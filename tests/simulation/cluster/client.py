@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.protocol.client import (
@@ -158,7 +159,7 @@ class SimJob:
         """The resource request of each task. Worker 0 can always satisfy it."""
         number = crc32(b"needs" + self.id.encode())
         return (
-            ResourceRequest(number % 4 * 1_000, number // 7 % 3 * GIB, number // 11 % 3)
+            ResourceRequest(number % 4 * 1_000, number // 7 % 3 * GIB, number // 11 % 3 * 1_000)
             if number % 3 == 0
             else ResourceRequest()
         )
@@ -176,8 +177,11 @@ class SimJob:
 
     def submit(self, submitted_ms: int) -> SubmitJob:
         inputs = tuple(InputPath(f"/in{number}", number, number, number + 1) for number in range(self.maps))
+        stages = [replace(stage, resources=self.resources) for stage in self.stages]
+        if crc32(b"mixed" + self.id.encode()) % 3 == 0:
+            stages[1::2] = self.stages[1::2]
         submit = SubmitJob(
-            self.id, "sim", self.output, blob_hash(self.plan), blob_hash(CODE), self.stages, self.failures_max,
+            self.id, "sim", self.output, blob_hash(self.plan), blob_hash(CODE), stages, self.failures_max,
             submitted_ms, attempts_kept_max=self.maps + 4,
             resources=self.resources, rules=HostRules(inputs, losses_max=5, access_timeout_ms=2_500),
             keeps=self.keeps, **self.sharing,

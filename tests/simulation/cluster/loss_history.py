@@ -45,6 +45,7 @@ class LossHistory:
         self._drained: set[SessionId] = set()  # Sessions that have ever been draining.
         self._losses: list[_Loss] = []
         self._needed: set[SessionId] = set()  # Sessions that a job has needed ever since they began to drain.
+        self._could_not_lend: set[JobId] = set()
         self._locations: dict[tuple[JobId, StageName, int], dict[int, Location]] = {}  # By version, then by task.
 
     def before(self, state: MasterState, command: AnyCommand) -> None:
@@ -52,9 +53,10 @@ class LossHistory:
         self._done = {id: _finished_tasks(job) for id, job in state.active.items()}
         self._counted = _counted_losses(state)
         self._drained.update(id for id, session in state.sessions.live.items() if state.sessions.is_draining(session))
+        self._could_not_lend.update(id for id, job in state.active.items() if not job.may_lend())
         if isinstance(command, DropAttempts) and command.cause is EndCause.LOST_INPUT:
             for running in filter(None, map(state.assigned.by_token.get, command.tokens)):
-                if not running.size.gpus and running.session not in self._drained:
+                if running.attempt.job not in self._could_not_lend and running.session not in self._drained:
                     raise Broken(f"{running.attempt} is restarted, although it could have waited for its input")
 
     def applied(self, state: MasterState, entry: CommandEntry) -> None:

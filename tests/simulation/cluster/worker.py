@@ -402,7 +402,7 @@ class SimWorker(Actor):
         slot.gpus = gpus
         slot.width = start.size.slots if start.kind in core.USER_KINDS else 0
         others = [one for one in self.slots.values() if one is not slot and one.alive]
-        assert len(gpus) >= start.size.gpus, f"{self.name}: {start.attempt} got {gpus}"
+        assert 1_000 * len(gpus) >= start.size.milli_gpus, f"{self.name}: {start.attempt} got {gpus}"
         assert not {gpu for one in others for gpu in one.gpus}.intersection(gpus), (
             f"{self.name}: GPUs {gpus} are assigned twice"
         )

@@ -1,6 +1,7 @@
 """A fake cluster that drives the state machine and the leader's controller, without I/O."""
 
 import pytest
+from msgspec.structs import replace
 
 from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.apply import transitions
@@ -91,7 +92,7 @@ class FakeCluster:
 
     def submit(
         self, maps: int = 2, reduces: int = 2, job: JobId = JOB, output: str = "/out",
-        resources: ResourceRequest = ResourceRequest(),
+        resources: ResourceRequest = ResourceRequest(), map_resources: ResourceRequest | None = None,
         lock_service: str = "", **more: int,
     ) -> object:  # fmt: skip
         for data in (b"plan" + job.encode(), b"code"):
@@ -99,6 +100,8 @@ class FakeCluster:
         stages = [StageSpec(MAP, TaskKind.MAP, maps, final=not reduces)]
         if reduces:
             stages.append(StageSpec(REDUCE, TaskKind.REDUCE, reduces, final=True, edges=shuffle_from(MAP)))
+        stages = [replace(stage, resources=resources) for stage in stages]
+        stages[0] = replace(stages[0], resources=map_resources or resources)
         plan, code = blob_hash(b"plan" + job.encode()), blob_hash(b"code")
         submit = SubmitJob(job, "wc", output, plan, code, stages, more.get("failures_max", 4), 1, resources=resources,
                            lock_service=lock_service)  # fmt: skip

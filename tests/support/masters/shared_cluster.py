@@ -7,7 +7,7 @@ from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, QueueRule, SharingRules
 from jobrunner.master.state.commands import Assign, Command, PutChunk, Submit
 from jobrunner.protocol.client import StageSpec, SubmitJob
-from jobrunner.protocol.values import Capacity, TaskKind
+from jobrunner.protocol.values import Capacity, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import MapResult, Start
 from jobrunner.support.ids import Epoch, JobId, SessionId, job_id_from_number
 from tests.support.masters.fake_cluster import MAP, FakeCluster
@@ -32,7 +32,7 @@ class SharedCluster(FakeCluster):
         """Submit a map-only job, which needs one slot for each map."""
         job, data = job_id_from_number(number), b"data"
         self.propose(PutChunk(blob_hash(data), 0, len(data), data))
-        stages = [StageSpec(MAP, TaskKind.MAP, maps, final=True)]
+        stages = [StageSpec(MAP, TaskKind.MAP, maps, final=True, resources=more.get("resources", ResourceRequest()))]
         submit = SubmitJob(job, "x", f"/out{number}", blob_hash(data), blob_hash(data), stages, 4, 1, **more)  # type: ignore[arg-type]
         self.propose(Submit(submit))
         return job

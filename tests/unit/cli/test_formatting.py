@@ -61,6 +61,7 @@ def test_status_json_matches_contract() -> None:
                 "input_bytes": None,
                 "functions": [],
                 "operation": None,
+                "resources": {"cpus": None, "memory_bytes": None, "gpus": 0},
             }
         ],
         "skew": None,

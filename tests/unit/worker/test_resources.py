@@ -16,9 +16,9 @@ from jobrunner.worker.resources import find_gpus, worker_capacity
 from tests.support.fakes.worker_core import JOB, OTHER, Worker, kinds, map_done, start
 
 
-def sized(token: int, *, slots: int = 1, gpus: int = 0, job: JobId = JOB) -> Start:
+def sized(token: int, *, slots: int = 1, gpus: float = 0, job: JobId = JOB) -> Start:
     item = start(token, job=job)
-    return Start(item.attempt, item.token, item.kind, item.plan, size=AttemptSize(slots, gpus=gpus))
+    return Start(item.attempt, item.token, item.kind, item.plan, size=AttemptSize(slots, milli_gpus=round(1000 * gpus)))
 
 
 def runs(actions: list[todo.Action]) -> list[tuple[int, tuple[str, ...]]]:
@@ -52,6 +52,12 @@ def test_gpu_is_assigned_to_one_process() -> None:
     assert runs(worker.run(sized(4))) == [(4, ())], "attempts without GPUs should still run"
 
 
+def test_fractions_share_a_gpu_but_never_span_two() -> None:
+    worker = Worker(slots=8, gpus=("0", "1"))
+    starts = [sized(token, gpus=share) for token, share in enumerate([0.6, 0.5, 0.25, 0.6], start=1)]
+    assert runs(worker.run(*starts)) == [(1, ("0",)), (2, ("1",)), (3, ("0",))]
+
+
 def test_gpu_detection_matches_cuda(tmp_path: Path) -> None:
     """Devices hidden from other programs must be hidden from workers too."""
     for name in ("nvidia0", "nvidia10", "nvidia2", "nvidiactl", "nvidia-uvm", "sda"):
@@ -77,13 +83,13 @@ def test_workers_on_one_host_divide_resources() -> None:
 def test_resource_requests_are_parsed_and_validated() -> None:
     """Typos must be caught at submission."""
     assert read_resource_request() == ResourceRequest()
-    assert read_resource_request(1.5, "4 GiB", 2) == ResourceRequest(1_500, 4 << 30, 2)
+    assert read_resource_request(1.5, "4 GiB", 2) == ResourceRequest(1_500, 4 << 30, 2_000)
     assert read_resource_request(memory="1.5gib").memory_bytes == 3 << 29
     assert (
         read_resource_request(memory="500MB").memory_bytes
         == read_resource_request(memory=500_000_000).memory_bytes
         == 500_000_000
     )
-    for wrong in ({"cpus": 0}, {"cpus": "4"}, {"memory": "4 XB"}, {"memory": "4"}, {"memory": -1}, {"gpus": 0.5}):
+    for wrong in ({"cpus": 0}, {"cpus": "4"}, {"memory": "4 XB"}, {"memory": "4"}, {"memory": -1}, {"gpus": 1.5}):
         with pytest.raises(SpecError, match=f"{next(iter(wrong))}: found"):
             Job(map=str.split, **wrong)  # type: ignore[arg-type]

@@ -69,7 +69,7 @@ _PLAN_IGNORED = {
     "listing", "own_split", "is_small_query",
 }  # fmt: skip
 _STAGE_IGNORED = {
-    "name", "tasks", "locations", "first_split", "shuffle", "first_partition",
+    "resources", "name", "tasks", "locations", "first_split", "shuffle", "first_partition",
     "first_part", "balancing",
 }  # fmt: skip
 _INPUT_IGNORED = {

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.state.commands import (
@@ -89,6 +90,7 @@ class Hosts(FakeCluster):
         stages += [StageSpec(REDUCE, TaskKind.REDUCE, reduces, True, shuffle_from(MAP))] if reduces else []
         inputs = (InputPath("/a", 0, 0, maps // 2), InputPath("/b", 1, maps // 2, maps))
         code, output = blob_hash(b"code"), "/out" if job == JOB else f"/{job}"
+        stages = [replace(stage, resources=resources) for stage in stages]
         submit = SubmitJob(
             job, "wc", output, code, code, stages, 4, 1, resources=resources, rules=HostRules(inputs, **rules)
         )

@@ -41,9 +41,13 @@ def test_slot_count_follows_resource_request() -> None:
         == 2
     )
     assert slots_for(ResourceRequest(memory_bytes=8 * GIB), shape) == 4
-    assert slots_for(ResourceRequest(memory_bytes=8 * GIB + 1), shape) == slots_for(ResourceRequest(gpus=1), shape) == 0
+    assert (
+        slots_for(ResourceRequest(memory_bytes=8 * GIB + 1), shape)
+        == slots_for(ResourceRequest(milli_gpus=1000), shape)
+        == 0
+    )
     assert slots_for(ResourceRequest(9_000, 99 * GIB), (4, Capacity())) == 1, "the worker's capacity is unknown"
-    assert str(ResourceRequest(1_500, GIB // 2, 1)) == "1.5 cpus, 0.5 GiB and 1 gpu"
+    assert str(ResourceRequest(1_500, GIB // 2, 1000)) == "1.5 cpus, 0.5 GiB and 1 gpu"
 
 
 def test_wide_tasks_do_not_oversubscribe_worker(cluster: FakeCluster) -> None:  # noqa: F811
@@ -76,7 +80,7 @@ def test_other_tasks_run_while_one_waits_for_gpu(cluster: FakeCluster) -> None: 
     """GPUs are scarce and their tasks are long."""
     with_gpus = cluster.register(0, slots=4, capacity=Capacity(4_000, 8 * GIB, 2))
     cluster.register(1, slots=4, capacity=WORKER)
-    start(cluster, maps=3, reduces=1, resources=ResourceRequest(gpus=1))
+    start(cluster, maps=3, reduces=1, resources=ResourceRequest(milli_gpus=1000))
     assert [id for id, _ in running(cluster)] == [with_gpus] * 2
     start(cluster, OTHER, maps=9, reduces=1)
     assert len(running(cluster, OTHER)) >= 4
@@ -122,7 +126,7 @@ NEEDS = st.builds(
     ResourceRequest,
     st.sampled_from([0, 1_000, 2_500]),
     st.sampled_from([0, GIB, 3 * GIB, 8 * GIB]),
-    st.sampled_from([0, 0, 1, 2]),
+    st.sampled_from([0, 0, 500, 1000, 2000]),
 )
 SHAPES = st.tuples(st.integers(1, 4), st.integers(0, 2))
 
@@ -142,7 +146,7 @@ def test_no_worker_is_oversubscribed_and_every_job_finishes(
     for _ in range(400):
         cluster.tick()
         for id, session in cluster.state.sessions.live.items():
-            assert cluster.state.assigned.gpus.get(id, 0) <= session.capacity.gpus
+            assert cluster.state.assigned.milli_gpus.get(id, 0) <= 1000 * session.capacity.gpus
             sized = [one.size.slots for one in cluster.state.attempts[id].values() if one.size != AttemptSize()]
             assert sum(sized) <= session.slots
         for stage in ("setup", "map", "reduce", "publish", "cleanup"):

@@ -85,11 +85,25 @@ def test_reducers_start_once_all_lost_maps_are_running() -> None:
 def test_reducer_with_a_gpu_is_restarted_because_its_maps_need_that_too() -> None:
     cluster = FakeCluster()
     first, _ = (cluster.register(number, capacity=Capacity(gpus=1)) for number in range(2))
-    cluster.submit(maps=2, reduces=2, resources=ResourceRequest(gpus=1))
+    cluster.submit(maps=2, reduces=2, resources=ResourceRequest(milli_gpus=1000))
     cluster.run_stage("setup")
     cluster.run_stage("map")
     lose(cluster, first)
     assert reduce_ends(cluster)[EndCause.LOST_INPUT] == 1
+    assert cluster.running("map") and not cluster.running("reduce")
+    cluster.run()
+    assert cluster.job is JobState.COMMITTED
+
+
+def test_reducers_give_up_their_slots_if_the_lost_maps_need_a_gpu() -> None:
+    cluster = FakeCluster()
+    first, _ = (cluster.register(number, capacity=Capacity(gpus=1)) for number in range(2))
+    cluster.submit(maps=2, reduces=4, map_resources=ResourceRequest(milli_gpus=1000))
+    cluster.run_stage("setup")
+    cluster.run_stage("map")
+    cluster.tick()
+    assert len(cluster.running("reduce")) == 4, "they need no GPU"
+    lose(cluster, first)
     assert cluster.running("map") and not cluster.running("reduce")
     cluster.run()
     assert cluster.job is JobState.COMMITTED

@@ -6,6 +6,7 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.apply.map_locality import LOCAL_MAPS, REMOTE_MAPS
@@ -48,6 +49,7 @@ class Hosts(FakeCluster):
         for data in filter(None, (b"code", blob)):
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))
         stages = [StageSpec(MAP, TaskKind.MAP, len(splits), final=True)]
+        stages = [replace(stage, resources=resources) for stage in stages]
         submit = SubmitJob(job, "wc", f"/{job}", code, code, stages, 4, 1, resources=resources)
         self.propose(Submit(submit.located(blob_hash(blob)) if blob else submit))
 

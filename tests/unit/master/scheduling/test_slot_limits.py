@@ -81,7 +81,7 @@ def test_wide_task_does_not_starve_behind_other_reservations() -> None:
     cluster = ThreeQueueCluster(2)
     cluster.register(1, 8, capacity=Capacity(8_000))
     for _ in range(2):
-        cluster.begin("ann", queue="etl", resources=ResourceRequest(gpus=1))
+        cluster.begin("ann", queue="etl", resources=ResourceRequest(milli_gpus=1000))
     cluster.begin("bob")
     assert gets_a_slot(cluster, cluster.begin("cy", resources=ResourceRequest(3_000)))
 
@@ -98,7 +98,7 @@ def test_job_that_fits_no_worker_does_not_block_aging() -> None:
 def test_no_worker_is_reserved_for_gpus_used_by_same_job(slots_max: int) -> None:
     """Regression test: seven of eight slots sat idle, although each finishing attempt frees enough for the next."""
     cluster = ThreeQueueCluster(8)
-    jobs = [cluster.begin("ann", resources=ResourceRequest(gpus=1), slots_max=slots_max), cluster.begin("bob")]
+    jobs = [cluster.begin("ann", resources=ResourceRequest(milli_gpus=1000), slots_max=slots_max), cluster.begin("bob")]
     for _ in range(2):
         assert cluster.slots_of(*jobs) == [1, 7]
         cluster.end_one(jobs[0])

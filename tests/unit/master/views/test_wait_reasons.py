@@ -129,6 +129,6 @@ def test_reason_reports_waiting_for_gpu() -> None:
     """Regression test: the tasks were reported as waiting for a slot, although slots were free."""
     shared = SharedCluster()
     shared.register(0, slots=4, capacity=Capacity(gpus=1))
-    job = shared.add(1, 3, resources=ResourceRequest(gpus=1))
+    job = shared.add(1, 3, resources=ResourceRequest(milli_gpus=1000))
     shared.settle()
     assert "1 gpu" in reason(shared, job).text

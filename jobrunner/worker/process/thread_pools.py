@@ -1,0 +1,26 @@
+"""The thread pools of OpenMP and BLAS, which follow a task's CPUs unless the worker's environment sizes them."""
+
+import os
+import sys
+from collections.abc import Collection
+
+_OPENMP = "OMP_NUM_THREADS"
+_LIBRARIES = {_OPENMP: "openmp", "OPENBLAS_NUM_THREADS": "openblas", "MKL_NUM_THREADS": "mkl"}
+
+
+def unset_thread_variables() -> tuple[str, ...]:
+    """Return the variables of the pools that this process's environment does not size."""
+    if os.environ.get(_OPENMP):  # The BLAS libraries fall back to it.
+        return ()
+    return tuple(name for name in _LIBRARIES if not os.environ.get(name))
+
+
+def resize_thread_pools(variables: Collection[str], threads: int) -> None:
+    """Size the pools of these variables, both in the libraries that are loaded and in those that will be."""
+    from threadpoolctl import ThreadpoolController  # Lazy, because most tasks have one CPU.
+
+    os.environ.update(dict.fromkeys(variables, str(threads)))
+    libraries = [_LIBRARIES[name] for name in variables]
+    ThreadpoolController().select(internal_api=libraries).limit(limits=threads)
+    if _OPENMP in variables and "torch" in sys.modules:  # It keeps its own count, and has MKL built in.
+        sys.modules["torch"].set_num_threads(threads)
