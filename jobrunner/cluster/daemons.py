@@ -27,6 +27,7 @@ from jobrunner.cluster.directory import (
 from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.protocol.host import ui_address
 from jobrunner.protocol.secret_masking import sanitize
+from jobrunner.protocol.values import Capacity
 from jobrunner.support.errors import RESTART_STATUS, CorruptData, JobrunnerError, SpecError
 from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.loader import override_worker, read_settings
@@ -151,20 +152,19 @@ def serve_worker_of(
         from jobrunner.protocol.rpc.listener import raise_descriptor_limit
         from jobrunner.worker.daemon.agent import run_worker_process
         from jobrunner.worker.directory import IDENTITY_FILE, AgentConfig
-        from jobrunner.worker.resources import worker_capacity
+        from jobrunner.worker.resources import find_gpus, worker_capacity
 
     raise_descriptor_limit()  # Affects only this process: user code inherits the old limit from the fork server.
     worker_directory = directory.path / f"worker-{number}"
     worker_directory.mkdir(mode=0o700, exist_ok=True)
-    slots = directory.worker_slots(settings)
     file = directory.file
-    capacity, gpus = worker_capacity(
-        settings,
-        slots=slots,
-        number=number,
-        workers=max(1, len(file.workers)),
-        has_reservation=file.ray is not None,
-    )
+    if file.reserved is None:
+        slots = directory.worker_slots(settings)
+        capacity, gpus = worker_capacity(settings, slots=slots, number=number, workers=max(1, len(file.workers)))
+    else:
+        slots = 0
+        gpus = find_gpus(setting="")
+        capacity = Capacity(gpus=len(gpus), reserved=file.reserved)
     config = AgentConfig(
         cluster_id=directory.cluster_id,
         cluster_token=directory.token,

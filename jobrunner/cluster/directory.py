@@ -30,6 +30,7 @@ from jobrunner.master.config import check_new_group, check_same_rules
 from jobrunner.protocol.host import default_slots, is_loopback, ui_address
 from jobrunner.protocol.rpc.address import canonical_host, join_address, split_address
 from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.protocol.values import ReservedSlot
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.cluster_file import dump_toml
@@ -91,9 +92,6 @@ class RayClusterRef(msgspec.Struct):
     namespace: str
     head_pid: int = 0  # The Ray head started for this cluster, or 0 if Ray was already running.
     head_started: int = 0  # The head's start time in clock ticks since boot.
-    bundles: list[int] = []  # Each master's bundle in the placement group.
-    worker_milli_cpus: int = 0  # What each worker reserves, or 0 for one CPU per slot.
-    is_detached: bool = True  # The actors outlive the driver that created them.
 
 
 class ClusterFile(msgspec.Struct, omit_defaults=True):
@@ -103,7 +101,8 @@ class ClusterFile(msgspec.Struct, omit_defaults=True):
     masters: list[Daemon]
     workers: list[Daemon]
     slots: int  # Per worker, unless `worker.slots` is set. If 0, each worker counts its machine's CPUs.
-    ray: RayClusterRef | None = None  # None if the cluster does not run on Ray.
+    ray: RayClusterRef | None = None  # None unless the masters run on Ray.
+    reserved: ReservedSlot | None = None  # Set in the copy of this file that an elastic worker gets.
     consensus: str = "raft"  # This field and the next never change.
     commit_quorum: int = 0
 
@@ -135,7 +134,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
     path: Path
     file: ClusterFile
     token: str
-    seeds: tuple[str, ...] = ()  # Where the masters were last seen. Ray replaces them without updating every node.
+    seeds: tuple[str, ...] = ()  # Where the masters were last seen. On Ray, they move between nodes.
 
     @classmethod
     def read(cls, path: Path) -> "ClusterDir":
@@ -197,8 +196,6 @@ class ClusterDir(msgspec.Struct, frozen=True):
 
     def worker_slots(self, settings: Settings) -> int:
         """Return the slot count for a worker on this machine with `settings`."""
-        if self.file.ray is not None and self.file.slots:  # Ray has reserved this many CPUs.
-            return self.file.slots
         return default_slots(settings, workers=len(self.file.workers), slots=settings.worker.slots or self.file.slots)
 
     def write(self) -> None:

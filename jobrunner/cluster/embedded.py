@@ -19,6 +19,7 @@ import itertools
 import logging
 import os
 import select
+import shlex
 import shutil
 import signal
 import socket
@@ -28,11 +29,10 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 import msgspec
 
-from jobrunner.cluster.job_cluster import JobCluster
 from jobrunner.cluster.prefork import import_for_all, take_fork_server
 from jobrunner.cluster.run_directory import (
     PREFIX,
@@ -42,7 +42,9 @@ from jobrunner.cluster.run_directory import (
     forget_job,
     hold,
     killed_runs,
+    mark_kept,
     mark_temporary,
+    record_job,
     save_finished,
 )
 from jobrunner.engine.resume.retention import cache_store, expire
@@ -58,6 +60,7 @@ from jobrunner.worker.process.processes import replace_all_but, run_child
 
 if TYPE_CHECKING:
     from jobrunner.cluster.directory import ClusterDir
+    from jobrunner.cluster.ray.job import RayWorkers
 
 logger = logging.getLogger(__name__)
 
@@ -76,14 +79,20 @@ _FINAL_STATUSES = (2, 5, 6, 7)  # Exit statuses that a restart would only repeat
 _launches = itertools.count()
 
 
-class EmbeddedCluster(JobCluster):
-    """A running cluster whose processes were forked from this one."""
+class EmbeddedCluster:
+    """A running cluster whose processes were forked from this one, except for its workers if it has `ray_workers`.
 
-    keeps_finished_work = True
+    Leaving the `with` block stops it and deletes its files, unless `keep` was called.
+    """
 
-    def __init__(self, directory: "ClusterDir", supervisor: socket.socket, pids: tuple[int, int], held: int) -> None:
+    def __init__(self, directory: "ClusterDir", supervisor: socket.socket, pids: list[int], held: int) -> None:
         """Take ownership of `held`, the descriptor from `run_directory.hold`, which `stop` closes."""
-        super().__init__(directory)
+        self.ray_workers: RayWorkers | None = None
+        self._cluster = directory
+        self._kept = False
+        self._committed = ""
+        self._stopped = False
+        self._is_between_jobs = False
         self._supervisor = supervisor
         self._pids = pids
         self._held = held
@@ -93,9 +102,66 @@ class EmbeddedCluster(JobCluster):
         self._abort: Callable[[str], None] | None = None
         self._failure = ""
 
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.stop()
+
+    @property
+    def directory(self) -> Path:
+        return self._cluster.path
+
+    @property
+    def is_deleted(self) -> bool:
+        """True if the cluster directory has been deleted."""
+        from jobrunner.cluster.directory import CLUSTER_FILE
+
+        return not (self.directory / CLUSTER_FILE).exists()
+
+    @property
+    def cluster_id(self) -> str:
+        return self._cluster.cluster_id
+
+    @property
+    def token(self) -> str:
+        return self._cluster.token
+
+    @property
+    def addresses(self) -> list[str]:
+        return self._cluster.addresses
+
+    @property
+    def settings(self) -> Settings:
+        """The cluster's settings, including the paths of any TLS certificates."""
+        return self._cluster.settings()
+
+    def web_ui_line(self) -> str:
+        """Say how to open the web UI."""
+        from jobrunner.cluster.web.access.run_link import run_link
+
+        section = self.settings.cluster
+        if section.tls_ca:  # Browsers have no client certificate.
+            return f"web UI: run `jobrunner ui --dir {shlex.quote(str(self.directory))}` on {section.host}"
+        return f"web UI: {run_link(self.addresses[0], self.token, 0)}"
+
+    def job_committed(self, lineage: str) -> None:
+        """Note that the finished work of this lineage, and of earlier ones with the same output, is obsolete."""
+        self._committed = lineage
+
+    def job_cleaned_up(self) -> None:
+        """Note that the job has committed, and that the cluster has nothing left to do for it."""
+        self._is_between_jobs = True
+
+    def keep(self) -> None:
+        """Keep the directory and its logs for debugging after the cluster stops."""
+        self._kept = True
+        mark_kept(self.directory)
+
     def begin_job(self, job: JobId, output: str) -> None:
         """Record the job in case this run is killed, and start cleaning up after earlier killed runs."""
-        super().begin_job(job, output)
+        self._is_between_jobs = False
+        record_job(self.directory, job, output)
         self._jobs += 1
         self._limits = self.settings.resume
         threading.Thread(target=_delete_killed_runs, args=(self._limits,), name="killed-runs", daemon=True).start()
@@ -108,6 +174,10 @@ class EmbeddedCluster(JobCluster):
                 time.sleep(_LISTEN_POLL_S)
 
     def on_crash_loop(self, callback: Callable[[str], None]) -> None:
+        """Call `callback` with the reason, from another thread, if the job can never finish.
+
+        This happens if all workers are in a crash loop or the directory was deleted.
+        """
         self._abort = callback
         if self._watcher is None:
             self._supervisor.settimeout(_CHECK_S)
@@ -137,6 +207,7 @@ class EmbeddedCluster(JobCluster):
         """True if its last job has committed, and it can run another."""
         is_running = self._watcher is not None and self._watcher.is_alive() and not self._stopped
         is_running = is_running and all(map(portability.process_alive, self._pids))
+        is_running = is_running and (self.ray_workers is None or self.ray_workers.scaler.is_alive)
         return is_running and self._is_between_jobs and self._jobs < _JOBS_MAX and not self.is_deleted
 
     def end_job(self) -> None:
@@ -152,6 +223,8 @@ class EmbeddedCluster(JobCluster):
         if not self._stopped:
             self._supervisor.close()
             os.close(self._held)
+            if self.ray_workers is not None:
+                self.ray_workers.close_descriptors()
 
     def stop(self) -> None:
         """Terminate all processes, and delete the directory unless `keep` was called. Idempotent."""
@@ -159,6 +232,8 @@ class EmbeddedCluster(JobCluster):
             return
         self._stopped = True
         with signal_handler(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # Ctrl-C must not end this.
+            if self.ray_workers is not None:
+                self.ray_workers.stop()
             _end_supervisor(self._supervisor, self._pids)
             if self._watcher is not None:
                 self._watcher.join(_CHECK_S)  # A process with threads cannot fork its next cluster.
@@ -187,14 +262,16 @@ def _is_listening(address: str) -> bool:
 class EmbeddedLauncher:
     """A handle to a pre-forked supervisor that is waiting to start a cluster."""
 
-    def __init__(self, supervisor: socket.socket, pids: tuple[int, int]) -> None:
+    def __init__(self, supervisor: socket.socket, pids: list[int]) -> None:
         self._supervisor = supervisor
-        self._pids = pids  # The supervisor and the fork server, both children of this process.
+        self._pids = pids  # The supervisor and any fork server, both children of this process.
 
-    def start(self, settings: Settings, *, masters: int | None, workers: int, slots: int) -> EmbeddedCluster:
+    def start(
+        self, settings: Settings, *, masters: int | None, workers: int, slots: int, ray: str | None = None
+    ) -> EmbeddedCluster:
         """Create a cluster directory and start its processes. `masters` overrides the setting.
 
-        Raises JobrunnerError, leaving no process running.
+        `ray` is the address that `join_ray` has been given. Raises JobrunnerError, leaving no process running.
         """
         from jobrunner.cluster.directory import create_cluster_dir
 
@@ -203,11 +280,19 @@ class EmbeddedLauncher:
         try:
             section = msgspec.structs.replace(settings.cluster, masters=masters or settings.cluster.masters)
             settings = msgspec.structs.replace(settings, cluster=section)
+            if ray is not None:
+                from jobrunner.cluster.ray.job import RayWorkers
+                from jobrunner.cluster.ray.placement import with_tls
+
+                settings = with_tls(settings, path)
             directory = create_cluster_dir(path, settings, workers=workers, slots=slots)
             for master_id in range(section.masters):
                 directory.init_master(master_id)
             mark_temporary(path)
             self._supervisor.sendall(str(path).encode() + b"\n")
+            cluster = EmbeddedCluster(directory, self._supervisor, self._pids, held)
+            if ray is not None:
+                cluster.ray_workers = RayWorkers(directory, ray)
         except BaseException as error:
             self.discard()
             shutil.rmtree(path, ignore_errors=True)
@@ -215,7 +300,7 @@ class EmbeddedLauncher:
             if isinstance(error, OSError) and not isinstance(error, JobrunnerError):
                 raise Unavailable(f"cannot start a cluster in {path}: {error}") from error
             raise
-        return EmbeddedCluster(directory, self._supervisor, self._pids, held)
+        return cluster
 
     def discard(self) -> None:
         """Terminate the supervisor and the fork server without starting a cluster."""
@@ -233,14 +318,14 @@ def _delete_killed_runs(limits: ResumeSection) -> None:
     expire(cache_store().url, limits)
 
 
-def prefork_embedded(*, forks_tasks: bool) -> EmbeddedLauncher:
+def prefork_embedded(*, forks_tasks: bool, has_workers: bool = True) -> EmbeddedLauncher:
     """Fork the fork server and the supervisor. Call this before the process has an event loop.
 
     Each module is imported just before the first fork that shares it, so that imports run once and in parallel.
     If the process has other threads, as a notebook does, both children are fresh interpreters, which start more slowly.
     With `forks_tasks`, tasks share this process's hash seed and the modules that it has imported, where that is safe.
     """
-    fork_server = take_fork_server(forks_tasks=forks_tasks)
+    fork_server = take_fork_server(forks_tasks=forks_tasks) if has_workers else None
     may_fork = forks_tasks or portability.private_bytes(os.getpid()) < _FORKED_BYTES_MAX
     if may_fork and portability.can_fork():
         with gc_paused():
@@ -252,24 +337,27 @@ def prefork_embedded(*, forks_tasks: bool) -> EmbeddedLauncher:
     main = partial(run_child, partial(_supervisor_main, theirs, fork_server, forks_tasks, os.getpid()))
     pid = portability.start_process(main, close=[ours], may_fork=may_fork)
     theirs.close()
+    if fork_server is None:
+        return EmbeddedLauncher(ours, [pid])
     fork_server.close()
-    return EmbeddedLauncher(ours, (pid, fork_server.pid))
+    return EmbeddedLauncher(ours, [pid, fork_server.pid])
 
 
-def _supervisor_main(command: socket.socket, fork_server: ForkServerHandle, forks_tasks: bool, owner: int) -> int:
+def _supervisor_main(
+    command: socket.socket, fork_server: ForkServerHandle | None, forks_tasks: bool, owner: int
+) -> int:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])  # See `start_process`.
-    replace_all_but(
-        [command.fileno(), fork_server.socket.fileno()]
-    )  # The program's pipes, ports and locks are its own.
+    sockets = [command] if fork_server is None else [command, fork_server.socket]
+    replace_all_but([sock.fileno() for sock in sockets])  # The program's pipes, ports and locks are its own.
     with gc_paused():
         _import_for_rpc()
-        _import_for_daemons()
+        _import_for_daemons(has_workers=fork_server is not None)
     return _Supervisor(command, fork_server, forks_tasks).run(owner)
 
 
-def _end_supervisor(supervisor: socket.socket, pids: tuple[int, int]) -> None:
+def _end_supervisor(supervisor: socket.socket, pids: list[int]) -> None:
     """Close the socket to stop the supervisor, and wait for it and the fork server, which exits with its worker.
 
     Either one is killed if it does not exit in time. The supervisor's children then die with it.
@@ -277,7 +365,7 @@ def _end_supervisor(supervisor: socket.socket, pids: tuple[int, int]) -> None:
     with contextlib.suppress(OSError):
         supervisor.shutdown(socket.SHUT_RDWR)  # Wakes the thread of `on_crash_loop`.
     supervisor.close()
-    for pid, timeout_s in zip(pids, (3 * _STOP_S, _STOP_S), strict=True):
+    for pid, timeout_s in zip(pids, (3 * _STOP_S, _STOP_S), strict=False):
         deadline = time.monotonic() + timeout_s
         with contextlib.suppress(ChildProcessError, ProcessLookupError):
             while os.waitpid(pid, os.WNOHANG) == (0, 0):
@@ -304,7 +392,7 @@ class _Child(msgspec.Struct):
 class _Supervisor:
     """The parent of the cluster's processes. It has no event loop or threads, so it can fork at any time."""
 
-    def __init__(self, command: socket.socket, fork_server: ForkServerHandle, forks_tasks: bool) -> None:
+    def __init__(self, command: socket.socket, fork_server: ForkServerHandle | None, forks_tasks: bool) -> None:
         self._command = command
         self._forks_tasks = forks_tasks
         self._children: list[_Child] = []
@@ -446,7 +534,7 @@ class _Supervisor:
 
     def _report_crash_loop(self, last: _Child) -> None:
         """Send the name of the last failed child to the command if all workers are in a crash loop."""
-        if all(child.is_crash_looping for child in self._children if child.is_worker):
+        if last.is_worker and all(child.is_crash_looping for child in self._children if child.is_worker):
             with contextlib.suppress(OSError):  # The command is gone.
                 self._command.sendall(last.name.encode())
 
@@ -486,13 +574,14 @@ def _import_for_rpc() -> None:
         import uvloop  # noqa: F401
 
 
-def _import_for_daemons() -> None:
+def _import_for_daemons(*, has_workers: bool = True) -> None:
     """Import the modules that only masters and workers need."""
     import jobrunner.cluster.daemons
     import jobrunner.master.service.server
-    import jobrunner.worker.daemon.agent  # noqa: F401
     from jobrunner.protocol.messages import message_decoder
 
+    if has_workers:
+        import jobrunner.worker.daemon.agent  # noqa: F401
     message_decoder(strict=True)
 
 

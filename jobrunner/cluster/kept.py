@@ -29,6 +29,7 @@ class ClusterRecipe(msgspec.Struct, frozen=True, kw_only=True):
     masters: int | None
     workers: int
     slots: int
+    ray: str | None = None  # The address of the Ray that runs its workers, or "" for the default one.
 
     @property
     def may_be_kept(self) -> bool:

@@ -198,14 +198,14 @@ def _just_died(cluster: ClusterDir) -> bool:
 # --- waiting for the cluster -----------------------------------------------------------------------------------------
 
 
-def wait_accepting(cluster: ClusterDir, *, workers: int = 0) -> list[JobrunnerError]:
-    """Wait until there is a leader, all daemons have joined, and at least `workers` workers are live.
+def wait_accepting(cluster: ClusterDir) -> list[JobrunnerError]:
+    """Wait until there is a leader and all daemons have joined.
 
     Return an error for each daemon that exited or did not join in time while the cluster still accepts jobs. Raise if
     no leader is elected in time, or if too many masters have exited.
     """
     timeout_s = cluster.settings().cluster.start_timeout_ms / 1000
-    waiting = _wait_accepting(cluster, timeout_s, workers)
+    waiting = _wait_accepting(cluster, timeout_s)
     if asyncio._get_running_loop() is None:
         return asyncio.run(waiting)
     with ThreadPoolExecutor(1) as pool:  # This thread already runs a loop, as in a notebook.
@@ -219,7 +219,7 @@ def masters_of(cluster: ClusterDir) -> MasterClient:
     )
 
 
-async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -> list[JobrunnerError]:
+async def _wait_accepting(cluster: ClusterDir, timeout_s: float) -> list[JobrunnerError]:
     masters = masters_of(cluster)
     deadline = time.monotonic() + timeout_s
     round_s = cluster.settings().probe_timeout_s / 3  # Short, because dead daemons are noticed only between requests.
@@ -235,7 +235,7 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -
                 missing = None
                 _start_problems(cluster, has_leader=False)
                 continue
-            missing = _missing(cluster, info, workers)
+            missing = _missing(cluster, info)
             if not missing:
                 return _start_problems(cluster)  # A daemon may have exited during the request.
             await asyncio.sleep(_POLL_S)
@@ -247,9 +247,8 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -
     return [*_start_problems(cluster), *late]
 
 
-def _missing(cluster: ClusterDir, info: ClusterInfo, workers: int) -> list[str]:
+def _missing(cluster: ClusterDir, info: ClusterInfo) -> list[str]:
     """Describe the daemons that are running but have not yet joined."""
-    live = [worker for worker in info.workers if worker.state == WorkerState.LIVE]
     # By pid, since a worker is given another id if its own is taken, for example by a session in a restored backup.
     joined = {
         worker.pid
@@ -260,14 +259,11 @@ def _missing(cluster: ClusterDir, info: ClusterInfo, workers: int) -> list[str]:
     # Do not wait for masters started by an earlier command: they may be down for a long time.
     late = [("master", one) for one in cluster.file.masters if one.member in down and one.pid in _CHILDREN]
     late += [("worker", one) for one in cluster.file.workers if one.pid not in joined]
-    missing = [
+    return [
         f"{role} {daemon.id} (pid {daemon.pid}) has not joined the cluster (see {_log_of(cluster, role, daemon)})"
         for role, daemon in late
         if _exit_status(daemon) is None
     ]
-    if len(live) < workers:
-        missing.append(f"{workers - len(live)} of {workers} workers have not joined the cluster")
-    return missing
 
 
 def _start_problems(cluster: ClusterDir, *, has_leader: bool = True) -> list[JobrunnerError]:

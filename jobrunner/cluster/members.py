@@ -10,7 +10,6 @@ A new master's UUID is written to cluster.json before its process starts.
 
 import asyncio
 import time
-import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -154,61 +153,23 @@ def _read_original(directory: Path) -> ClusterDir:
     return cluster
 
 
-def new_member(cluster: ClusterDir, master_id: int, address: str) -> Daemon:
-    """Create the entry and directory for a new member that replaces the lost master `master_id` at a new address."""
-    daemon = cluster.master(master_id)
-    daemon.member = uuid.uuid4().hex
-    daemon.address = address
-    daemon.joins = True
-    daemon.founded = False
-    make_directory(cluster, daemon)
-    return daemon
-
-
-def replace_lost_master(cluster: ClusterDir, master_id: int, *, timeout_s: float, log: Log) -> None:
-    """Add the new master `master_id`, wait until it is a voter, and remove the lost member with the same id.
-
-    The caller keeps the new master's process running. Idempotent. Raises MemberRefused, or Unavailable if the group is
-    unreachable or the master does not catch up.
-    """
-
-    async def work() -> None:
-        async with group_of(cluster, timeout_s) as group:
-            daemon = cluster.master(master_id)
-            members = await group.members()
-            if not _is_voter(daemon, members):
-                await group.call(AddMaster(daemon.id, daemon.member, daemon.address))
-                await _promote(cluster, group, daemon, log)
-            for member in members:
-                if member.id == master_id and member.member != daemon.member:
-                    await group.call(RemoveMaster(member.member))
-                    log(f"master {master_id}: the old member {member.member} is removed")
-
-    asyncio.run(work())
-
-
-def wait_for_quorum(cluster: ClusterDir, *, timeout_s: float) -> None:
-    """Wait for a leader with a quorum. Raises Unavailable or MemberRefused."""
-
-    async def work() -> None:
-        async with group_of(cluster, timeout_s) as group:
-            await group.members()
-
-    asyncio.run(work())
-
-
 async def _join(cluster: ClusterDir, group: MasterGroup, daemon: Daemon, log: Log) -> None:
     """Add a master as a learner, start its process if necessary, and promote it to voter."""
     await group.call(AddMaster(daemon.id, daemon.member, daemon.address))
     if not daemon.alive and not await group.is_reachable(daemon.member):
         make_directory(cluster, daemon)
         start_daemons(cluster, [("master", daemon)])
-    await _promote(cluster, group, daemon, log)
-
-
-async def _promote(cluster: ClusterDir, group: MasterGroup, daemon: Daemon, log: Log) -> None:
-    """Wait for a learner to catch up, and promote it to voter."""
     log(f"master {daemon.id} (member {daemon.member}) is catching up")
+
+    def check_alive() -> None:
+        if ended := start_error(cluster, "master", daemon):
+            raise ended from None
+
+    await promote(cluster, group, daemon, check_alive)
+
+
+async def promote(cluster: ClusterDir, group: MasterGroup, daemon: Daemon, check_alive: Callable[[], None]) -> None:
+    """Wait for a learner to catch up, and promote it to voter. `check_alive` raises if its process has ended."""
     settings = cluster.settings()
     deadline = time.monotonic() + settings.cluster.join_timeout_ms / 1000
     while True:
@@ -216,8 +177,7 @@ async def _promote(cluster: ClusterDir, group: MasterGroup, daemon: Daemon, log:
             await group.call(PromoteMaster(daemon.member), deadline_s=settings.probe_timeout_s)
             return
         except Unavailable as error:
-            if ended := start_error(cluster, "master", daemon):
-                raise ended from None
+            check_alive()
             if time.monotonic() > deadline:
                 raise Unavailable(
                     f"master {daemon.id} did not catch up in time and is still a learner: {error}"

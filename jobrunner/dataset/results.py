@@ -10,6 +10,7 @@ import base64
 import json
 import os
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from html import escape
@@ -24,7 +25,7 @@ from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.read_ahead import tails
-from jobrunner.data.storage.temporary import delete_temporary
+from jobrunner.data.storage.temporary import delete_temporary, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import (
@@ -212,19 +213,28 @@ class Runs:
 @contextmanager
 def _with_output(options: CollectOptions) -> Iterator[dict[str, Any]]:
     """Yield the options with an output. Unless it is the user's own, it is deleted afterwards."""
-    from jobrunner.client.launch.run import open_cluster
     from jobrunner.cluster.run_directory import temporary_output
 
     given: dict[str, Any] = {**options}
     with ExitStack() as stack:
-        if given.get("cluster") is not None and not given.get("output"):
-            with open_cluster(options) as client:
-                url = client.connection.call(NewTemporaryUrl(), TemporaryUrl).url
+        if not given.get("output") and (url := _shared_temporary_url(options)):
             given["output"] = url
-            if url:
-                stack.callback(delete_temporary, url)
+            stack.callback(delete_temporary, url)
         given["output"] = given.get("output") or stack.enter_context(temporary_output())
         yield given
+
+
+def _shared_temporary_url(options: CollectOptions) -> str:
+    """Return a new output below `output.temporary_url` if the workers may be on other machines, or else ""."""
+    from jobrunner.client.launch.run import open_cluster
+    from jobrunner.support.settings.loader import checked_settings
+
+    if options.get("cluster") is not None:
+        with open_cluster(options) as client:
+            return client.connection.call(NewTemporaryUrl(), TemporaryUrl).url
+    if options.get("ray") and (root := checked_settings(options.get("settings")).output.temporary_url):
+        return new_temporary_url(root, "ray", time.time_ns() // 1_000_000)
+    return ""
 
 
 def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobResult:

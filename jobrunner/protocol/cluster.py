@@ -3,7 +3,8 @@
 All requests are idempotent.
 """
 
-from jobrunner.protocol.values import Message, Value
+from jobrunner.protocol.values import Message, ResourceRequest, Value
+from jobrunner.support.ids import Natural, SessionId
 
 
 class GetSlots(Message, frozen=True):
@@ -11,7 +12,7 @@ class GetSlots(Message, frozen=True):
 
 
 class SlotCount(Message, frozen=True):
-    """Total slots of all live workers that are not draining."""
+    """Total slots of all live workers that are not draining, or those that an elastic cluster may get."""
 
     count: int
 
@@ -53,7 +54,50 @@ class ForgetWorker(Message, frozen=True):
     worker: int
 
 
-WorkerMessage = GetSlots | SlotCount | NewTemporaryUrl | TemporaryUrl | DrainWorker | DrainStatus | ForgetWorker
+class Shortage(Value, frozen=True):
+    """The wait reason of the tasks with a request for which there is no slot."""
+
+    request: ResourceRequest
+    reason: str
+
+
+class ScaleWorkers(Message, frozen=True):
+    """Set the slots of elastic workers, which keep those that are in use. The response is SlotDemand."""
+
+    slots: list[tuple[SessionId, Natural]]
+    planned_slots: Natural  # The response to GetSlots.
+    shortages: list[Shortage]
+
+
+class WorkerUsage(Value, frozen=True, array_like=True):
+    """The state of an elastic worker."""
+
+    session: SessionId
+    name: int
+    slots: int
+    used: int  # The slots that have an attempt.
+    is_needed: bool  # It has attempts, or files that may still be read.
+    is_draining: bool
+
+
+class SlotDemand(Message, frozen=True):
+    """The number of tasks with each request that run or could run now, and the live elastic workers."""
+
+    tasks: list[tuple[ResourceRequest, int]]
+    workers: list[WorkerUsage]
+
+
+WorkerMessage = (
+    GetSlots
+    | SlotCount
+    | NewTemporaryUrl
+    | TemporaryUrl
+    | DrainWorker
+    | DrainStatus
+    | ForgetWorker
+    | ScaleWorkers
+    | SlotDemand
+)
 
 
 # --- master membership -----------------------------------------------------------------------------------------------

@@ -337,7 +337,7 @@ class LaunchOptions(TypedDict, total=False):
         bool | str,
         Option(
             OptionType(_parse_ray, bool),
-            "Run on Ray: the program's, the local one, or else a new one. Workers fill its free CPUs by default. "
+            "Run on Ray: the program's, the local one, or else a new one. The job reserves what its tasks need. "
             'In Python, "head:6379" names another Ray.',
             False,
         ),
@@ -353,9 +353,12 @@ class LaunchOptions(TypedDict, total=False):
     masters: Annotated[
         int | None, Option(integer(1, 7), "Masters to start for this job.", shown_default="cluster.masters, which is 3")
     ]
-    workers: Annotated[int, Option(integer(1, 64), "Workers to start for this job.", 1)]
+    workers: Annotated[int, Option(integer(1, 64), "Workers to start for this job. On Ray, an optional limit.", 1)]
     slots: Annotated[
-        int | None, Option(integer(1, 1024), "Concurrent tasks per worker.", shown_default="CPUs / workers")
+        int | None,
+        Option(
+            integer(1, 1024), "Concurrent tasks per worker. On Ray, an optional limit.", shown_default="CPUs / workers"
+        ),
     ]
     settings: Annotated[
         Settings | Mapping[str, object] | None,

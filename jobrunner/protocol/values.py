@@ -87,12 +87,21 @@ def _amount(number: float, unit: str) -> str:
     return f"{number:g} {unit}s"
 
 
+class ReservedSlot(Value, frozen=True):
+    """What an external scheduler, such as Ray, reserves for each slot of an elastic worker."""
+
+    request: ResourceRequest  # The worker runs only the tasks with this request, and commit tasks.
+    memory_bytes: int  # The limit of each attempt.
+    retry_bytes_max: int  # A task that exceeds it is retried with a larger reservation, up to this size.
+
+
 class Capacity(Value, frozen=True, omit_defaults=True):
     """A worker's total resources. 0 CPUs or memory means unknown, and satisfies any request."""
 
     milli_cpus: int = 0
     memory_bytes: int = 0
     gpus: int = 0
+    reserved: ReservedSlot | None = None  # Set for an elastic worker, whose number of slots varies from 0 upward.
 
 
 class AttemptSize(Value, frozen=True, omit_defaults=True):

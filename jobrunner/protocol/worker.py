@@ -407,7 +407,13 @@ class Forget(Value, tag=True, frozen=True, omit_defaults=True):
     is_resumable: bool = False  # The job did not commit, so its finished work stays.
 
 
-Instruction = Start | Stop | Reclaim | Forget
+class Resize(Value, tag=True, frozen=True):
+    """Set the number of slots of an elastic worker."""
+
+    slots: int
+
+
+Instruction = Start | Stop | Reclaim | Forget | Resize
 
 
 class Instruct(Message, frozen=True):

@@ -116,16 +116,13 @@ def tree_bytes(pid: int) -> int:
 
 
 def worker_capacity(
-    settings: Settings, *, slots: int, number: int = 0, workers: int = 1, has_reservation: bool = False
+    settings: Settings, *, slots: int, number: int = 0, workers: int = 1
 ) -> tuple[Capacity, tuple[str, ...]]:
     """Return the capacity of worker `number` of `workers` on this host, and the names of its GPUs.
 
-    `has_reservation` means that an external scheduler, such as Ray, has reserved one CPU per slot. Raises SpecError.
+    Raises SpecError.
     """
     gpus = find_gpus(settings.worker.gpus)[number % workers :: workers]
-    if has_reservation:
-        milli_cpus = 1_000 * slots
-    else:
-        milli_cpus = 1_000 * cpu_count() // workers
+    milli_cpus = 1_000 * cpu_count() // workers
     memory_bytes = memory_share(settings.worker.memory_bytes, slots=slots) * slots
     return Capacity(milli_cpus, memory_bytes, len(gpus)), gpus

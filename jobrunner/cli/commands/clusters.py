@@ -28,12 +28,13 @@ def up(
         int | None, typer.Option("--masters", metavar="N", help="Number of masters.  [default: 3]")
     ] = None,
     workers: Annotated[
-        int | None, typer.Option("--workers", metavar="N", help="Number of workers.  [default: 2]")
+        int | None,
+        typer.Option("--workers", metavar="N", help="Number of workers, or their limit on Ray.  [default: 2]"),
     ] = None,
     slots: SlotsOpt = None,
     config: ConfigOpt = None,
     sets: SetOpt = None,
-    ray: Annotated[bool, typer.Option("--ray", help="Run the daemons on Ray, which restarts them on failure.")] = False,
+    ray: Annotated[bool, typer.Option("--ray", help="Run on Ray, with workers that follow the load.")] = False,
     ray_address: Annotated[
         str | None, typer.Argument(metavar="[ADDRESS]", help="Ray address (host:port) for --ray.  [default: local]")
     ] = None,
@@ -69,9 +70,9 @@ def up(
     settings = settings_of(ClusterOptions(), config=config, sets=sets)
     if ray:
         from jobrunner.cluster.ray.launch import ray_up
+        from jobrunner.cluster.ray.placement import with_limits
 
-        slots = slots or settings.worker.slots or 1
-        started, warnings = ray_up(home, ray_address or "", settings, workers=settings.cluster.workers, slots=slots)
+        started, warnings = ray_up(home, ray_address or "", with_limits(settings, workers=workers, slots=slots))
         for line in warnings:
             print(f"warning: {line}", file=sys.stderr)
     else:

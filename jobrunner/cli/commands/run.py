@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stdout
 from functools import partial
 from pathlib import Path
@@ -35,7 +35,6 @@ from jobrunner.support.system.hash_seed import has_hash_seed
 
 if TYPE_CHECKING:
     from jobrunner.client.job import Job
-    from jobrunner.cluster.job_cluster import JobCluster
     from jobrunner.engine.planner.request import JobRequest
     from jobrunner.protocol.status import JobStatus
 
@@ -223,7 +222,7 @@ def _shown_progress(started: RunStart) -> Iterator[OnStatus]:
         printed = None
         if started.cluster is not None:
             printed = UserOutput(started.cluster.directory, display.write)
-            _show_link(started.cluster, display.write)
+            display.write(started.cluster.web_ui_line())
 
         def show(status: "JobStatus") -> None:
             for advice in status.advice:
@@ -241,14 +240,6 @@ def _shown_progress(started: RunStart) -> Iterator[OnStatus]:
         finally:
             if printed is not None:
                 printed.poll(last=True)
-
-
-def _show_link(cluster: "JobCluster", write: Callable[[str], None]) -> None:
-    from jobrunner.cluster.web.access.run_link import run_link
-    from jobrunner.protocol.rpc.tls import certificates_of
-
-    if certificates_of(cluster.settings.cluster) is None:  # Browsers have no client certificate.
-        write(f"web UI: {run_link(cluster.addresses[0], cluster.token, 0)}")
 
 
 @contextmanager

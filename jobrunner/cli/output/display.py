@@ -11,12 +11,10 @@ from collections.abc import Callable
 from itertools import groupby
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, TextIO
+from typing import TYPE_CHECKING, Self
 
-import msgspec
-
-from jobrunner.cli.output.formatting import progress_line, stage_notes, waiting_text
 from jobrunner.cli.output.stdio import redirect_to_devnull, unescaped_stderr
+from jobrunner.client.launch.progress_lines import PlainDisplay, stage_notes, waiting_text
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.protocol.operations import by_operation
 from jobrunner.protocol.status import JobStatus
@@ -26,7 +24,6 @@ from jobrunner.support.errors import JobrunnerError, SpecError
 if TYPE_CHECKING:
     from rich.progress import TaskID
 
-_LINE_S = 1.0  # Minimum interval between lines when only the counts change.
 _POLL_S = 0.5  # Log polling interval.
 _BYTES_MAX = 1 << 20  # Output from the job's functions is truncated after this.
 _READ_BYTES = 1 << 16
@@ -38,38 +35,6 @@ def make_display() -> "contextlib.AbstractContextManager[LiveDisplay | PlainDisp
     if can_draw:
         return LiveDisplay()
     return contextlib.nullcontext(PlainDisplay(sys.stderr))
-
-
-class PlainDisplay:
-    """A display that prints a line periodically and on each state change, finished stage or failed attempt."""
-
-    def __init__(self, stream: TextIO, now: Callable[[], float] = time.monotonic) -> None:
-        self._stream = stream
-        self._now = now
-        self._line = ""
-        self._state: object = None
-        self._shown_at = 0.0
-
-    def show(self, status: JobStatus) -> None:
-        status = by_operation(status)
-        # Ignore other jobs' slot counts, which change constantly.
-        line = progress_line(msgspec.structs.replace(status, waiting_behind=None))
-        failures = [stage.attempts.get(end, 0) for stage in status.stages for end in ("failed", "lost")]
-        waiting = status.waiting_for if waiting_text(status) else ""
-        done = [stage.done == stage.tasks for stage in status.stages]
-        state = (status.state, waiting, done, failures)
-        now = self._now()
-        if line == self._line or (state == self._state and now < self._shown_at + _LINE_S):
-            return
-        if self._state is None:
-            print(f"job {status.id} ({status.name}) -> {status.output}", file=self._stream)
-        self._line = line
-        self._state = state
-        self._shown_at = now
-        print(progress_line(status), file=self._stream, flush=True)
-
-    def write(self, text: str) -> None:
-        print(text, file=self._stream, flush=True)
 
 
 class LiveDisplay:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from jobrunner.client.launch.progress_lines import format_age, stage_text, waiting_text
 from jobrunner.protocol.advice import SKEW_FACTOR
 from jobrunner.protocol.client import Edge, EdgeKind, JobError
 from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
@@ -114,48 +115,6 @@ def cluster_object(info: ClusterInfo, ray: "RayStatus | None" = None) -> object:
 
 _RECORD_CHARS_MAX = 100
 _PHASE_SHOWN_S = 0.05  # A shorter phase would show as 0.0.
-_STAGES_MAX = 4  # With more stages than this, the progress line shows only the active ones.
-
-
-def _stages_text(stages: Sequence[StageStatus]) -> str:
-    if len(stages) <= _STAGES_MAX:
-        return ", ".join(map(_stage_text, stages))
-    left = [stage for stage in stages if stage.done < stage.tasks]
-    started = [stage for stage in left if stage.attempts.get("started")]
-    shown = started[:_STAGES_MAX] or left[:1]
-    parts = [f"{len(stages) - len(left)} of {len(stages)} steps done", *map(_stage_text, shown)]
-    return ", ".join(parts)
-
-
-def progress_line(status: JobStatus) -> str:
-    """Return the progress of a job on one line: `running: map 3/10 (2 running), reduce 0/4`."""
-    stages = _stages_text(status.stages)
-    line = f"{status.state.value}: {stages}"
-    if waiting := waiting_text(status):
-        return f"{line}; waiting for {waiting}"
-    return line
-
-
-def waiting_text(status: JobStatus, now_ms: int | None = None) -> str:
-    """Return the job's wait reason, or "" if the stage counts already show it. With `now_ms`, add the duration."""
-    text = status.waiting_for or ""
-    if any(text.startswith(f"{stage.name}:") for stage in status.stages):
-        return ""
-    if text and now_ms is not None and status.waiting_since:
-        text += f", for {_age(now_ms - parse_rfc3339(status.waiting_since))}"
-    if status.waiting_behind:
-        return f"{text}; {status.waiting_behind}"
-    return text
-
-
-def _age(ms: int) -> str:
-    """Return a duration in its largest units, such as "40 s" or "2 h 5 min"."""
-    minutes, seconds = divmod(max(0, ms) // 1000, 60)
-    hours, minutes = divmod(minutes, 60)
-    days, hours = divmod(hours, 24)
-    units = ((days, "d"), (hours, "h"), (minutes, "min"), (seconds, "s"))
-    parts = [f"{count} {unit}" for count, unit in units if count]
-    return " ".join(parts[:2]) or "0 s"
 
 
 def position_note(position: RecordPosition) -> str:
@@ -255,7 +214,7 @@ def _moved_lines(status: JobStatus) -> Iterator[str]:
         moved = f"{traffic.read_bytes} bytes read, {traffic.written_bytes} written"
         yield f"store      {requests}, {moved}, {traffic.wait_ms / 1000:.1f} s of waiting"
     if status.left_s is not None:
-        low, high = (_age(round(seconds * 1000)) for seconds in status.left_s)
+        low, high = (format_age(round(seconds * 1000)) for seconds in status.left_s)
         yield f"left       {low} to {high}"
 
 
@@ -280,7 +239,7 @@ def _resource_lines(status: JobStatus) -> Iterator[str]:
 
 
 def _stage_lines(stage: StageStatus, *, shows_links: bool) -> Iterator[str]:
-    head = f"{stage.name:<10} {_stage_text(stage, named=False)}"
+    head = f"{stage.name:<10} {stage_text(stage, named=False)}"
     ends = [f"{name} {count}" for name, count in stage.attempts.items() if count]
     if ends:
         head += f"; attempts: {', '.join(ends)}"
@@ -461,21 +420,6 @@ def _table_lines(rows: Iterable[Sequence[str]]) -> list[str]:
     rows = list(rows)
     widths = [max(len(cell) for cell in column) for column in zip(*rows, strict=True)]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
-
-
-def stage_notes(stage: StageStatus) -> list[str]:
-    """Return the counts of a stage's running, failed and lost attempts."""
-    counts = {"running": stage.running, "failed": stage.attempts.get("failed"), "lost": stage.attempts.get("lost")}
-    return [f"{count} {name}" for name, count in counts.items() if count]
-
-
-def _stage_text(stage: StageStatus, *, named: bool = True) -> str:
-    text = f"{stage.done}/{stage.tasks}"
-    if notes := stage_notes(stage):
-        text += f" ({', '.join(notes)})"
-    if named:
-        return f"{stage.name} {text}"
-    return text
 
 
 # --- locks and keys --------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""A job on a cluster that was started for it, embedded or on Ray, and that runs no other job meanwhile.
+"""A job on an embedded cluster, which runs no other job meanwhile.
 
 Ctrl-C kills the job before the cluster stops, so that the job's files are cleaned up.
 """
@@ -12,26 +12,24 @@ from concurrent.futures import CancelledError
 from functools import cache, partial
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from jobrunner.client.launch.progress import OnStatus, Outcome
 from jobrunner.client.remote.client import Client
 from jobrunner.client.remote.handle import CLEAN_UP_S, JobHandle, add_resume_note, wait_for_end, wait_while_cleaning_up
 from jobrunner.client.remote.upload import send
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.repeats import unless_repeated
+from jobrunner.commit.registry import committer_for
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.client import JobState, WorkRetention
-from jobrunner.protocol.run_options import LaunchOptions
-from jobrunner.protocol.status import JobStatus
+from jobrunner.protocol.status import JobStatus, WorkerState
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable
-from jobrunner.support.settings.structs import ClusterSection, Settings
+from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.gc_pause import imports_frozen
 
 if TYPE_CHECKING:
-    from jobrunner.cluster.job_cluster import JobCluster
-    from jobrunner.cluster.ray.job import RayJobCluster, RayRequest
+    from jobrunner.cluster.embedded import EmbeddedCluster
+    from jobrunner.cluster.ray.job import RayWorkers
     from jobrunner.engine.planner.build import BuiltJob
     from jobrunner.engine.resume.submitter.resumption import KeptWork
 
@@ -51,34 +49,12 @@ def prepare_embedded(request: JobRequest, settings: Settings, *, workers: int, s
     return built
 
 
-def prepare_on_ray(
-    stack: contextlib.ExitStack, request: JobRequest, settings: Settings, given: LaunchOptions
-) -> tuple["RayJobCluster", "BuiltJob"]:
-    """Plan a job and start a cluster for it on Ray, which stops with `stack`. Raises SpecError or Unavailable."""
-    from jobrunner.cluster.ray.job import start_job_cluster
-
-    @cache  # Lazy, so that most invalid jobs are refused before Ray is touched.
-    def cluster() -> "RayJobCluster":
-        return stack.enter_context(start_job_cluster(_ray_request(settings, given)))
-
-    with unless_repeated(request, settings):
-        built = prepare(request, settings, slots=lambda: cluster().slots)
-    cluster().begin_job(request.job, built.plan.output.url)
-    return cluster(), built
-
-
-def _ray_request(settings: Settings, given: LaunchOptions) -> "RayRequest":
-    """Return the cluster to start. Sizes that are neither `given` nor changed in the settings fit Ray's free CPUs."""
-    from jobrunner.cluster.ray.job import RayRequest
-
-    section = settings.cluster
-    workers = given.get("workers")
-    if workers is None and section.workers != ClusterSection().workers:
-        workers = section.workers
-    slots = given.get("slots") or settings.worker.slots or None
-    address = given["ray"] if isinstance(given["ray"], str) else ""
-    section = msgspec.structs.replace(section, masters=given.get("masters") or section.masters)
-    return RayRequest(address, msgspec.structs.replace(settings, cluster=section), workers, slots)
+def prepare_on_ray(request: JobRequest, settings: Settings, workers: "RayWorkers") -> "BuiltJob":
+    """Like `prepare_embedded`, for workers on Ray. Also raises Unavailable."""
+    with imports_frozen(), unless_repeated(request, settings):
+        built = prepare(request, settings, slots=cache(workers.scaler.planned_slots))
+    workers.scaler.wait_until_started()
+    return built
 
 
 def _cached_work(settings: Settings, user: str, output: str) -> "KeptWork":
@@ -109,7 +85,7 @@ def _check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: i
             raise SpecError(f"cpus, memory, gpus: found {resources} for each task, but {describe_workers(shapes)}")
 
 
-def run_built(cluster: "JobCluster", built: "BuiltJob", on_status: OnStatus | None = None) -> Outcome:
+def run_built(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus | None = None) -> Outcome:
     """Run the job to completion, keeping the cluster directory unless the job commits.
 
     On KeyboardInterrupt, kill the job, wait for its cleanup and re-raise. If the job had already committed, the
@@ -131,7 +107,7 @@ def run_built(cluster: "JobCluster", built: "BuiltJob", on_status: OnStatus | No
         raise
 
 
-def _send_and_follow(cluster: "JobCluster", built: "BuiltJob", on_status: OnStatus | None) -> JobStatus:
+def _send_and_follow(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus | None) -> JobStatus:
     settings = cluster.settings
     client = Client(
         cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings, _is_validated=True
@@ -149,14 +125,23 @@ def _send_and_follow(cluster: "JobCluster", built: "BuiltJob", on_status: OnStat
             with contextlib.suppress(JobrunnerError, CancelledError):  # The waiting thread gets the same error.
                 handle.kill(reason)
 
+        def leaves_clean_up_to_workers(status: JobStatus) -> bool:
+            if cluster.ray_workers is None or status.state not in (JobState.FAILED, JobState.KILLED):
+                return has_workers
+            if any(worker.slots and worker.state == WorkerState.LIVE for worker in client.cluster().workers):
+                return True
+            with contextlib.suppress(JobrunnerError, OSError):  # The next run to this output reports what is left.
+                committer_for(built.plan).clean_up()  # Ray may have no capacity for hours.
+            return False
+
         cluster.on_crash_loop(abort)
-        status = follow_to_clean_up(handle, on_status, has_workers=lambda: has_workers)
+        status = follow_to_clean_up(handle, on_status, waits=leaves_clean_up_to_workers)
         if settings.notify:
             _wait_for_notifications(handle)
         return status
 
 
-def _outcome(cluster: "JobCluster", built: "BuiltJob", status: JobStatus) -> Outcome:
+def _outcome(cluster: "EmbeddedCluster", built: "BuiltJob", status: JobStatus) -> Outcome:
     """Tell the cluster which of its files are still needed, and return the outcome."""
     if status.state is JobState.COMMITTED:
         if built.plan.resume is not None:
@@ -175,25 +160,25 @@ def _outcome(cluster: "JobCluster", built: "BuiltJob", status: JobStatus) -> Out
     )
 
 
-def _is_resumable(cluster: "JobCluster", built: "BuiltJob") -> bool:
+def _is_resumable(cluster: "EmbeddedCluster", built: "BuiltJob") -> bool:
     keeps = built.submit.keeps
-    return keeps is WorkRetention.CHECKPOINT or (keeps is WorkRetention.WORKERS and cluster.keeps_finished_work)
+    return keeps is WorkRetention.CHECKPOINT or (keeps is WorkRetention.WORKERS and cluster.ray_workers is None)
 
 
-def follow_to_clean_up(handle: JobHandle, on_status: OnStatus | None, has_workers: Callable[[], bool]) -> JobStatus:
-    """Wait for the job to finish, and for its cleanup if `has_workers()`, since cleanup runs on a worker."""
+def follow_to_clean_up(handle: JobHandle, on_status: OnStatus | None, waits: Callable[[JobStatus], bool]) -> JobStatus:
+    """Wait for the job to finish, and for its cleanup if `waits(status)`, since that needs a worker."""
     try:
         status = wait_for_end(handle, on_status)
-        if not has_workers():
+        if not waits(status):
             return status
         return _wait_for_clean_up(handle, is_patient=True) or status
     except SystemExit:  # Ray's handler for SIGTERM raises this.
-        handle.kill("interrupted")
-        _wait_for_clean_up(handle)
+        if waits(handle.kill("interrupted")):
+            _wait_for_clean_up(handle)
         raise
     except KeyboardInterrupt as interrupt:
-        handle.kill("interrupted")
-        end = _wait_for_clean_up(handle)
+        killed = handle.kill("interrupted")
+        end = _wait_for_clean_up(handle) if waits(killed) else killed
         if end is None or end.state is not JobState.COMMITTED:
             raise
         reason = str(interrupt) or "interrupted"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 if TYPE_CHECKING:
-    from jobrunner.cluster.job_cluster import JobCluster
+    from jobrunner.cluster.embedded import EmbeddedCluster
     from jobrunner.data.formats.outputs import OutputFormat
     from jobrunner.engine.planner.request import JobRequest
     from jobrunner.protocol.status import JobStatus
@@ -18,7 +18,7 @@ class RunStart(msgspec.Struct, frozen=True):
     """A job whose tasks are about to run."""
 
     request: "JobRequest"
-    cluster: "JobCluster | None" = None  # Set if the cluster was started for this job.
+    cluster: "EmbeddedCluster | None" = None  # Set if the cluster was started for this job.
 
 
 class Outcome(msgspec.Struct, frozen=True):

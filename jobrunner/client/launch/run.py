@@ -2,7 +2,7 @@
 
     run_job ─┬─ a running cluster   connect ─► submit ─► wait
              ├─ inline              plan ─► run each task here ─► commit
-             ├─ Ray                 plan, and start a cluster ─► send ─► wait ─► stop
+             ├─ Ray                 connect to Ray ─► as embedded, with the workers on Ray
              └─ embedded            fork ─► start a cluster, and meanwhile import and plan ─► send ─► wait ─► stop
     run_query                       plan ─► as inline if it is small, and otherwise as embedded
 
@@ -91,7 +91,7 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
         if options["inline"]:
             return _run_inline(launch, progress)
         if options["ray"]:
-            return _run_on_ray(launch, progress)
+            return _run_on_ray(launch, options, progress)
         return _run_embedded(launch, options, progress)
     except IdleRun as idle:
         return Outcome(idle.status(), output_format=idle.request.graph.output_format)
@@ -101,7 +101,7 @@ def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
     """Implement `Job.run`."""
     urls = [source.urls for source in job.graph.sources]
     with expecting_run(given, urls=urls):
-        return _result(run_job(_python_launch(job, given), _notebook_progress))
+        return _result(run_job(_python_launch(job, given), _python_progress))
 
 
 @imports_frozen()
@@ -121,7 +121,7 @@ def run_query(
     if built.plan.is_small_query:
         return _result(Outcome(run_planned(built, settings)))
     launch = msgspec.structs.replace(launch, load_job=lambda: request)
-    return _result(_run_embedded(launch, options, _notebook_progress, built))
+    return _result(_run_embedded(launch, options, _python_progress, built))
 
 
 @contextmanager
@@ -178,10 +178,17 @@ def _python_launch(job: "JobDefinition", given: RunOptions) -> Launch:
     )
 
 
-def _notebook_progress(started: RunStart) -> AbstractContextManager[OnStatus | None]:
+def _python_progress(started: RunStart) -> AbstractContextManager[OnStatus | None]:
     from jobrunner.client.remote.notebook import notebook_progress
 
-    return nullcontext(notebook_progress())
+    show = notebook_progress()
+    if show is None and started.cluster is not None and started.cluster.ray_workers is not None:
+        from jobrunner.client.launch.progress_lines import PlainDisplay
+
+        display = PlainDisplay(sys.stderr)  # A job on Ray may wait for long, and often has only a log.
+        display.write(started.cluster.web_ui_line())
+        show = display.show
+    return nullcontext(show)
 
 
 def _result(outcome: Outcome) -> "JobResult":
@@ -228,7 +235,7 @@ def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Out
     handle = submit(client, request)
     with progress(RunStart(request)) as on_status:
         if is_temporary_output(request.output):  # The caller deletes it next, so no task of the job may be left.
-            follow_to_clean_up(handle, on_status, has_workers=lambda: True)
+            follow_to_clean_up(handle, on_status, waits=lambda _: True)
         outcome = follow_on_cluster(handle, on_status, cluster_options=client.connection.options)
     return msgspec.structs.replace(outcome, output_format=request.graph.output_format)
 
@@ -245,15 +252,25 @@ def _run_inline(launch: Launch, progress: Progress) -> Outcome:
     return Outcome(status, output_format=request.graph.output_format)
 
 
-def _run_on_ray(launch: Launch, progress: Progress) -> Outcome:
-    from jobrunner.client.launch.job_cluster import prepare_on_ray, run_built
+def _run_on_ray(launch: Launch, options: LaunchOptions, progress: Progress) -> Outcome:
+    from jobrunner.cluster.ray.job import join_ray
+    from jobrunner.cluster.ray.placement import with_limits
 
-    settings = launch.load_settings()
-    request = launch.load_job()
-    with _signals_as_interrupts(launch), ExitStack() as stack:
-        cluster, built = prepare_on_ray(stack, request, settings, launch.options)
-        with progress(RunStart(request, cluster)) as on_status:
-            return run_built(cluster, built, on_status)
+    limited = with_limits(launch.load_settings(), workers=launch.options.get("workers"), slots=options["slots"])
+    request = launch.load_job()  # Its module may call `ray.init()`.
+    with exclusive():  # Threads must not connect at the same time.
+        settings = join_ray(_ray_address(options) or "", limited)
+    launch = msgspec.structs.replace(
+        launch, load_settings=lambda: settings, load_job=lambda: request, forks_tasks=lambda: False
+    )
+    return _run_embedded(launch, options, progress)
+
+
+def _ray_address(options: LaunchOptions) -> str | None:
+    """Return `ClusterRecipe.ray`."""
+    if options["ray"] is True:
+        return ""
+    return options["ray"] or None
 
 
 def _run_embedded(
@@ -261,8 +278,10 @@ def _run_embedded(
 ) -> Outcome:
     with _signals_as_interrupts(launch), _embedded_cluster(launch, options) as (cluster, recipe):
         request = launch.load_job()
-        from jobrunner.client.launch.job_cluster import prepare_embedded, run_built
+        from jobrunner.client.launch.job_cluster import prepare_embedded, prepare_on_ray, run_built
 
+        if cluster.ray_workers is not None:
+            built = prepare_on_ray(request, recipe.settings, cluster.ray_workers)
         built = built or prepare_embedded(request, recipe.settings, workers=recipe.workers, slots=recipe.slots)
         cluster.begin_job(request.job, built.plan.output.url)
         cluster.wait_for_masters()
@@ -279,13 +298,20 @@ def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple
     from jobrunner.engine.functions.context import IN_TASK
     from jobrunner.protocol.host import default_slots
 
+    ray = _ray_address(options)
+
     @cache  # Lazy, so that a first cluster is forked before the validator of the settings is imported.
     def load_recipe() -> ClusterRecipe:
         settings = launch.load_settings()
-        workers = options["workers"]
+        workers = options["workers"] if ray is None else 0
         slots = default_slots(settings, workers=workers, slots=options["slots"])
         return ClusterRecipe(
-            inheritance=inheritance, settings=settings, masters=options["masters"], workers=workers, slots=slots
+            inheritance=inheritance,
+            settings=settings,
+            masters=options["masters"],
+            workers=workers,
+            slots=slots,
+            ray=ray,
         )
 
     with exclusive():  # The workers inherit the working directory.
@@ -295,14 +321,16 @@ def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple
             inheritance = next_inheritance()
         cluster = keeper.take(load_recipe()) if keeper.has_cluster else None
         if cluster is None:
-            launcher = prefork_embedded(forks_tasks=forks_tasks)
+            launcher = prefork_embedded(forks_tasks=forks_tasks, has_workers=ray is None)
     try:
         recipe = load_recipe()
     except BaseException:
         launcher.discard()
         raise
     if cluster is None:
-        cluster = launcher.start(recipe.settings, masters=recipe.masters, workers=recipe.workers, slots=recipe.slots)
+        cluster = launcher.start(
+            recipe.settings, masters=recipe.masters, workers=recipe.workers, slots=recipe.slots, ray=ray
+        )
     with ExitStack() as stopping:
         stopping.enter_context(cluster)
         try:

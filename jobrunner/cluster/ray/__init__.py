@@ -1,19 +1,14 @@
-"""Running a cluster's daemons on Ray: `cluster up --ray`, and `ray=` or `run --ray` for a single job.
+"""Elastic workers on Ray, for one program's jobs (`ray=`) or for a long-running cluster (`cluster up --ray`).
 
-    launch.py ──► placement.py ──► DaemonActor master-0, master-1, master-2    one per node, if there are enough
-                              ├──► DaemonActor worker-0, worker-1 ...          spread across the nodes
-                              └──► Autoscaler                                  adds and removes workers
+    masters ──how many tasks could run──► scaler ──► reservations: one idle actor for each task that runs at once
+            ◄──the slots of each worker──        └─► workers: on the nodes where Ray has placed those
 
-    launch.py      up, down and status                head.py                finds, starts and stops Ray itself
-    placement.py   actors and the placement group     daemon.py              supervises one daemon on its node
-    autoscaler.py  the autoscaler actor               autoscaling_policy.py  its scaling rules
-    job.py         a cluster for one job              janitor.py             cleans up if its driver is killed
-    sizing.py      workers that fit the free CPUs
+Only reservations hold Ray's resources. A worker can therefore give back all its CPUs and still serve its map output.
+Pending reservations make Ray's autoscaler add nodes. Tasks and their data do not pass through Ray.
 
-Ray places and restarts the daemons. Masters and workers communicate without Ray, so if Ray's head dies, jobs continue
-and only replacements are delayed. The operator's cluster directory has the same files as without Ray, so all other
-commands work unchanged.
-
-A master's log is stored on one node's disk. If that node is lost, the master is never restarted with an empty log; a
-new member replaces it, which requires a quorum of the others.
+    job.py          the scaler of an embedded cluster       launch.py     up, down and status
+    scaler.py       the actor that creates all others       pool.py       its rules, which are pure
+    reservation.py  the actor that holds resources          daemon.py     the actors that run a worker or a master
+    masters.py      places and replaces masters             placement.py  creates and finds actors
+    head.py         finds, starts and stops Ray itself      janitor.py    deletes the files of killed processes
 """

@@ -16,21 +16,22 @@ from pathlib import Path
 from typing import Any
 
 from jobrunner.cluster.directory import free_ports
+from jobrunner.cluster.ray.pool import RayNode
 from jobrunner.protocol.host import is_loopback
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.extras import install_command
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.ownership import other_writers
-from jobrunner.support.system.portability import process_alive, process_started
+from jobrunner.support.system.portability import cpu_count, process_alive, process_started
 
 UV_HOOK_VARIABLE = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
 
 _HEAD_S_MIN = 120.0  # Shortest startup timeout for a new Ray head, allowing for a busy machine.
 _STOP_S = 20.0
 _POLL_S = 0.05
-_REPORT_S = 1.0  # Time for the nodes to report their resources.
 _HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\x04" + bytes(5)  # HTTP/2: preface, empty SETTINGS.
 _SETTINGS_FRAME = 4
+_own_nodes: set[str] = set()  # Of the Rays that `connect_for_job` has started.
 
 
 def import_ray() -> Any:
@@ -82,22 +83,20 @@ def _init(address: str, settings: Settings, **more: object) -> None:
 
 
 @contextmanager
-def connected_to_ray() -> Iterator[None]:
-    """Disconnect from Ray on exit, unless the process was already connected."""
-    ray = import_ray()
-    before = ray.is_initialized()
-    try:
-        yield
-    finally:
-        if not before:
-            ray.shutdown()
-
-
-@contextmanager
 def client_of_ray() -> Iterator[None]:
-    """Like `connected_to_ray`, but redirect Ray's output to stderr, because stdout is for the command's result."""
-    with redirect_stdout(sys.stderr), connected_to_ray():
-        yield
+    """Keep Ray's output off stdout, and disconnect on exit unless the process was already connected."""
+    ray = import_ray()
+    was_connected = ray.is_initialized()
+    with redirect_stdout(sys.stderr):
+        try:
+            yield
+        finally:
+            if not was_connected:
+                ray.shutdown()
+
+
+def _cpus_of_new_ray(settings: Settings) -> int:
+    return max(cpu_count(), (settings.ray.workers_max or 1) * (settings.worker.slots or 1))
 
 
 def _join(address: str, settings: Settings) -> str:
@@ -113,23 +112,23 @@ def _join(address: str, settings: Settings) -> str:
     return address
 
 
-def connect_for_job(address: str, settings: Settings, cpus: int) -> tuple[str, bool]:
+def connect_for_job(address: str, settings: Settings) -> bool:
     """Connect to Ray at `address`, or else the program's, the local one, or a new one that exits with this process.
 
-    Return its address, and whether it is new. Raises SpecError or Unavailable.
+    Return whether this function has started that Ray, now or earlier. Raises SpecError or Unavailable.
     """
     ray = import_ray()
     if not ray.is_initialized():
         if not _join(address, settings):
             try:
                 with _without_uv_hook():
-                    _init("local", settings, num_cpus=cpus, include_dashboard=False)
+                    _init("local", settings, num_cpus=_cpus_of_new_ray(settings), include_dashboard=False)
             except Exception as error:  # Ray also raises plain Exception.
                 raise Unavailable(f"Ray did not start: {first_line(error)}") from error
-            return ray.get_runtime_context().gcs_address, True
+            _own_nodes.add(ray.get_runtime_context().get_node_id())
     elif ray.util.client.ray.is_connected():
         raise SpecError("ray: found a Ray Client (ray://), allowed: a driver on a node; use `ray job submit`")
-    return ray.get_runtime_context().gcs_address, False
+    return ray.get_runtime_context().get_node_id() in _own_nodes
 
 
 def is_connected_elsewhere(address: str) -> bool:
@@ -150,12 +149,12 @@ def is_connected_elsewhere(address: str) -> bool:
     return port != own_port or (len(hosts) > 1 and not is_here)
 
 
-def find_or_start(directory: Path, address: str, settings: Settings, cpus: int) -> tuple[str, int]:
+def find_or_start(directory: Path, address: str, settings: Settings) -> tuple[str, int]:
     """Connect to a running Ray or start one. Return its address and the new head's pid, or 0."""
     if running := _join(address, settings):
         return running, 0
     with _without_uv_hook():
-        return _start_head(directory, settings, cpus)
+        return _start_head(directory, settings, _cpus_of_new_ray(settings))
 
 
 def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, int]:
@@ -182,7 +181,8 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         if process.poll() is not None:
-            raise Unavailable(f"Ray exited with status {process.returncode}: {_last_error(log)}; see {log}")
+            reason = last_error(log.read_text(errors="replace"))
+            raise Unavailable(f"Ray exited with status {process.returncode}: {reason}; see {log}")
         if connect(address, settings, must=False):
             return address, process.pid
         time.sleep(_POLL_S)
@@ -190,9 +190,9 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
     raise Unavailable(f"Ray did not start within {timeout_s:g} s: see {log}")
 
 
-def _last_error(log: Path) -> str:
+def last_error(output: str) -> str:
     """Return the last line of Ray's output that names an error, or else its last line."""
-    lines = log.read_text(errors="replace").strip().splitlines()
+    lines = output.strip().splitlines()
     if not lines:
         return "no output"
     for line in reversed(lines):
@@ -282,14 +282,12 @@ def _address_here() -> str:
     return utils.read_ray_address(None) or ""
 
 
-def free_cpus() -> list[float]:
-    """Return the unreserved CPUs of each node that accepts new actors."""
-    state = importlib.import_module("ray._private.state")
-    ray = import_ray()
-    if ray.available_resources().get("CPU") != ray.cluster_resources().get("CPU"):
-        time.sleep(_REPORT_S)  # The previous job may have just released them.
+def ray_nodes() -> dict[str, RayNode]:
+    """Return the live nodes by id."""
+    free = importlib.import_module("ray._private.state").available_resources_per_node()
     draining = draining_nodes()
-    return [free.get("CPU", 0) for node, free in state.available_resources_per_node().items() if node not in draining]
+    totals = {node["NodeID"]: node["Resources"] for node in import_ray().nodes() if node["Alive"]}
+    return {id: RayNode(total, free.get(id, total), draining.get(id)) for id, total in totals.items()}
 
 
 def draining_nodes() -> dict[str, float]:

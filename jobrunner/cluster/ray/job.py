@@ -1,176 +1,156 @@
-"""A cluster on Ray for a single job: `ray=` and `run --ray`.
+"""The workers of an embedded cluster on Ray: `ray=` and `run --ray`.
 
-    driver ──owns──► actors and placement group      Ray ends them when the driver exits, however it exits
-       └────pipe───► janitor (janitor.py)            deletes their files if the driver could not
+    driver ──owns──► scaler ──owns──► reservations and workers    Ray ends them with the driver, however that exits
+       └────pipe───► janitor                                      deletes the job's staged files if the driver could not
 
 A process can be connected to only one Ray. If the program uses a different one than the job, a child process acts as
 the driver; it runs this module.
 """
 
 import contextlib
-import logging
 import os
-import shutil
 import subprocess
 import sys
-import tempfile
-from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 
-from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, RayClusterRef
-from jobrunner.cluster.job_cluster import JobCluster
-from jobrunner.cluster.ray.head import connect_for_job, connected_to_ray, is_connected_elsewhere
-from jobrunner.cluster.ray.janitor import janitor_for, python_environment
-from jobrunner.cluster.ray.launch import cpus_needed, new_cluster, ray_down, size_for, start_daemons
-from jobrunner.cluster.ray.placement import check_section
-from jobrunner.cluster.run_directory import PREFIX, TEMPORARY, hold, mark_kept, mark_temporary
-from jobrunner.master.config import check_new_group
-from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable
+from jobrunner.cluster.directory import ClusterDir
+from jobrunner.cluster.ray import janitor
+from jobrunner.cluster.ray.daemon import ClusterFiles, listening_host
+from jobrunner.cluster.ray.head import connect, connect_for_job, import_ray, is_connected_elsewhere
+from jobrunner.cluster.ray.placement import ask_all, check_section, create_actor, results_of, with_binding
+from jobrunner.cluster.run_directory import TEMPORARY
+from jobrunner.support.errors import JobrunnerError, Unavailable
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.portability import cpu_count
 
-logger = logging.getLogger(__name__)
+_STOP_S = 25.0
 
 
-class RayRequest(msgspec.Struct, frozen=True):
-    """The cluster to start. `address` is host:port, or "" for the program's Ray, the local one, or else a new one.
+def join_ray(address: str, settings: Settings) -> Settings:
+    """Connect this process to Ray if it is not yet, and return the settings of masters that its nodes can reach.
 
-    Sizes that are None are chosen to fit Ray's free CPUs.
+    `address` is host:port, or "" for the program's Ray, the local one, or else a new one. Raises SpecError or
+    Unavailable.
     """
+    check_section(settings.ray)
+    is_own_ray = not is_connected_elsewhere(address) and connect_for_job(address, settings)
+    settings = with_binding(settings, is_own_ray=is_own_ray)
+    section = msgspec.structs.replace(settings.cluster, host=listening_host(settings))
+    return msgspec.structs.replace(settings, cluster=section)
 
-    address: str
-    settings: Settings
-    workers: int | None
-    slots: int | None
 
+class RayWorkers:
+    """The elastic workers of a cluster whose masters run beside this process. Call `join_ray` first."""
 
-class RayJobCluster(JobCluster):
-    """A running job cluster on Ray. `resources` stops it."""
-
-    def __init__(self, cluster: ClusterDir, resources: contextlib.ExitStack) -> None:
-        super().__init__(cluster)
-        self._resources = resources
-
-    @property
-    def slots(self) -> int:
-        """The total number of slots."""
-        return self.settings.cluster.workers * self._cluster.file.slots
-
-    def on_crash_loop(self, callback: Callable[[str], None]) -> None:
-        """Never invoke `callback`: Ray may move a worker that fails to start to another node."""
+    def __init__(self, cluster: ClusterDir, address: str) -> None:
+        self.scaler = _ScalerInChild(cluster, address) if is_connected_elsewhere(address) else _OwnScaler(cluster)
+        self._janitor = janitor.run_after_exit([sys.executable, "-P", "-m", janitor.__name__, str(cluster.path)])
 
     def stop(self) -> None:
-        """Stop the cluster, and delete its local and remote files unless `keep` was called. Idempotent."""
-        self._resources.close()
+        """Stop the workers. If the cluster's directory is kept, their logs are copied there."""
+        self.scaler.stop()
+        with contextlib.suppress(BrokenPipeError):
+            os.write(self._janitor, b"\n")
+        self.close_descriptors()
+
+    def close_descriptors(self) -> None:
+        os.close(self._janitor)
 
 
-def start_job_cluster(request: RayRequest) -> RayJobCluster:
-    """Start a cluster and return once it accepts jobs. Raises SpecError or Unavailable, leaving nothing running."""
-    check_section(request.settings.ray)
-    check_new_group(request.settings.cluster, request.settings.cluster.masters)
-    with contextlib.ExitStack() as resources:
-        if is_connected_elsewhere(request.address):
-            cluster = _start_in_child(request, resources)
-        else:
-            cluster = _start_here(request, resources)
-        return RayJobCluster(cluster, resources.pop_all())
+class _OwnScaler:
+    def __init__(self, cluster: ClusterDir) -> None:
+        from jobrunner.cluster.ray.scaler import ScalerActor  # Lazy, because it needs the extra.
+
+        self._cluster = cluster
+        self._connection = _connection()
+        node = import_ray().get_runtime_context().get_node_id()
+        files = ClusterFiles.read(cluster)
+        self._actor = create_actor(cluster, ScalerActor, files, "", node=node, max_restarts=-1, max_task_retries=3)
+
+    @property
+    def is_alive(self) -> bool:
+        """False once the program has called `ray.shutdown()`."""
+        return _connection() == self._connection
+
+    def planned_slots(self) -> int:
+        from jobrunner.cluster.ray.scaler import planned_slots
+
+        return planned_slots(self._cluster.settings(), import_ray().cluster_resources().get("CPU", 0))
+
+    def wait_until_started(self) -> None:
+        """Raises SpecError or Unavailable. Ray limits the time for installing a runtime environment."""
+        results_of([self._actor.check.remote()], timeout_s=None)
+
+    def stop(self) -> None:
+        if not self.is_alive:
+            return
+        path = self._cluster.path
+        is_kept = path.exists() and not (path / TEMPORARY).exists()
+        logs = ask_all({"scaler": self._actor}, "stop", is_kept, timeout_s=_STOP_S).get("scaler", {})
+        import_ray().kill(self._actor)
+        with contextlib.suppress(OSError):  # The job's own error matters more.
+            for name, content in logs.items():
+                (path / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                (path / name).write_bytes(content)
 
 
-def _start_here(request: RayRequest, resources: contextlib.ExitStack) -> ClusterDir:
-    settings = request.settings
-    resources.enter_context(connected_to_ray())
-    workers_max = max(request.workers or 1, settings.ray.workers_max)
-    cpus = max(cpu_count(), cpus_needed(settings, workers=workers_max, slots=request.slots or 1))
-    address, is_new = connect_for_job(request.address, settings, cpus)
-    size = size_for(settings, workers=request.workers, slots=request.slots)
-    section = msgspec.structs.replace(settings.cluster, workers=size.workers)
-    directory = Path(tempfile.mkdtemp(prefix=f"{PREFIX}ray-"))
-    held = hold(directory)
-    resources.callback(os.close, held)
-    mark_temporary(directory)
-    dismiss_janitor = resources.enter_context(janitor_for(directory))
-    resources.callback(_stop, directory, dismiss_janitor)
-    ref = RayClusterRef(address, settings.ray.namespace, worker_milli_cpus=size.milli_cpus, is_detached=False)
-    cluster = new_cluster(directory, ref, msgspec.structs.replace(settings, cluster=section), size.slots)
-    try:
-        warnings = start_daemons(cluster, size.workers, is_own_ray=is_new, needs_all=request.workers is not None)
-    except Unavailable as error:
-        mark_kept(directory)
-        error.add_note(f"the files written so far are kept in {directory}")
-        raise
-    for line in warnings:
-        logger.warning("warning: %s", line)
-    return cluster
+def _connection() -> str:
+    """Return an id that changes with each `ray.init()`, or "" without a connection."""
+    ray = import_ray()
+    if not ray.is_initialized():
+        return ""
+    context = ray.get_runtime_context()
+    return f"{context.get_node_id()} {context.get_job_id()}"
 
 
-def _stop(directory: Path, dismiss_janitor: Callable[[], None]) -> None:
-    is_kept = not (directory / TEMPORARY).exists()
-    try:
-        if (directory / CLUSTER_FILE).exists():
-            ray_down(directory, remove=not is_kept)
-    except JobrunnerError as error:
-        logger.warning("warning: %s; Ray stops the job's cluster when this process exits", error)
-        return
-    if not is_kept:
-        shutil.rmtree(directory, ignore_errors=True)
-    dismiss_janitor()
+class _ScalerInChild:
+    """Like _OwnScaler. The child prints the planned slots or an error, and stops when it reads a line or none."""
 
-
-# --- a child process as the driver -----------------------------------------------------------------------------------
-
-
-class _StartResult(msgspec.Struct, frozen=True):
-    directory: str = ""
-    error: str = ""
-    is_invalid: bool = False
-
-
-def _start_in_child(request: RayRequest, resources: contextlib.ExitStack) -> ClusterDir:
-    child = resources.enter_context(
-        subprocess.Popen(
-            [sys.executable, "-P", "-m", __name__],
+    def __init__(self, cluster: ClusterDir, address: str) -> None:
+        self._child = subprocess.Popen(
+            [sys.executable, "-P", "-m", __name__, str(cluster.path), address],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            env=python_environment(),
-            start_new_session=True,  # Ctrl-C must leave the masters running until the job has been killed.
+            text=True,
+            env=janitor.python_environment(),
+            start_new_session=True,  # Ctrl-C must leave the workers running until the job is cleaned up.
         )
-    )
-    assert child.stdin is not None and child.stdout is not None
-    os.write(child.stdin.fileno(), msgspec.json.encode(request) + b"\n")
-    resources.callback(_ask_to_stop, child.stdin.fileno())
-    line = child.stdout.readline()
-    if not line:
-        raise Unavailable("the driver for Ray has exited")
-    started = msgspec.json.decode(line, type=_StartResult)
-    if started.is_invalid:
-        raise SpecError(started.error)
-    if started.error:
-        raise Unavailable(started.error)
-    return ClusterDir.read(Path(started.directory))
+        self._response = ""
+
+    @property
+    def is_alive(self) -> bool:
+        return self._child.poll() is None
+
+    def planned_slots(self) -> int:
+        self.wait_until_started()
+        return int(self._response)
+
+    def wait_until_started(self) -> None:
+        assert self._child.stdout is not None
+        self._response = self._response or self._child.stdout.readline().strip()
+        if not self._response.isdecimal():
+            raise Unavailable(self._response or "the driver for Ray has exited")
+
+    def stop(self) -> None:
+        self._child.communicate("\n")
 
 
-def _ask_to_stop(pipe: int) -> None:
-    with contextlib.suppress(BrokenPipeError):
-        os.write(pipe, b"\n")
-
-
-def _serve_as_driver() -> None:
-    request = msgspec.json.decode(sys.stdin.buffer.readline(), type=RayRequest)
+def _serve_as_driver(directory: str, address: str) -> None:
     response = os.dup(1)
     os.dup2(2, 1)
     try:
-        cluster = start_job_cluster(request)
+        cluster = ClusterDir.read(Path(directory))
+        connect(address, cluster.settings())
+        scaler = _OwnScaler(cluster)
+        scaler.wait_until_started()
     except JobrunnerError as error:
-        failure = _StartResult(error=str(error), is_invalid=isinstance(error, SpecError))
-        os.write(response, msgspec.json.encode(failure) + b"\n")
+        os.write(response, f"{error}\n".encode())
         return
-    os.write(response, msgspec.json.encode(_StartResult(str(cluster.directory))) + b"\n")
-    if not sys.stdin.buffer.readline():
-        os._exit(1)  # The parent was killed, so the janitor must clean up after its job.
-    cluster.stop()
+    os.write(response, f"{scaler.planned_slots()}\n".encode())
+    sys.stdin.readline()
+    scaler.stop()
 
 
 if __name__ == "__main__":
-    _serve_as_driver()
+    _serve_as_driver(*sys.argv[1:])

@@ -1,72 +1,47 @@
 """`cluster up --ray`, `cluster down` and `cluster status` for clusters on Ray.
 
-Rerunning `up` starts whatever is missing. Because Ray may have moved masters to other nodes, each command first queries
-the actors for the masters' addresses and updates the operator's cluster.json.
+Rerunning `up` starts whatever is missing. Because masters may have been replaced on other nodes, each command first
+queries the actors for the masters' addresses and updates the operator's cluster.json.
 """
 
 import contextlib
-import math
 import secrets
-import shutil
-import sys
-import uuid
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import (
     CLUSTER_FILE,
     SETTINGS_FILE,
     TOKEN_FILE,
     ClusterDir,
     ClusterFile,
-    Daemon,
     RayClusterRef,
     locked,
     write_private,
 )
 from jobrunner.cluster.local import wait_accepting
-from jobrunner.cluster.ray.autoscaler import AUTOSCALER, Autoscaler, daemon_statuses
-from jobrunner.cluster.ray.daemon import DaemonStatus, actor_name, files_to_send, with_certificates_in
-from jobrunner.cluster.ray.head import (
-    client_of_ray,
-    connect,
-    draining_nodes,
-    end_head,
-    find_or_start,
-    free_cpus,
-    import_ray,
-)
+from jobrunner.cluster.ray.daemon import ClusterFiles, DaemonStatus
+from jobrunner.cluster.ray.head import client_of_ray, connect, draining_nodes, end_head, find_or_start, import_ray
+from jobrunner.cluster.ray.masters import record_masters, start_masters
 from jobrunner.cluster.ray.placement import (
-    MASTER_MILLI_CPUS,
     actors_of,
-    alive_nodes,
+    ask_all,
     check_section,
-    daemon_actor,
-    finished_calls,
-    group_name,
-    is_founded,
-    masters_group,
+    create_actor,
+    on_node,
     ray_ref,
-    release_actors,
     results_of,
+    with_binding,
+    with_tls,
 )
-from jobrunner.cluster.ray.sizing import WorkerSizing, fit_workers
 from jobrunner.master.config import check_new_group
-from jobrunner.protocol.host import is_loopback
-from jobrunner.protocol.rpc.tls import certificates_of
-from jobrunner.support.errors import Unavailable
+from jobrunner.support.error_text import counted
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.portability import process_started
 
-if TYPE_CHECKING:
-    from ray import ObjectRef
-
 _STOP_S = 20.0
-TLS_DIRECTORY = "tls"
 
 
 class ActorInfo(msgspec.Struct, frozen=True):
@@ -87,13 +62,11 @@ class RayStatus(msgspec.Struct, frozen=True):
     draining: dict[str, float] = {}  # Seconds until each draining node is removed, or inf.
 
 
-def ray_up(
-    directory: Path, address: str, settings: Settings, *, workers: int, slots: int
-) -> tuple[ClusterDir, list[str]]:
+def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDir, list[str]]:
     """Start a cluster on Ray, or its missing parts. Once it accepts jobs, return it with any warnings.
 
     `address` is the host:port of a running Ray. If empty, use the local Ray or start one, which `ray_down` stops. An
-    existing cluster keeps its settings and slots. Raises SpecError or Unavailable.
+    existing cluster keeps its settings. Raises SpecError or Unavailable.
     """
     directory = directory.absolute()
     check_section(settings.ray)
@@ -102,53 +75,43 @@ def ray_up(
             cluster = ClusterDir.read(directory)
             cluster.check_rules(settings)
             _reconnect(cluster, address)
-            _update_masters(cluster, _statuses(cluster))
+            _statuses(cluster)
         else:
             check_new_group(settings.cluster, settings.cluster.masters)
-            head_cpus = cpus_needed(settings, workers=max(workers, settings.ray.workers_max), slots=slots)
-            address, head_pid = find_or_start(directory, address, settings, head_cpus)
+            address, head_pid = find_or_start(directory, address, settings)
             ref = RayClusterRef(address, settings.ray.namespace)
             _record_head(ref, address, head_pid)
-            ref.worker_milli_cpus = size_for(settings, workers=max(1, workers), slots=slots).milli_cpus
-            cluster = new_cluster(directory, ref, settings, slots)
-        return cluster, start_daemons(cluster, workers, is_own_ray=bool(ray_ref(cluster).head_pid))
+            cluster = _new_cluster(directory, ref, settings)
+        start_masters(cluster)
+        for problem in wait_accepting(cluster):
+            raise problem
+        _start_scaler(cluster)
+        warnings = []
+        kept = cluster.settings()
+        if (kept.ray.workers_max, kept.worker.slots) != (settings.ray.workers_max, settings.worker.slots):
+            warnings.append(f"the cluster keeps its limits: edit {directory / SETTINGS_FILE}, and restart it")
+        nodes = [status.node for status in _statuses(cluster).values() if status is not None and status.member]
+        if len(set(nodes)) < len(nodes):
+            shortage = f"{counted(len(set(nodes)), 'node')} for {len(nodes)} masters"
+            warnings.append(f"{shortage}: until Ray has more with free CPUs, the loss of one may stop the cluster")
+        return cluster, warnings
 
 
-def start_daemons(cluster: ClusterDir, workers: int, *, is_own_ray: bool, needs_all: bool = True) -> list[str]:
-    """Start the daemons that are missing, wait until they accept jobs, and return warnings. Raises Unavailable.
+def _start_scaler(cluster: ClusterDir) -> None:
+    from jobrunner.cluster.ray.scaler import ScalerActor  # Lazy, because it needs the extra.
 
-    `is_own_ray` means that Ray was started for this cluster. Without `needs_all`, a single worker is enough.
-    """
-    with contextlib.redirect_stdout(sys.stderr):
-        warnings = _place_masters(cluster)
-        section = cluster.settings().ray
-        if section.workers_max:
-            workers = min(workers, section.workers_max)
-        wanted = max(workers, section.workers_min)
-        placed = _place_workers(cluster, wanted, needed=wanted if needs_all else 1)
-        if placed < wanted:
-            warnings.append(f"{wanted - placed} of {wanted} workers will join when Ray has capacity for them")
-        if section.workers_max or not is_own_ray:  # A Ray that we started has one permanent node.
-            daemon_actor(cluster, "scaler", 0, actor_class=Autoscaler)
-    for problem in wait_accepting(cluster, workers=placed):
-        raise problem
-    return warnings
+    here = on_node(import_ray().get_runtime_context().get_node_id(), soft=True)
+    arguments = ClusterFiles.read(cluster), str(cluster.path)
+    scaler = create_actor(
+        cluster, ScalerActor, *arguments, name="scaler-0", scheduling_strategy=here, get_if_exists=True, max_restarts=-1
+    )
+    results_of([scaler.check.remote()])
 
 
-def size_for(settings: Settings, *, workers: int | None, slots: int | None) -> WorkerSizing:
-    """Return the size of a new cluster. Values that are None are chosen to fit the free CPUs."""
-    section = settings.ray
-    if section.worker_labels or section.worker_resources or section.worker_memory_bytes:  # Not every node qualifies.
-        workers = workers or 1
-        slots = slots or 1
-    masters_milli_cpus = settings.cluster.masters * MASTER_MILLI_CPUS
-    return fit_workers(free_cpus(), masters_milli_cpus, workers=workers, slots=slots)
-
-
-def ray_down(directory: Path, *, remove: bool = False) -> list[str]:
+def ray_down(directory: Path) -> list[str]:
     """Stop all daemons, and Ray if it was started for this cluster. Return a line for each.
 
-    With `remove`, also delete the daemons' files from the nodes. Raises SpecError or Unavailable.
+    The masters' directories stay on their nodes. Raises SpecError or Unavailable.
     """
     directory = directory.absolute()
     cluster = ClusterDir.read(directory)
@@ -156,8 +119,7 @@ def ray_down(directory: Path, *, remove: bool = False) -> list[str]:
     with locked(directory), client_of_ray():
         lines = []
         if connect(ref.address, cluster.settings(), must=not ref.head_pid):
-            _update_masters(cluster, _statuses(cluster))
-            lines = _stop_actors(cluster, remove=remove)
+            lines = _stop_actors(cluster)
     with locked(directory):
         if ref.head_pid and end_head(ref.head_pid, ref.head_started):
             lines.append(f"Ray (pid {ref.head_pid}) stopped")
@@ -174,8 +136,6 @@ def ray_status(cluster: ClusterDir) -> RayStatus:
         if not connect(ref.address, cluster.settings(), must=False):
             return RayStatus(ref.address, ref.namespace, reachable=False)
         statuses = _statuses(cluster)
-        with contextlib.suppress(OSError):  # The directory may be read-only for this user.
-            _update_masters(cluster, statuses)
         masters = [status for name, status in statuses.items() if "-master-" in name]
         nodes = [status.node for status in masters if status is not None]
         count = cluster.settings().cluster.masters
@@ -204,9 +164,7 @@ def _reconnect(cluster: ClusterDir, address: str) -> None:
     if address and address != ref.address:
         _record_head(ref, address, pid=0)  # The same nodes have a new head.
     if ref.head_pid and not connect(ref.address, settings, must=False):
-        workers = max(settings.cluster.workers, settings.ray.workers_max)
-        cpus = cpus_needed(settings, workers=workers, slots=cluster.file.slots)
-        address, head_pid = find_or_start(cluster.path, "", settings, cpus)
+        address, head_pid = find_or_start(cluster.path, "", settings)
         _record_head(ref, address, head_pid)
     else:
         connect(ref.address, settings)
@@ -222,18 +180,11 @@ def _record_head(ref: RayClusterRef, address: str, pid: int) -> None:
         ref.head_started = process_started(pid)
 
 
-def cpus_needed(settings: Settings, *, workers: int, slots: int) -> int:
-    return math.ceil(settings.cluster.masters * MASTER_MILLI_CPUS / 1000 + workers * slots)
-
-
-def new_cluster(directory: Path, ref: RayClusterRef, settings: Settings, slots: int) -> ClusterDir:
+def _new_cluster(directory: Path, ref: RayClusterRef, settings: Settings) -> ClusterDir:
     """Create the operator's cluster directory, with no masters yet."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if not is_loopback(host_of(settings)) and certificates_of(settings.cluster) is None:
-        shutil.rmtree(directory / TLS_DIRECTORY, ignore_errors=True)  # An earlier `cluster up` may have been killed.
-        make_certificates(directory / TLS_DIRECTORY)
-        settings = with_certificates_in(settings, directory / TLS_DIRECTORY)
-    file = ClusterFile.new(settings, [], slots=slots)
+    settings = with_tls(with_binding(settings, is_own_ray=bool(ref.head_pid)), directory)
+    file = ClusterFile.new(settings, [], slots=0)
     file.ray = ref
     cluster = ClusterDir(directory, file, secrets.token_hex(32))
     write_private(directory / TOKEN_FILE, cluster.token.encode() + b"\n")
@@ -242,119 +193,27 @@ def new_cluster(directory: Path, ref: RayClusterRef, settings: Settings, slots: 
     return cluster
 
 
-def host_of(settings: Settings) -> str:
-    """Return the host that daemons bind: 127.0.0.1, or "" for their node's address in Ray."""
-    if settings.ray.bind == "loopback":
-        return "127.0.0.1"
-    if settings.ray.bind == "auto":
-        machines = {node["NodeManagerAddress"] for node in alive_nodes()}
-        if len(machines) == 1:
-            return "127.0.0.1"
-    return ""
-
-
-# --- daemons ---------------------------------------------------------------------------------------------------------
-
-
-def _place_masters(cluster: ClusterDir) -> list[str]:
-    """Start the masters, each on its own node if there are enough nodes. Return warnings."""
-    from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
-
-    group, warnings = masters_group(cluster)
-    bundles = ray_ref(cluster).bundles
-    actors = [
-        daemon_actor(cluster, "master", n, scheduling_strategy=PlacementGroupSchedulingStrategy(group, bundle))
-        for n, bundle in enumerate(bundles)
-    ]
-    if not is_founded(cluster):
-        _make_first_masters(cluster, actors)
-    files = files_to_send(cluster)
-    waiting = _not_started([actor.start.remote(files) for actor in actors], cluster)
-    if len(actors) - len(waiting) < cluster.file.quorums(len(actors)).election:
-        raise Unavailable(f"{len(waiting)} of {len(actors)} masters have no node: restore the nodes and retry")
-    for number in waiting:
-        warnings.append(f"master {number} has no node yet: Ray will place it when one is available")
-    return warnings
-
-
-def _make_first_masters(cluster: ClusterDir, actors: list[Any]) -> None:
-    """Choose the masters' addresses and create each one's directory on its node.
-
-    On failure, the next `cluster up` starts over, because an actor may have moved. No master runs until this succeeds.
-    """
-    host = host_of(cluster.settings())
-    reserved = results_of([actor.reserve.remote(host) for actor in actors])
-    cluster.file.masters = [
-        Daemon(number, f"{bound}:{port}", [], member=uuid.uuid4().hex) for number, (bound, port) in enumerate(reserved)
-    ]
-    cluster.write()
-    files = files_to_send(cluster)
-    results_of([actor.make_first_master.remote(files) for actor in actors])
-    for daemon in cluster.file.masters:  # From here on, these directories are never recreated.
-        daemon.founded = True
-    cluster.write()
-
-
-def _place_workers(cluster: ClusterDir, workers: int, *, needed: int) -> int:
-    """Start the workers and return how many Ray has placed. Raises Unavailable if that is less than `needed`."""
-    actors = [daemon_actor(cluster, "worker", n) for n in range(workers)]
-    files = files_to_send(cluster)
-    waiting = _not_started([actor.start.remote(files) for actor in actors], cluster)
-    if workers - len(waiting) < needed:
-        raise Unavailable(
-            f"Ray has no capacity for {len(waiting)} of {workers} workers with {cluster.file.slots} CPUs each after "
-            f"{_start_s(cluster):g} s: use fewer or smaller workers (--workers, --slots) or add nodes, then retry"
-        )
-    return workers - len(waiting)
-
-
-def _not_started(calls: list["ObjectRef[Any]"], cluster: ClusterDir) -> list[int]:
-    """Return the numbers of the actors still not placed after `cluster.start_timeout_ms`.
-
-    Raises Unavailable if an actor fails.
-    """
-    ready = finished_calls(calls, timeout_s=_start_s(cluster))
-    results_of(ready)
-    return [number for number, call in enumerate(calls) if call not in ready]
-
-
-def _start_s(cluster: ClusterDir) -> float:
-    return cluster.settings().cluster.start_timeout_ms / 1000
-
-
 def _statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
-    return daemon_statuses(actors_of(cluster), timeout_s=cluster.settings().limits.call_timeout_ms / 1000)
+    """Return the daemons' statuses by actor, with None for a silent one, and record new masters in cluster.json."""
+    actors = actors_of(cluster, "worker") | actors_of(cluster, "master")
+    statuses = ask_all(actors, "status", timeout_s=cluster.settings().limits.call_timeout_ms / 1000)
+    if cluster.file.masters:
+        record_masters(cluster, statuses)
+        with contextlib.suppress(OSError):  # The directory may be read-only for this user.
+            cluster.write()
+    return {name: statuses.get(name) for name in actors}
 
 
-def _update_masters(cluster: ClusterDir, statuses: dict[str, DaemonStatus | None]) -> None:
-    """Record the UUIDs and addresses of replaced masters in cluster.json."""
-    changed = False
-    for daemon in cluster.file.masters:
-        status = statuses.get(actor_name(cluster.cluster_id, "master", daemon.id))
-        if status is None or not status.member:
-            continue
-        if (daemon.member, daemon.address) != (status.member, status.address):
-            daemon.member = status.member
-            daemon.address = status.address
-            changed = True
-    if changed:
-        cluster.write()
-
-
-def _stop_actors(cluster: ClusterDir, *, remove: bool) -> list[str]:
-    """Stop the autoscaler first, since it would restart workers, then the workers, then the masters."""
-    ray = import_ray()
-    from ray.util import get_placement_group, remove_placement_group
-
-    actors = actors_of(cluster)
-    for kind in (AUTOSCALER, "-worker-", "-master-"):
-        calls = [actor.stop.remote() for name, actor in actors.items() if kind in name]
-        finished_calls(calls, timeout_s=_STOP_S)
-    if remove:
-        finished_calls([actor.remove.remote() for actor in actors.values()], timeout_s=_STOP_S)
-    for actor in actors.values():
-        ray.kill(actor, no_restart=True)
-    release_actors(cluster)
-    with contextlib.suppress(ValueError):
-        remove_placement_group(get_placement_group(group_name(cluster)))
-    return [f"{name} stopped" for name in actors]
+def _stop_actors(cluster: ClusterDir) -> list[str]:
+    """Stop the scaler first, since it would replace the others."""
+    stopped = list(actors_of(cluster, "worker"))
+    for role in ("scaler", "worker", "slot", "master"):
+        actors = actors_of(cluster, role)
+        if role == "master":
+            _statuses(cluster)
+        if role in ("scaler", "master"):
+            ask_all(actors, "stop", timeout_s=_STOP_S)
+            stopped += actors
+        for actor in actors.values():
+            import_ray().kill(actor)
+    return [f"{name} stopped" for name in stopped]

@@ -35,6 +35,7 @@ from jobrunner.data.storage.filesystem import (
     raise_unless_absent,
     stat_info,
     stat_input,
+    stat_local,
 )
 from jobrunner.data.storage.globs import expand_local, is_hidden
 from jobrunner.data.storage.object_store import Info, find_files, is_denial, send_for, to_os_error
@@ -366,7 +367,7 @@ def _file(real: str, link: str, status: os.stat_result, notes: _ListingNotes) ->
     elif status.st_size == 0 and _has_bytes(real):
         yield InputFile(real, UNSIZED, -1, link=link)
     else:
-        yield InputFile(real, status.st_size, status.st_mtime_ns, link=link)
+        yield stat_local(status, real, link=link)
 
 
 def _has_bytes(path: str) -> bool:

@@ -147,9 +147,13 @@ def _mask_parameter(match: re.Match[str]) -> str:
     return match[0]
 
 
+def is_in_ray_working_directory(url: str) -> bool:
+    return "/runtime_resources/working_dir_files/" in url and is_local(url)
+
+
 def refuse_ray_working_directory(what: str, url: str) -> None:
     """Raise SpecError for a canonical URL in the copy of a `working_dir`, where `ray job submit` starts a program."""
-    if "/runtime_resources/working_dir_files/" in url and is_local(url):
+    if is_in_ray_working_directory(url):
         raise SpecError(
             f"{what}: found {url}, in Ray's temporary copy of the working directory, which Ray deletes; "
             "allowed: an absolute path on storage that all nodes share, or a URL such as s3://bucket/path"

@@ -22,7 +22,7 @@ from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase, commit_task_due
 from jobrunner.master.state.jobs import LISTED_MAX, SOURCES_MAX, CutOffWorker, DeniedWorker, JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import DEFAULT_REQUEST, fits_any, slots_for
+from jobrunner.master.state.resources import fits_any, slots_for
 from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord, TaskState
 from jobrunner.protocol.client import NO_ACCESS_ERROR, UNKNOWN_OUTCOME_ERROR, JobError
 from jobrunner.protocol.status import ExcludedWorker
@@ -179,10 +179,11 @@ def eligible_workers(
     A draining worker counts only while it is still running attempts of the job.
     """
     resources = stage.spec.resources
-    if not fits_any(resources, state.assigned.shapes):  # The job waits for a larger worker and reports that.
-        resources = DEFAULT_REQUEST
+    # If a task fits no worker, the job waits for another one and reports that.
+    is_any_size = stage.spec.kind in COMMIT_KINDS or not fits_any(resources, state.assigned.shapes)
     for id, session in state.sessions.live.items():
-        if job.exclusions.allows(id, needed, with_retries=False) and slots_for(resources, state.assigned.shape_of(id)):
+        fits = session.slots if is_any_size else slots_for(resources, state.assigned.shape_of(id))
+        if fits and job.exclusions.allows(id, needed, with_retries=False):
             attempts = state.assigned.by_session.get(id, {}).values()
             if not state.sessions.is_draining(session) or any(one.attempt.job == job.submit.job for one in attempts):
                 yield id
@@ -196,7 +197,7 @@ def _draining_for(state: MasterState, job: JobRecord, needed: Requirement) -> li
 
 def unmet_requirement(state: MasterState, job: JobRecord) -> Requirement | None:
     """Return a requirement that no live worker meets, or None if the job is not stranded."""
-    if not job.exclusions.has_any or state.sessions.all_drain():
+    if not job.exclusions.has_any or state.sessions.all_drain() or not state.assigned.slots_total:
         return None
     for stage, needed in open_requirements(job):
         if not any(eligible_workers(state, job, stage, needed)):

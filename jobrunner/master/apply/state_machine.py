@@ -11,6 +11,8 @@ from collections.abc import Callable
 from copy import copy
 from typing import Any
 
+from msgspec.structs import replace
+
 from jobrunner.master.apply import access, lost_output, transitions
 from jobrunner.master.apply.external_locks import add_lock, mark_locks_in_doubt, record_external_lock, stop_publication
 from jobrunner.master.locks.sessions import WorkerSession
@@ -45,6 +47,7 @@ from jobrunner.master.state.commands import (
     RecordExternalLock,
     RecordNotification,
     RegisterSession,
+    ResizeWorkers,
     RunOperation,
     SetLockLimits,
     SetSinks,
@@ -177,6 +180,10 @@ def _register(state: MasterState, command: RegisterSession) -> Result:
         return other.host == command.host and other.address.rpartition(":")[0] == command.address.rpartition(":")[0]
 
     number = state.sessions.free_number(command.directory, command.name, is_same_machine)
+    slots = command.slots
+    earlier = state.sessions.latest(command.directory)
+    if earlier is not None and command.capacity.reserved is not None:  # Reservations outlast the worker's process.
+        slots = earlier.slots
     session = WorkerSession(
         id=SessionId(state.locks.next_token()),
         directory=command.directory,
@@ -185,7 +192,7 @@ def _register(state: MasterState, command: RegisterSession) -> Result:
         address=command.address,
         pid=command.pid,
         host=command.host,
-        slots=command.slots,
+        slots=slots,
         capacity=command.capacity,
     )
     was_stopping = state.sessions.is_stopping(command.directory)
@@ -222,6 +229,17 @@ def _drain_workers(state: MasterState, command: DrainWorkers) -> Result:
         state.sessions.drain(session, on=command.on, reason=command.reason)
     state.assigned.mark_changed(session.id for session in sessions)
     return [session.id for session in sessions if state.sessions.is_draining(session)]
+
+
+def _resize_workers(state: MasterState, command: ResizeWorkers) -> Result:
+    for id, wanted in command.slots:
+        session = state.sessions.live.get(id)
+        if session is not None and session.capacity.reserved is not None:
+            used = min(session.slots, state.assigned.tasks[id])
+            slots = max(wanted, used)
+            state.sessions.live[id] = replace(session, slots=slots)
+            state.assigned.resize(id, slots)
+    return None
 
 
 def _hand_over(state: MasterState, command: HandOver) -> Result:
@@ -530,6 +548,7 @@ _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     ForgetJobs: _forget_jobs,
     ForgetWorkers: _forget_workers,
     DrainWorkers: _drain_workers,
+    ResizeWorkers: _resize_workers,
     HandOver: _hand_over,
     BeginClient: _begin_client,
     RunOperation: _run_operation,

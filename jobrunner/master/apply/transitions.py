@@ -17,7 +17,7 @@ from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import size_at, task_resource_request
+from jobrunner.master.state.resources import ONE_SLOT, size_at, task_resource_request
 from jobrunner.master.state.tasks import (
     COMMIT_KINDS,
     AssignedAttempt,
@@ -163,6 +163,8 @@ def assign(state: MasterState, job: JobRecord, stage: StageRecord, placement: Pl
     partition = placement.partition
     session = placement.session
     size = size_at(task_resource_request(job, stage, partition, state.assigned.shapes), state.sessions.live[session])
+    if stage.spec.kind in COMMIT_KINDS:  # It needs no slot, so it fits any worker.
+        size = ONE_SLOT
     if size is None or not access.allows(job, stage, partition, session):
         return False
     # Unlike the names in the placement, these are shared by all attempts, which saves a snapshot many cache misses.

@@ -42,6 +42,7 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord
+from jobrunner.protocol.cluster import ScaleWorkers
 from jobrunner.protocol.values import CHARGED, EndCause, WorkerLoad
 from jobrunner.protocol.worker import (
     AttemptFailure,
@@ -138,6 +139,7 @@ class Controller:
         self.health = WorkerHealth(limits.settings.worker.avoid_ms / 1000)
         self._access = AccessWatch(self._capacity, self.health)
         self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
+        self.scaling = ScaleWorkers(slots=[], planned_slots=0, shortages=[])  # The scaler's latest request.
         self._blob_seen: dict[Hash, float] = {}  # When each unreferenced blob was first seen or last queried.
         self._blobs_due = self._hand_over_due = now
 
@@ -293,10 +295,10 @@ class Controller:
         return instructs
 
     def _update_capacity(self, state: MasterState, id: SessionId) -> None:
-        """Update a worker's load, or stop scheduling on a worker that is draining or avoided."""
+        """Update a worker's load, or stop scheduling on a worker that is draining, avoided or without slots."""
         session = state.sessions.live[id]
         is_avoided = self.health.is_avoided(id) and any(other != id for other in self._capacity.slots_of)
-        if state.sessions.is_draining(session) or is_avoided:
+        if state.sessions.is_draining(session) or is_avoided or not session.slots:
             self._capacity.remove(id)
         else:
             self._capacity.update(id, session.slots, state.assigned.tasks[id])

@@ -31,13 +31,14 @@ from jobrunner.protocol.worker import (
     MapResult,
     OutputResult,
     Reclaim,
+    Resize,
     Start,
     Stop,
     WorkerHeartbeat,
 )
 from jobrunner.support.ids import Epoch, JobId, SessionId, Token
 
-Key = TypeVar("Key", Token, JobId)
+Key = TypeVar("Key", Token, JobId, int)
 Value = TypeVar("Value")
 Drops = dict[tuple[EndCause, str], list[Token]]
 
@@ -60,6 +61,7 @@ class WorkerReconciler(msgspec.Struct):
     forgotten: dict[JobId, int] = msgspec.field(default_factory=dict)
     # Queued attempts that the worker is asked to give back. The sequence number is 0 until the request is sent.
     reclaimed: dict[Token, int] = msgspec.field(default_factory=dict)
+    resized: dict[int, int] = msgspec.field(default_factory=dict)  # The latest number of slots of an elastic worker.
     unacked_heartbeats: int = 0
     # Number of heartbeats for which each attempt has been queued.
     waited: dict[Token, int] = msgspec.field(default_factory=dict)
@@ -88,6 +90,7 @@ class WorkerReconciler(msgspec.Struct):
             _drop_above(self.stopped, received)
             _drop_above(self.forgotten, received)
             _drop_above(self.reclaimed, received)
+            _drop_above(self.resized, received)
             self.void = self.sequence
             self.unacked_heartbeats = 0
 
@@ -147,6 +150,10 @@ class WorkerReconciler(msgspec.Struct):
         over = [token for token in self.held if token not in assigned and token not in self.stopped][:items_max]
         self.stopped |= dict.fromkeys(over, sequence)
         items: list[Instruction] = [Stop(token, EndCause.SUPERSEDED) for token in over]
+        slots, capacity = state.assigned.shape_of(session)
+        if capacity.reserved is not None and slots not in self.resized and len(items) < items_max:
+            self.resized = {slots: sequence}
+            items.append(Resize(slots))
         fresh = [running for token, running in assigned.items() if token not in self.sent and token not in self.held]
         for running in sorted(fresh, key=attrgetter("token"))[: items_max - len(items)]:
             start = _start(state, running, is_first=running.attempt.job not in self.checked)

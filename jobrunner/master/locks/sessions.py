@@ -58,13 +58,17 @@ class SessionTable:
             return session
         return None
 
+    def latest(self, directory: str) -> WorkerSession | None:
+        """Return the live session of a directory, or else its last one."""
+        return self.live.get(self.by_directory.get(directory, SessionId(-1))) or self.lost.get(directory)
+
     def free_number(self, directory: str, wanted: int, is_same_machine: Callable[[WorkerSession], bool]) -> int:
         """Choose the id for a worker of this directory that requests worker-`wanted`.
 
         Each machine may number its workers from 0. If a worker on another host has the id, use this directory's
         previous id or a free one.
         """
-        before = self.live.get(self.by_directory.get(directory, SessionId(-1))) or self.lost.get(directory)
+        before = self.latest(directory)
         preferred = wanted
         if before is not None:
             preferred = before.name

@@ -66,9 +66,8 @@ class WorkerCapacity:
         self.held: dict[SessionId, WideTask] = {}  # Workers reserved for a wide task.
 
     def update(self, id: SessionId, slots: int, attempts: int) -> None:
-        if id not in self.slots_of:
-            self.slots_of[id] = slots
-            self.slots += slots
+        self.slots += slots - self.slots_of.get(id, 0)
+        self.slots_of[id] = slots
         if attempts < slots:
             self.free[id] = attempts
             self.full.pop(id, None)

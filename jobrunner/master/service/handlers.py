@@ -30,11 +30,13 @@ from jobrunner.master.state.commands import (
     PutAndSubmit,
     PutChunk,
     RegisterSession,
+    ResizeWorkers,
     Submit,
 )
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.views import jobs as views
 from jobrunner.master.views import tasks
+from jobrunner.master.views.demand import slot_demand, with_shortage
 from jobrunner.master.views.jobs import ChangeLog
 from jobrunner.master.views.map_outputs import PART_BYTES, MapOutputsCache
 from jobrunner.master.views.wait_reasons import with_throttling, without_quorum
@@ -69,7 +71,9 @@ from jobrunner.protocol.cluster import (
     MasterList,
     PromoteMaster,
     RemoveMaster,
+    ScaleWorkers,
     SlotCount,
+    SlotDemand,
 )
 from jobrunner.protocol.locations import check_locations
 from jobrunner.protocol.messages import Ack
@@ -172,6 +176,7 @@ class RequestDispatcher:
             WaitJob: self._wait_job,
             GetChanges: self._get_changes,
             GetSlots: self._get_slots,
+            ScaleWorkers: self._scale_workers,
             DrainWorker: self._drain_worker,
             ForgetWorker: self._forget_worker,
             GetCluster: self._get_cluster,
@@ -287,9 +292,19 @@ class RequestDispatcher:
         return CallsReserved(reservation.delay_s, reservation.count)
 
     async def _get_slots(self, message: GetSlots) -> SlotCount:
-        self._master.leading()
+        if planned_slots := self._master.leading().scaling.planned_slots:
+            return SlotCount(planned_slots)
         sessions = self._master.state.sessions
         return SlotCount(sum(one.slots for one in sessions.live.values() if not sessions.is_draining(one)))
+
+    async def _scale_workers(self, message: ScaleWorkers) -> SlotDemand:
+        self._master.leading().scaling = message
+        if message.slots:
+            await self._master.propose(ResizeWorkers(message.slots))
+            self._master.wake()
+        else:
+            await self._master.barrier()
+        return slot_demand(self._master.state, self._master.wall_ms())
 
     async def _drain_worker(self, message: DrainWorker) -> DrainStatus:
         await self._master.barrier()
@@ -399,6 +414,7 @@ class RequestDispatcher:
             if error.fields["leader"]:
                 return status
             return without_quorum(status)
+        status = with_shortage(self._master.state, status, controller.scaling.shortages)
         return with_throttling(status, controller.rate_limits.throttling(status.id, self._master.now()))
 
     async def _wait_job(self, message: WaitJob) -> JobStatus:

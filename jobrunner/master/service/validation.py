@@ -32,7 +32,7 @@ from jobrunner.protocol.client import (
     SubmitJob,
     SubmitWithBlobs,
 )
-from jobrunner.protocol.cluster import AddMaster, DrainWorker
+from jobrunner.protocol.cluster import AddMaster, DrainWorker, ScaleWorkers
 from jobrunner.protocol.rpc.address import parse_host_port
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.values import INPUT_PATHS_MAX, KEYS_MAX, PARTITIONS_MAX, EndCause, Weights
@@ -98,7 +98,10 @@ def _check_form(field: str, text: str, pattern: re.Pattern[str], allowed: str) -
 
 def _check_amounts(field: str, amounts: msgspec.Struct) -> None:
     for name, amount in msgspec.structs.asdict(amounts).items():
-        _check_range(f"{field}.{name}", amount, 0, _INT64_MAX)
+        if isinstance(amount, msgspec.Struct):
+            _check_amounts(f"{field}.{name}", amount)
+        elif amount is not None:
+            _check_range(f"{field}.{name}", amount, 0, _INT64_MAX)
 
 
 # --- clients ---------------------------------------------------------------------------------------------------------
@@ -170,10 +173,17 @@ def _truncate_reason(message: KillJob | DrainWorker) -> KillJob | DrainWorker:
 def _check_worker(worker: RegisterWorker) -> None:
     _check_range("worker", worker.name, 0, _INT32_MAX)
     _check_range("pid", worker.pid, 0, _INT32_MAX)
-    _check_range("worker.slots", worker.slots, 1, SLOTS_MAX)
+    _check_range("worker.slots", worker.slots, 0 if worker.capacity.reserved else 1, SLOTS_MAX)
     _check_amounts("capacity", worker.capacity)
     _check_lengths(_ID_CHARS_MAX, {"directory": worker.directory, "process": worker.process})
     _check_lengths(NAME_CHARS_MAX, {"address": worker.address, **msgspec.structs.asdict(worker.host)})
+
+
+def _check_scaling(scaling: ScaleWorkers) -> None:
+    for _, slots in scaling.slots:
+        _check_range("slots", slots, 0, SLOTS_MAX)
+    for shortage in scaling.shortages:
+        _check_lengths(NAME_CHARS_MAX, {"reason": shortage.reason})
 
 
 def _without_invalid_load(heartbeat: WorkerHeartbeat) -> WorkerHeartbeat | None:
@@ -263,6 +273,7 @@ _CHECKS: dict[type, Callable[[Any], msgspec.Struct | None]] = {
     AddMaster: _check_master,
     ListJobs: lambda request: _check_lengths(NAME_CHARS_MAX, {"name": request.name}),
     GetAttempts: lambda request: _check_lengths(NAME_CHARS_MAX, {"after": request.after}),
+    ScaleWorkers: _check_scaling,
     RegisterWorker: _check_worker,
     WorkerHeartbeat: _without_invalid_load,
     Report: _check_report,

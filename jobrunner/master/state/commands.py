@@ -178,6 +178,12 @@ class DrainWorkers(Command, frozen=True):
     reason: str
 
 
+class ResizeWorkers(Command, frozen=True):
+    """Set the slots of elastic workers. Each keeps at least those that are in use."""
+
+    slots: list[tuple[SessionId, int]]
+
+
 class HandOver(Command, frozen=True):
     """Reopen the tasks whose output a draining worker stores, so that other workers copy it."""
 
@@ -307,6 +313,7 @@ AnyCommand = (
     | ForgetJobs
     | ForgetWorkers
     | DrainWorkers
+    | ResizeWorkers
     | HandOver
     | BeginClient
     | RunOperation

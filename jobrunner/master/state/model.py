@@ -181,7 +181,7 @@ class AssignmentIndex:
         self._shape_of: dict[SessionId, WorkerShape] = {}
         self._free: dict[SessionId, int] = {}  # Unoccupied slots.
         self.slots_total = 0  # Across all live workers.
-        self.shapes: dict[WorkerShape, int] = {}  # Number of live workers of each shape.
+        self.shapes: dict[WorkerShape, int] = {}  # Number of live workers of each shape that has slots.
         self.milli_gpus: dict[SessionId, int] = {}  # Assigned to attempts.
         self.waiting: dict[SessionId, OrderedDict[int, SubmitJob]] = {}  # Queued attempts, by token.
         self.set_ups: dict[JobId, int] = {}  # Assigned setup attempts of each job, including speculative ones.
@@ -197,24 +197,34 @@ class AssignmentIndex:
 
     def begin_session(self, session: SessionId, slots: int, capacity: Capacity) -> None:
         self.by_session[session] = {}
-        shape = self._shape_of[session] = slots, capacity
-        self.shapes[shape] = self.shapes.get(shape, 0) + 1
-        self._free[session] = slots
-        self.slots_total += slots
+        self._shape_of[session] = 0, capacity
+        self._free[session] = 0
         self.tasks[session] = 0
-        self.changed[session] = None
+        self.resize(session, slots)
         self.sessions_version += 1
+
+    def resize(self, session: SessionId, slots: int) -> None:
+        """Change the number of a worker's slots. Only free ones may be removed."""
+        before, capacity = self._shape_of[session]
+        if before:
+            _decrease(self.shapes, (before, capacity), 1)
+        shape = self._shape_of[session] = slots, capacity
+        if slots:
+            self.shapes[shape] = self.shapes.get(shape, 0) + 1
+        self._free[session] += slots - before
+        self.slots_total += slots - before
+        self.changed[session] = None
+        self._start_queued(session)
 
     def end_session(self, session: SessionId) -> None:
         """Remove a session. Its attempts must already have been removed."""
+        if session in self._shape_of:
+            self.resize(session, 0)
+            del self._shape_of[session]
         self.by_session.pop(session, None)
         self.tasks.pop(session, None)
         self._free.pop(session, None)
         self.milli_gpus.pop(session, None)
-        if shape := self._shape_of.pop(session, None):
-            slots, _ = shape
-            self.slots_total -= slots
-            _decrease(self.shapes, shape, 1)
         self.waiting.pop(session, None)
         self.forgettable.pop(session, None)
         self.changed.pop(session, None)
@@ -269,6 +279,10 @@ class AssignmentIndex:
         if had_slots and not (waiting and self._hand_over_slots(waiting, submit, slots)):
             self._free[session] += slots
             self.slots.remove(submit, slots)
+        self._start_queued(session)
+
+    def _start_queued(self, session: SessionId) -> None:
+        waiting = self.waiting.get(session)
         while waiting and (free := self._free[session]):
             slots = self.by_token[next(iter(waiting))].size.slots
             if slots > free:

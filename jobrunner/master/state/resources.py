@@ -3,6 +3,8 @@
 A slot is an equal share of a worker's CPUs and memory. A task that needs more than one share takes several slots, so
 masters and workers only have to count slots and GPUs.
 
+An elastic worker is different: an external scheduler has reserved each of its slots for one task with a given request.
+
 An attempt that runs out of memory is retried with twice as much, up to the memory of the largest worker. Only a failure
 at that size is charged to the task.
 
@@ -33,6 +35,8 @@ class WholeWorker(ResourceRequest, frozen=True):
 def slots_for(resources: ResourceRequest, shape: WorkerShape) -> int:
     """Return the slots that a task takes on a worker of this shape, or 0 if it does not fit."""
     slots, capacity = shape
+    if capacity.reserved is not None and astuple(resources) != astuple(capacity.reserved.request):
+        return 0
     taken = max(
         1,
         _share(resources.milli_cpus, capacity.milli_cpus, slots),
@@ -53,7 +57,7 @@ def _share(needed: int, available: int, slots: int) -> int:
 
 def fits_any(resources: ResourceRequest, shapes: Iterable[WorkerShape]) -> bool:
     """Return whether a worker of one of these shapes is large enough for a task."""
-    return resources == DEFAULT_REQUEST or any(slots_for(resources, shape) for shape in shapes)
+    return any(slots_for(resources, shape) for shape in shapes)
 
 
 def needs_extra_resources(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool:
@@ -78,21 +82,24 @@ def task_resource_request(
         resources = job.submit.resources
     grown = stage.memory.get(partition, 0)
     if grown:
-        possible = min(grown, largest_memory(shapes, resources))
+        possible = min(grown, largest_memory(shapes, resources) or grown)
         resources = replace(resources, memory_bytes=max(resources.memory_bytes, possible))
     if job.losses and job.runs_alone(stage, partition):
         return WholeWorker(*astuple(resources))
     return resources
 
 
-def open_requests(job: JobRecord, stage: StageRecord, shapes: Iterable[WorkerShape]) -> Counter[ResourceRequest]:
-    """Count the open tasks of a stage by their resource requests."""
+def count_requests(
+    job: JobRecord, stage: StageRecord, shapes: Iterable[WorkerShape], *, state: TaskState = TaskState.OPEN
+) -> Counter[ResourceRequest]:
+    """Count the open or the running tasks of a stage by their resource requests."""
+    total = stage.open_count if state is TaskState.OPEN else len(stage.running)
     counts = Counter[ResourceRequest]()
-    for partition in (*stage.memory, *(task for task in stage.moving if task not in stage.memory)):
-        if stage.state_of(partition) == TaskState.OPEN:
+    for partition in dict.fromkeys((*stage.memory, *stage.moving)):
+        if stage.state_of(partition) == state:
             resources = task_resource_request(job, stage, partition, shapes)
             counts[ResourceRequest(*astuple(resources))] += 1
-    if ordinary := stage.open_count - counts.total():
+    if ordinary := total - counts.total():
         counts[stage.spec.resources] += ordinary
     return counts
 
@@ -102,21 +109,21 @@ def has_fitting_task(job: JobRecord, stages: Iterable[StageRecord], shapes: Iter
     for stage in stages:
         requests: Iterable[ResourceRequest] = (stage.spec.resources,)
         if stage.memory or stage.moving:
-            requests = open_requests(job, stage, shapes)
+            requests = count_requests(job, stage, shapes)
         if any(fits_any(resources, shapes) for resources in requests):
             return True
     return False
 
 
 def largest_memory(shapes: Iterable[WorkerShape], resources: ResourceRequest) -> int:
-    """Return the memory of the largest worker that satisfies this request."""
+    """Return the memory of the largest worker that satisfies this request, or 0 if it is elastic."""
     fitting = (shape for shape in shapes if slots_for(resources, shape))
     return max((capacity.memory_bytes for _, capacity in fitting), default=0)
 
 
 def size_at(resources: ResourceRequest, session: WorkerSession) -> AttemptSize | None:
     """Return the resources that an attempt takes on this worker, or None if it does not fit."""
-    if resources == DEFAULT_REQUEST:
+    if resources == DEFAULT_REQUEST and session.capacity.reserved is None:
         return ONE_SLOT
     taken = slots_for(resources, (session.slots, session.capacity))
     if not taken:
@@ -127,6 +134,8 @@ def size_at(resources: ResourceRequest, session: WorkerSession) -> AttemptSize |
 
 
 def _memory_of(slots: int, session: WorkerSession) -> int:
+    if session.capacity.reserved is not None:
+        return session.capacity.reserved.memory_bytes
     if not session.slots:
         return 0
     return session.capacity.memory_bytes * slots // session.slots
@@ -137,9 +146,14 @@ def grow_memory(
 ) -> bool:
     """Double the memory for a task's next attempt. Return False if no worker has more."""
     had = running.size.memory_bytes or _memory_of(running.size.slots, session)
-    if running.kind in COMMIT_KINDS or not had or largest_memory(shapes, stage.spec.resources) <= had:
+    grown = 2 * had
+    bytes_max = largest_memory(shapes, stage.spec.resources)
+    if session.capacity.reserved is not None:
+        bytes_max = session.capacity.reserved.retry_bytes_max
+        grown = min(grown, bytes_max)
+    if running.kind in COMMIT_KINDS or not had or bytes_max <= had:
         return False
-    stage.memory[running.attempt.partition] = 2 * had
+    stage.memory[running.attempt.partition] = grown
     return True
 
 

@@ -421,12 +421,12 @@ def _winners_from(state: MasterState, job: JobRecord, offset: int) -> Iterator[W
 def explain_unsatisfiable(state: MasterState, resources: ResourceRequest) -> str:
     """Explain why no live or recently lost worker can satisfy the resource request, or return "".
 
-    Any request is accepted while no worker is known.
+    Any request is accepted while no worker is known, and if the workers are elastic.
     """
     if resources == DEFAULT_REQUEST or not state.assigned.shapes:
         return ""
     shapes = {**state.assigned.shapes, **{(one.slots, one.capacity): 0 for one in state.sessions.lost.values()}}
-    if fits_any(resources, shapes):
+    if fits_any(resources, shapes) or any(capacity.reserved for _, capacity in shapes):
         return ""
     return f"each task needs {resources}, but {describe_workers(shapes)}"
 

@@ -19,10 +19,10 @@ from jobrunner.master.state.jobs import JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import (
     DEFAULT_REQUEST,
+    count_requests,
     describe_workers,
     fits_any,
     needs_extra_resources,
-    open_requests,
 )
 from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.protocol.secret_masking import sanitize
@@ -77,10 +77,13 @@ def wait_reason(
     if workers and _is_importing(state, job, workers):
         return WaitReason(IMPORTS, since_ms)
     shapes = state.assigned.shapes
+    is_elastic = all(capacity.reserved for _, capacity in shapes)
     resource = ""
     for stage in job.open_stages():
-        for resources in open_requests(job, stage, shapes):
+        for resources in count_requests(job, stage, shapes):
             if not fits_any(resources, shapes):
+                if is_elastic:
+                    return WaitReason("a slot: none is reserved yet", since_ms)
                 return WaitReason(f"a worker with {resources} for each task", since_ms, describe_workers(shapes))
             if resources != DEFAULT_REQUEST and needs_extra_resources(job, shapes):
                 resource = _capacity_for(job, resources)

@@ -369,29 +369,27 @@ class RaySection(Section):
         description="data directory of the daemons on each node, which other users must not be able to change; {node} "
         "is the Ray node id, and {uid} the user's id",
     )
-    worker_memory_bytes: int = Field(default=0, ge=0, description="memory reserved for a worker; 0: none")
     runtime_env: str = Field(
         default="", description="runtime environment of the actors, as JSON: working_dir, pip, env_vars"
     )
-    worker_resources: str = Field(default="", description='other resources reserved for a worker, as JSON: {"ssd": 1}')
+    worker_resources: str = Field(
+        default="",
+        description='other resources of a worker, as JSON: {"ssd": 1}; each slot reserves its share of them, or all '
+        "of them unless worker.slots is set",
+    )
     worker_labels: str = Field(
         default="", description='labels of nodes that workers may run on, as JSON: {"zone": "a"}'
     )
     bind: Literal["auto", "loopback", "node"] = Field(
         default="auto",
-        description="where daemons listen; auto: on loopback if Ray runs on one machine, else on the node's address "
+        description="where daemons listen; auto: on loopback if jobrunner has started Ray, else on the node's address "
         "with TLS; certificates are generated unless cluster.tls_* is set",
     )
-    workers_min: int = Field(default=0, ge=0, description="minimum number of workers when idle")
+    slots_min: int = Field(default=0, ge=0, description="slots that an idle cluster keeps, so that jobs start at once")
     workers_max: int = Field(
-        default=0, ge=0, description="maximum number of workers under load; 0: fixed at cluster.workers"
+        default=0, ge=0, description="most workers with slots; 0: the option workers, or else no limit"
     )
-    scale_ms: int = Field(
-        default=2_000,
-        ge=100,
-        description="interval at which the autoscaler polls the masters' queue and Ray's draining nodes",
-    )
-    idle_ms: int = Field(default=60_000, ge=0, description="idle time after which a worker is removed")
+    idle_ms: int = Field(default=10_000, ge=0, description="idle time after which a CPU goes back to Ray")
     drain_margin_ms: int = Field(
         default=5_000, ge=0, description="how long before a draining node's deadline its worker stops, even if busy"
     )

@@ -129,15 +129,13 @@ class LocksSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 class RaySection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     namespace: str = "jobrunner"
     directory: str = "/var/tmp/jobrunner-{uid}"
-    worker_memory_bytes: int = 0
     runtime_env: str = ""
     worker_resources: str = ""
     worker_labels: str = ""
     bind: Literal["auto", "loopback", "node"] = "auto"
-    workers_min: int = 0
+    slots_min: int = 0
     workers_max: int = 0
-    scale_ms: int = 2_000
-    idle_ms: int = 60_000
+    idle_ms: int = 10_000
     drain_margin_ms: int = 5_000
     reconnect_timeout_s: int = 3_600
 

@@ -26,6 +26,7 @@ from jobrunner.protocol.worker import (
     MapResult,
     OutputResult,
     Reclaim,
+    Resize,
     Start,
     Stop,
     Verdict,
@@ -127,6 +128,8 @@ class AttemptTable:
                 actions += self._withdraw(item.token, f"stopped: {item.cause}")
             elif isinstance(item, Reclaim):
                 actions += self._give_back(item.token)
+            elif isinstance(item, Resize):
+                actions += self._resize(item.slots)
             else:
                 actions += self._forget(item)
         return actions + self._fill_slots()
@@ -327,7 +330,7 @@ class AttemptTable:
     @property
     def report_delay_s(self) -> float:
         """The batching delay for pending reports. Batching matters because each Report becomes a log entry."""
-        if len(self._ready[True]) >= self.slots_max:
+        if len(self._ready[True]) >= self.slots_max > 0:
             return BATCH_DELAY_S
         return 0.0
 
@@ -437,6 +440,12 @@ class AttemptTable:
         return [*actions, ForgetJob(item.job, item.is_resumable)]
 
     # --- slots -------------------------------------------------------------------------------------------------------
+
+    def _resize(self, slots: int) -> list[Action]:
+        """Kill the idle slots beyond the new number, because another tenant may now get their memory and GPUs."""
+        self.slots_max = slots
+        choice = room_to_resume(self._slots, 0, slots_max=slots)
+        return [self._kill(number, "its reservation has ended") for number in choice.to_evict]
 
     def _open_slot(self, owner: JobId | None, size: AttemptSize, gpus: tuple[str, ...] = ()) -> StartSlot:
         self._slot_last += 1

@@ -130,7 +130,7 @@ class Agent:
         self._memory = MemoryWatch()
         self._thread_variables = unset_thread_variables()
         self._actions: deque[actions.Action] = deque()  # The head is in progress.
-        self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots)
+        self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots or 1)
         self._totals = WorkerTotals()
         self._log_store = LogArchive(config.settings, config.cluster_dir)
         self._server = make_server(
@@ -336,6 +336,9 @@ class Agent:
         if any(isinstance(item, Start) for item in message.items):
             failpoint("worker.assigned")
         self.perform(self._core.instruct(message))
+        if not self._core.slots_max:  # A job's modules may hold a model, for which nothing is reserved any longer.
+            for job in self._idle_jobs():
+                self._pool.forget(job)
         if message.wants_heartbeat:
             self._session.send_heartbeat()
 

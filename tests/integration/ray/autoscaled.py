@@ -3,6 +3,7 @@
 Ray's `AutoscalingCluster` is not used: it stops every Ray on the machine and reads a file missing from Ray's wheel.
 """
 
+import contextlib
 import json
 import os
 import shutil
@@ -15,13 +16,11 @@ from pathlib import Path
 
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
-from tests.integration.ray.nodes import MIB, ask_ray, create_token
-
-_NODE = "ray.worker.small"
+from tests.integration.ray.nodes import MIB, create_token
 
 
 class AutoscaledRay:
-    """A head with capacity for one master and one worker, and up to `nodes` single-CPU nodes."""
+    """A head without CPUs, and up to `nodes` nodes with two CPUs and as many with one CPU and two GPUs."""
 
     def __init__(self, nodes: int) -> None:
         create_token()
@@ -36,7 +35,7 @@ class AutoscaledRay:
         config = self._home / "autoscaler.json"
         config.write_text(json.dumps(_config(self.address, nodes)))
         argv = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}",
-                "--num-cpus=1", "--include-dashboard=false", "--disable-usage-stats", f"--node-ip-address={host}",
+                "--num-cpus=0", "--include-dashboard=false", "--disable-usage-stats", f"--node-ip-address={host}",
                 f"--temp-dir={self._home / 'ray'}", f"--object-store-memory={80 * MIB}",
                 f"--autoscaling-config={config}"]  # fmt: skip
         env = {
@@ -54,27 +53,22 @@ class AutoscaledRay:
         with socket.socket() as probe:
             return probe.connect_ex((host, int(port))) == 0
 
-    def nodes(self) -> int:
-        """Return the number of live nodes, excluding the head."""
-        return int(ask_ray(self.address, "print(sum(node['Alive'] for node in ray.nodes()) - 1)"))
-
     def close(self) -> None:
         self._process.send_signal(signal.SIGTERM)  # It stops its own children.
         try:
             self._process.wait(30)
         except subprocess.TimeoutExpired:
             self._process.kill()
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
         shutil.rmtree(self._home, ignore_errors=True)
 
 
 def _config(address: str, nodes: int) -> dict[str, object]:
-    kinds = {
-        "ray.head.default": {"resources": {"CPU": 1}, "node_config": {}, "max_workers": 0},
-        _NODE: {
-            "resources": {"CPU": 1, "object_store_memory": 80 * MIB}, "node_config": {}, "min_workers": 0,
-            "max_workers": nodes,
-        },
-    }  # fmt: skip
+    kinds = {"ray.head.default": {"resources": {"CPU": 0}, "node_config": {}, "max_workers": 0}}
+    for name, resources in {"cpu": {"CPU": 2}, "gpu": {"CPU": 1, "GPU": 2}}.items():
+        resources["object_store_memory"] = 80 * MIB
+        kinds[name] = {"resources": resources, "node_config": {}, "min_workers": 0, "max_workers": nodes}
     provider = {
         "type": "fake_multinode", "use_node_id_as_ip": True, "disable_node_updaters": True,
         "disable_launch_config_check": True, "gcs_address": address,
@@ -85,6 +79,6 @@ def _config(address: str, nodes: int) -> dict[str, object]:
         "worker_setup_commands": [], "head_start_ray_commands": [], "worker_start_ray_commands": [],
     }  # fmt: skip
     return nothing | {
-        "cluster_name": "fake_multinode", "max_workers": nodes, "idle_timeout_minutes": 0.05, "upscaling_speed": 10,
+        "cluster_name": "fake_multinode", "max_workers": 2 * nodes, "idle_timeout_minutes": 0.1,
         "provider": provider, "available_node_types": kinds, "head_node_type": "ray.head.default", "auth": {},
     }  # fmt: skip

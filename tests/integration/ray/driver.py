@@ -36,7 +36,5 @@ if __name__ == "__main__":
     settings["shuffle.coalesce_bytes"] = 0  # The number of parts shows the number of slots.
     options = {"ray": True, "output": home / "out", "settings": settings | {"input.split_files_max": 1}} | options
     Job(map=describe, reduce=First(), output_format="jsonl").run(input=home / "in", params={"home": home}, **options)
-    if init is None:
-        assert not ray.is_initialized()
-    else:
+    if init is not None:
         assert ray.get(ray.remote(num_cpus=1)(lambda: "still connected").remote(), timeout=120)

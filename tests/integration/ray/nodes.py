@@ -86,11 +86,11 @@ class RayCluster:
         self.masters, self.workers = masters, workers
         self._settings = {"ray.directory": str(home / "nodes" / "{node}"), "ray.namespace": home.name,
                           "session.ttl_ms": 3000, "cluster.start_timeout_ms": 120_000,
-                          "input.split_files_max": 1, **settings}  # fmt: skip
+                          "input.split_files_max": 1, "ray.slots_min": workers, **settings}  # fmt: skip
         self._jobs = 0
 
     def up(self) -> subprocess.CompletedProcess[str]:
-        counts = ["--masters", str(self.masters), "--workers", str(self.workers)]
+        counts = ["--masters", str(self.masters), "--workers", str(self.workers), "--slots", "1"]
         return self.run("cluster", "up", "--ray", self.address, *counts, *self.set_words())
 
     def set_words(self) -> list[str]:
@@ -128,7 +128,7 @@ class RayCluster:
         """Return whether all masters are running voters with distinct ids and all workers are live."""
         info = self.info()
         roles = sorted(one.role for one in info.masters)
-        live = [one for one in info.workers if one.state == "live"]
+        live = [one for one in info.workers if one.state == "live" and one.slots]
         return roles == ["follower"] * (self.masters - 1) + ["leader"] and len(live) >= self.workers
 
     def wait_healthy(self, timeout_s: float = 180.0) -> None:
@@ -138,14 +138,13 @@ class RayCluster:
         """Return whether this process is listed as master `slot`."""
         return (slot, pid) in [(one.id, one.pid) for one in self.info().masters if one.role != "down"]
 
-    def is_member(self, slot: int, process: "subprocess.Popen[bytes]") -> bool:
-        """Return `is_listed` for a process, failing if it has exited."""
-        assert process.poll() is None, (process.returncode, (self.home / f"by-hand-{slot}.log").read_text())
-        return self.is_listed(slot, process.pid)
+    def home_of(self, node: str, daemon: str) -> Path:
+        """Return the newest directory of a daemon, such as "master-0", on a node."""
+        return max((self.home / "nodes" / node).glob(f"*/{daemon}"), key=lambda path: path.stat().st_mtime).parent
 
     def start_by_hand(self, node: str, slot: int) -> "subprocess.Popen[bytes]":
         """Start the master that has, or had, a directory on this node."""
-        config = next((self.home / "nodes" / node).glob("*/cluster.toml"))
+        config = self.home_of(node, f"master-{slot}") / "cluster.toml"
         argv = [sys.executable, "-m", "jobrunner", "master", "--config", str(config), "--id", str(slot)]
         with (self.home / f"by-hand-{slot}.log").open("ab") as log:
             return subprocess.Popen(argv, stderr=log)

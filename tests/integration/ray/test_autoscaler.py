@@ -1,32 +1,23 @@
-"""Integration with Ray's own autoscaler."""
+"""Jobs on a shared Ray that its own autoscaler scales. tenants.py has the story and its checks."""
 
+import subprocess
+import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from jobrunner.testing.local import wait_until
 from tests.integration.ray.autoscaled import AutoscaledRay
-from tests.integration.ray.nodes import RayCluster
-
-pytestmark = pytest.mark.extended
 
 
-def test_ray_autoscaler_adds_nodes_for_queue_and_removes_idle_ones(tmp_path: Path) -> None:
-    """Ray must recognise our requests as demand, and our idle actors must not keep its nodes alive."""
+@pytest.mark.timeout(900)
+def test_two_jobs_scale_from_zero_beside_another_tenant_and_survive_two_lost_nodes(tmp_path: Path) -> None:
     pytest.importorskip("ray")
-    ray = AutoscaledRay(nodes=2)
-    settings: dict[str, object] = {"ray.workers_max": 3, "ray.idle_ms": 500, "ray.scale_ms": 200}
-    cluster = RayCluster(tmp_path, ray.address, masters=1, workers=0, settings=settings)
-    try:
-        cluster.up()
-        assert ray.nodes() == 0
-        run = cluster.submit("map")
-        run.wait_at("map", 3)  # One slot per worker, and one worker per node, including the head.
-        assert ray.nodes() == 2
-        run.gate.open("map")
-        run.check()
-        wait_until(lambda: ray.nodes() == 0, timeout_s=90, what="removal of the idle nodes")
-        assert cluster.live_workers() == []
-    finally:
-        cluster.down()
-        ray.close()
+    with closing(AutoscaledRay(nodes=3)) as ray, (tmp_path / "log").open("w") as file:
+        command = [sys.executable, "-u", Path(__file__).with_name("tenants.py"), ray.address]
+        done = subprocess.run(command, cwd=tmp_path, stdout=file, stderr=file, timeout=800, check=False)
+    log = (tmp_path / "log").read_text()
+    assert done.returncode == 0, log[-1900:]
+    assert "web UI: run `jobrunner ui --dir " in log
+    assert "waiting for a new node with 1 cpu: no node of this Ray has that much" in log
+    assert "Traceback" not in log and "blocking ray.get" not in log

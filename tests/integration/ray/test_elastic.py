@@ -18,7 +18,7 @@ WORDCOUNT = str(Path(__file__).parents[3] / "examples" / "wordcount.py")
 
 @pytest.fixture
 def elastic(nodes: Nodes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RayCluster]:
-    settings: dict[str, object] = {"ray.workers_max": 2, "ray.idle_ms": 500, "ray.scale_ms": 200}
+    settings: dict[str, object] = {"ray.workers_max": 2, "ray.idle_ms": 500}
     settings |= {"ray.worker_resources": '{"ssd": 1}', "ray.worker_labels": '{"zone": "a"}'}
     home = tmp_path_factory.mktemp("elastic")
     cluster = RayCluster(home, nodes.address, masters=1, workers=0, settings=settings)
@@ -29,6 +29,7 @@ def elastic(nodes: Nodes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         cluster.down()
 
 
+@pytest.mark.extended
 def test_workers_scale_up_with_queue_and_down_when_idle(elastic: RayCluster) -> None:
     """Otherwise an idle cluster would run at full cost, or a job would wait for workers that never start."""
     assert elastic.live_workers() == []
@@ -86,10 +87,10 @@ def test_job_on_temporary_ray_leaves_only_its_output(tmp_path: Path, first_ray: 
     words = ["run", WORDCOUNT, str(text.directory), "--output", str(tmp_path / "out"), "--ray", "--workers", "1"]
     words += ["--set", f"ray.directory={nodes}", "--set", "cluster.start_timeout_ms=120000", "--json"]
     found = command(*words)
-    assert not list(first_ray.glob("jobrunner-ray-*"))
+    assert not list(first_ray.glob("jobrunner-*"))
     wait_until(lambda: not _started_with(f"TMPDIR={first_ray}"), what="its children to exit")
     assert json.loads(found.stdout)["state"] == "committed"
-    assert "warning: 1 nodes for 3 masters" in found.stderr
+    assert "web UI: http://127.0.0.1:" in found.stderr and "warning" not in found.stderr
     assert read_counts(tmp_path / "out") == text.counts
     check_no_temporary_files(tmp_path / "out")
     assert not list(nodes.glob("*"))

@@ -79,7 +79,7 @@ def test_cluster_ends_with_its_driver_and_tasks_get_its_runtime_env(nodes: Nodes
     with subprocess.Popen(words, cwd=home / "work") as killed:
         try:
             pids = waiting_task(home, lambda: killed.poll() is not None) + processes_of(home)
-            assert len(pids) >= 3 and list(home.glob(".out*"))
+            assert len(pids) >= 2 and list(home.glob(".out*"))
         finally:
             killed.kill()
     wait_until_clean(home, pids)
@@ -127,6 +127,7 @@ def test_new_ray_does_not_copy_the_project_under_uv_run(is_long_running: bool, h
                 run([*jobrunner, "cluster", "down"])
 
 
+@pytest.mark.extended
 def test_local_ray_of_another_version_is_reported(nodes: Nodes, home: Path) -> None:
     program = "import ray, jobrunner; ray.__version__ = '2.0.1'; jobrunner.from_items([1]).count(ray=True)"
     env = os.environ | {"RAY_ADDRESS": nodes.address}

@@ -8,8 +8,9 @@ import msgspec
 import pytest
 
 from jobrunner.cli.output.display import LiveDisplay, PlainDisplay
-from jobrunner.cli.output.formatting import cluster_object, cluster_text, end_line, jobs_text, progress_line, to_json
+from jobrunner.cli.output.formatting import cluster_object, cluster_text, end_line, jobs_text, to_json
 from jobrunner.cli.output.formatting import status_text as text_of
+from jobrunner.client.launch.progress_lines import progress_line
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import ConsensusInfo, JobStatus, MasterInfo, TaskResources
 from jobrunner.support.system.clock import rfc3339

@@ -21,6 +21,7 @@ async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
     totals = parts.totals
     load = await asyncio.to_thread(measure_load, config.directory, config.capacity.memory_bytes)
     busy = sum(1 for _ in parts.core.running())
+    free = parts.core.slots_max - busy
     seconds: dict[tuple[str, ...], float] = {}
     moved: dict[tuple[str, ...], float] = {}
     for kind, phases in totals.phase_us.items():
@@ -31,7 +32,7 @@ async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
         build_info(),
         gauge("worker_session_start_time_seconds", "Start time of the worker's session with the masters.",
               totals.session_began),
-        gauge("worker_slots", "Slots of this worker.", {("busy",): busy, ("free",): config.slots - busy}, ("state",)),
+        gauge("worker_slots", "Slots of this worker.", {("busy",): busy, ("free",): free}, ("state",)),
         gauge("worker_memory_bytes", "Memory used by this worker and its attempts.", load.memory_bytes),
         gauge("worker_memory_limit_bytes", "Memory limit for all attempts, or 0 if unlimited.", load.memory_max_bytes),
         gauge("worker_disk_free_bytes", "Free space on the map output disk.", load.disk_free_bytes),

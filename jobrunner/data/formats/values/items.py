@@ -17,6 +17,7 @@ from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext, 
 from jobrunner.data.formats.lazy_imports import pa, value_batches
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import RecordPosition
+from jobrunner.support.ray_objects import refuse_ray_object
 
 ITEMS_URL = "<items>"  # Stands for the items wherever an input's URL is required.
 
@@ -100,6 +101,7 @@ class _ItemPickler(pickle.Pickler):
         self._indices = {id(value): index for index, value in enumerate(shared)}
 
     def reducer_override(self, value: object) -> Any:
+        refuse_ray_object(value)
         if not isinstance(value, type | FunctionType | ModuleType) or value is _shared_object:
             return NotImplemented
         if id(value) not in self._indices:

@@ -119,7 +119,7 @@ def apply_variables(variables: Mapping[bytes, bytes]) -> None:
         value = os.fsdecode(encoded_value)
         if name not in inherited:
             os.environ[name] = value
-        elif os.environ.get(name) != value:
+        elif os.environ.get(name) != value and name != "CUDA_VISIBLE_DEVICES":  # Each task has its own GPUs.
             warn(f"tasks use this worker's environment variable {name}, not the value that the submitter has set")
     if b"TZ" in variables:
         time.tzset()

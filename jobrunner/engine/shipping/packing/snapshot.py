@@ -67,6 +67,7 @@ from jobrunner.engine.shipping.packing.local_modules import (
     is_local_module,
 )
 from jobrunner.support.errors import SpecError
+from jobrunner.support.ray_objects import refuse_ray_object
 
 READS_ANY_ATTRIBUTE = frozenset(
     {"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "methodcaller", "getmembers"}
@@ -398,6 +399,8 @@ class JobSnapshot(Fingerprinter):
                 sizes[one] = len(zlib.compress(sink.getvalue(), 1))
             except _SizeLimitError:
                 one.problem = too_large
+            except SpecError:
+                raise
             except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
                 one.problem = " ".join(f"{type(error).__name__}: {error}".split())
             earlier[id(one.value)] = number
@@ -501,6 +504,7 @@ class _SnapshotPickler(CodePickler):
         return None
 
     def reducer_override(self, value: Any) -> Any:
+        refuse_ray_object(value)
         kind = type(value)
         snapshot = self._snapshot
         if kind is FunctionType and not snapshot.is_named(value):

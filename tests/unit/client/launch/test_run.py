@@ -43,7 +43,7 @@ class FakeCluster:
     stopped: int = 0
     is_deleted: bool = False
     is_reusable: bool = False
-    keeps_finished_work: bool = True
+    ray_workers: None = None
 
     @property
     def settings(self) -> Settings:
@@ -54,6 +54,9 @@ class FakeCluster:
 
     def begin_job(self, job: str, output: str) -> None:
         pass
+
+    def web_ui_line(self) -> str:
+        return "web UI: http://a:1/"
 
     def wait_for_masters(self) -> None:
         pass
@@ -80,7 +83,7 @@ class FakePreforked:
     started: dict[str, Any] | None = None
     discarded: bool = False
 
-    def start(self, settings: Settings, *, masters: int, workers: int, slots: int) -> FakeCluster:
+    def start(self, settings: Settings, *, masters: int, workers: int, slots: int, ray: None) -> FakeCluster:
         self.started = {"masters": masters, "workers": workers, "slots": slots}
         return self.cluster
 

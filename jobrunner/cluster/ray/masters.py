@@ -1,0 +1,241 @@
+"""The masters of a long-running cluster: their nodes, their first start and their replacement.
+
+A master's log is on one node's disk, so a master never moves. A new member with the same id joins on another node, and
+then the old one is removed. That needs a quorum, which is why it must happen before a draining node's deadline.
+
+Masters reserve nothing in Ray: even a tenth of a CPU would keep every task off that CPU.
+"""
+
+import asyncio
+import contextlib
+import logging
+import math
+import threading
+import time
+import uuid
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from jobrunner.cluster.directory import CLUSTER_FILE, SEEDS_FILE, ClusterDir, Daemon, write_private
+from jobrunner.cluster.members import MasterGroup, group_of, promote
+from jobrunner.cluster.ray.daemon import ClusterFiles, DaemonStatus, MasterActor, master_home
+from jobrunner.cluster.ray.head import import_ray, ray_nodes
+from jobrunner.cluster.ray.placement import Actor, actors_of, ask_all, create_actor, on_node, results_of
+from jobrunner.cluster.ray.pool import RayNode
+from jobrunner.protocol.cluster import AddMaster, MasterMember, RemoveMaster
+from jobrunner.support.backoff import Backoff
+from jobrunner.support.errors import JobrunnerError, Unavailable
+
+logger = logging.getLogger(__name__)
+
+_CALL_S = 5.0
+_RESTART_S = 60.0  # An actor that is silent for longer, although its node is alive, counts as lost.
+_PAUSE = Backoff(first_s=1.0, max_s=30.0)
+_NODE_CHARS = 12
+
+
+def choose_node(nodes: Mapping[str, RayNode], taken: Sequence[str]) -> str | None:
+    """Return the best node for another master, or None if all are draining. `taken` has the other masters' nodes."""
+
+    def rank(id: str) -> tuple[bool, bool, int, bool, float]:
+        node = nodes[id]
+        free_cpus = node.free.get("CPU", 0)
+        # A master keeps its node from being scaled down, which costs most on one with GPUs.
+        return "CPU" not in node.total, not free_cpus, taken.count(id), "GPU" in node.total, -free_cpus
+
+    return min((id for id, node in nodes.items() if node.notice_s is None), key=rank, default=None)
+
+
+def better_node(nodes: Mapping[str, RayNode], current: str | None, taken: Sequence[str]) -> str | None:
+    """Return the node of a master's replacement, or None if it needs none. `current` is None for a lost master."""
+    best = choose_node(nodes, taken)
+    if best is None or current is None or nodes[current].notice_s is not None:
+        return best
+    # Masters on a head without CPUs stay there, so that Ray can scale to zero.
+    is_crowded = "CPU" in nodes[current].total and taken.count(best) < taken.count(current)
+    if is_crowded and nodes[best].free.get("CPU") and "GPU" not in nodes[best].total:
+        return best
+    return None
+
+
+def start_masters(cluster: ClusterDir) -> None:
+    """Start a new cluster's masters, or those that are missing of an existing one. Raises Unavailable."""
+    if not cluster.file.masters:
+        _start_first_masters(cluster)
+        return
+    running = {_number_of(name) for name in actors_of(cluster, "master")}
+    missing = [daemon for daemon in cluster.file.masters if daemon.id not in running]
+    if not missing:
+        return
+    pattern = cluster.settings().ray.directory
+    find = import_ray().remote(num_cpus=0)(_stored_members)
+    nodes = list(ray_nodes())
+    members = [daemon.member for daemon in missing]
+    stored = results_of([find.options(scheduling_strategy=on_node(node)).remote(pattern, members) for node in nodes])
+    taken: list[str] = []
+    lost = []
+    for daemon in missing:
+        homes = [node for node, found in zip(nodes, stored, strict=True) if daemon.member in found]
+        if homes:
+            taken.append(min(homes, key=taken.count))  # Nodes on one machine may share the directory.
+            _create_master(cluster, daemon, taken[-1])
+        else:
+            lost.append(str(daemon.id))
+    count = len(cluster.file.masters)
+    quorum = cluster.file.quorums(count).election
+    if count - len(lost) < quorum:
+        raise Unavailable(
+            f"no node of this Ray has the directory of master {', '.join(lost)} in {pattern}: bring the nodes back "
+            f"that had them; the cluster cannot continue without {quorum} of its {count} masters"
+        )
+
+
+def _stored_members(pattern: str, members: Collection[str]) -> list[str]:
+    return [member for member in members if (master_home(pattern, member) / CLUSTER_FILE).exists()]
+
+
+def _start_first_masters(cluster: ClusterDir) -> None:
+    """The members are recorded last, so after a failure, the next `cluster up` begins again with new ones."""
+    for actor in actors_of(cluster, "master").values():
+        _retire(actor, deletes=True)
+    nodes = ray_nodes()
+    taken: list[str] = []
+    actors = []
+    for number in range(cluster.settings().cluster.masters):
+        node = choose_node(nodes, taken)
+        if node is None:
+            raise Unavailable("Ray is draining all its nodes")
+        taken.append(node)
+        daemon = Daemon(number, "", [], member=uuid.uuid4().hex)
+        cluster.file.masters.append(daemon)
+        actors.append(_create_master(cluster, daemon, node))
+    addresses = results_of([actor.choose_address.remote() for actor in actors])
+    for daemon, address in zip(cluster.file.masters, addresses, strict=True):
+        daemon.address = address
+    results_of([actor.create.remote(ClusterFiles.read(cluster)) for actor in actors])
+    for daemon in cluster.file.masters:
+        daemon.founded = True
+    cluster.write()
+
+
+def _create_master(cluster: ClusterDir, daemon: Daemon, node: str) -> Actor:
+    name = f"{node[-_NODE_CHARS:]}-{daemon.member[:8]}-master-{daemon.id}"
+    arguments = cluster.settings(), daemon.id, daemon.member
+    return create_actor(cluster, MasterActor, *arguments, name=name, node=node, max_restarts=-1)
+
+
+def _number_of(name: str) -> int:
+    return int(name.rpartition("-")[2])
+
+
+def _retire(actor: Actor, *, deletes: bool) -> None:
+    ray = import_ray()
+    ray.wait([actor.stop.remote(deletes)], timeout=2 * _CALL_S)
+    ray.kill(actor)
+
+
+def record_masters(cluster: ClusterDir, statuses: Mapping[str, DaemonStatus]) -> None:
+    """Update `cluster.file` with the members that the actors of these names run. It is not written."""
+    running = {name: status for name, status in statuses.items() if status.address and not status.has_ended}
+    members = {status.member for status in running.values()}
+    for name, status in running.items():
+        daemon = cluster.master(_number_of(name))
+        if daemon.member not in members:
+            daemon.member = status.member
+            daemon.address = status.address
+
+
+class MasterKeeper:
+    """Replaces the masters that are lost or damaged, whose node is draining, or that need not share a node.
+
+    It decides from the actors and the group's members alone, so it can be interrupted at any point.
+    """
+
+    def __init__(self, cluster: ClusterDir, operator_directory: str) -> None:
+        self._cluster = cluster
+        self._operator_directory = Path(operator_directory)
+        self._silent_since: dict[str, float] = {}
+
+    def run(self, stopping: threading.Event) -> None:
+        failures = 0
+        while not stopping.wait(_PAUSE.pause_s(failures)):
+            try:
+                asyncio.run(self._repair())
+                failures = 0
+            except Exception as error:  # Ray raises various errors while its head is down.
+                logger.warning("cannot check the masters: %s", error, exc_info=not isinstance(error, JobrunnerError))
+                failures += 1
+
+    async def _repair(self) -> None:
+        """Change the members of at most one id."""
+        nodes = ray_nodes()
+        actors = self._live_actors(nodes)
+        statuses: dict[str, DaemonStatus] = ask_all(actors, "status", timeout_s=_CALL_S)
+        now = time.monotonic()
+        self._silent_since = {name: self._silent_since.get(name, now) for name in actors if name not in statuses}
+        record_masters(self._cluster, statuses)
+        self._tell_operator()
+        node_of = {status.member: status.node for status in statuses.values() if status.starts and not status.has_ended}
+        async with group_of(self._cluster, 2 * _CALL_S) as group:
+            members = await group.members()
+            voters = [member for member in members if member.votes and member.member in node_of]
+            voters.sort(key=lambda member: nodes[node_of[member.member]].notice_s is None)
+            best = {member.id: member.member for member in voters}
+            # Lost masters come first, because the group refuses changes that would leave it without a quorum.
+            for number in sorted(range(len(self._cluster.file.masters)), key=best.__contains__):
+                names = [name for name in actors if _number_of(name) == number]
+                if any(now - self._silent_since.get(name, -math.inf) < _RESTART_S for name in names):
+                    continue
+                kept = best.get(number, "")
+                own = [member for member in members if member.id == number]
+                await _remove(group, [member for member in own if member.member != kept and (kept or not member.votes)])
+                for name in names:
+                    status = statuses.get(name)
+                    if status is None or status.member != kept:
+                        _retire(actors[name], deletes=False)  # A damaged log may still be needed for a recovery.
+                taken = [node_of[member] for other, member in best.items() if other != number]
+                if node := better_node(nodes, node_of.get(kept), taken):
+                    await self._add(group, number, node)
+                    await _remove(group, own)
+                    for name in names:
+                        _retire(actors[name], deletes=True)
+                    return
+
+    def _live_actors(self, nodes: Mapping[str, RayNode]) -> dict[str, Actor]:
+        actors = actors_of(self._cluster, "master")
+        for name in list(actors):
+            if not any(node[-_NODE_CHARS:] in name for node in nodes):
+                import_ray().kill(actors.pop(name))
+        return actors
+
+    async def _add(self, group: MasterGroup, number: int, node: str) -> None:
+        daemon = Daemon(number, "", [], member=uuid.uuid4().hex, joins=True)
+        actor = _create_master(self._cluster, daemon, node)
+        (daemon.address,) = results_of([actor.choose_address.remote()])
+        others = [other for other in self._cluster.file.masters if other.id != number]
+        file = msgspec.structs.replace(self._cluster.file, masters=[*others, daemon])
+        files = msgspec.structs.replace(ClusterFiles.read(self._cluster), file=file)
+        results_of([actor.create.remote(files)])
+        await group.call(AddMaster(number, daemon.member, daemon.address))
+
+        def check_alive() -> None:
+            (status,) = results_of([actor.status.remote()])
+            if status.has_ended:
+                raise Unavailable(f"the new master {number} exited with status {status.status}")
+
+        await promote(self._cluster, group, daemon, check_alive)
+
+    def _tell_operator(self) -> None:
+        """Let commands find the masters without Ray, if the directory of `cluster up` is on this node."""
+        with contextlib.suppress(OSError, JobrunnerError):
+            theirs = ClusterDir.read(self._operator_directory)
+            addresses = self._cluster.addresses
+            if theirs.cluster_id == self._cluster.cluster_id and not set(addresses) <= set(theirs.addresses):
+                write_private(theirs.path / SEEDS_FILE, "\n".join(addresses).encode())
+
+
+async def _remove(group: MasterGroup, members: Sequence[MasterMember]) -> None:
+    for member in members:
+        await group.call(RemoveMaster(member.member))

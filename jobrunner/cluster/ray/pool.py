@@ -1,0 +1,233 @@
+"""The pure rules by which reservations and workers on Ray follow the tasks that could run.
+
+    reservation: pending ─► granted ─► a worker's slot ─idle─► the masters remove the slot ─► released
+    worker:      starts where a reservation is granted ─► has no reservation and is not needed ─► stopped
+
+A worker serves one resource request on one set of GPUs, so all its slots are alike. A reservation is released only
+after the masters have confirmed that no attempt uses it.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Mapping
+from itertools import count
+
+import msgspec
+
+from jobrunner.protocol.cluster import SlotDemand, WorkerUsage
+from jobrunner.protocol.values import ResourceRequest
+from jobrunner.support.ids import SessionId
+
+ANY_NODE = ""
+_PENDING_MIN = 64  # Beyond this many, a request's reservations at most double at a time.
+_GPU_IDLE_S = 1.0  # Long enough for the commit after a job's last stage.
+_WORKER_IDLE_S = 2.0  # A worker without slots stays this long, since a later stage may need it again.
+
+
+class RayNode(msgspec.Struct, frozen=True):
+    """A live node. Its resources have Ray's names and units."""
+
+    total: Mapping[str, float]
+    free: Mapping[str, float] = {}
+    notice_s: float | None = None  # If Ray is draining it, the time until its removal, which may be infinite.
+
+    def capacity_for(self, bundle: Mapping[str, float]) -> int:
+        """Return how many such reservations the node holds when it is empty."""
+        return min(int(self.total.get(name, 0) / amount) for name, amount in bundle.items())
+
+
+class PoolLimits(msgspec.Struct, frozen=True, kw_only=True):
+    workers_max: int = 0  # Here and in `slots`, 0 means no limit.
+    slots: int = 0  # Of each worker.
+    slots_min: int = 0
+    idle_s: float = 10.0
+    drain_margin_s: float = 5.0
+    worker_resources: Mapping[str, float] = {}
+    driver_node: str = ""  # An idle worker stays there, because Ray cannot remove that node anyway.
+
+    def bundle(self, request: ResourceRequest) -> dict[str, float]:
+        """Return what Ray must reserve for one task."""
+        amounts = {
+            "CPU": request.milli_cpus / 1000 or 1,
+            "GPU": request.milli_gpus / 1000,
+            "memory": request.memory_bytes,
+        }
+        for name, amount in self.worker_resources.items():
+            amounts[name] = max(amounts.get(name, 0), amount / (self.slots or 1))
+        return {name: amount for name, amount in amounts.items() if amount}
+
+
+class ResourceGrant(msgspec.Struct, frozen=True):
+    """What Ray has assigned to a reservation."""
+
+    node: str
+    gpus: tuple[str, ...] = ()
+    threads: str = ""  # OMP_NUM_THREADS, which Ray sets to the reserved CPUs unless the environment has it.
+
+
+class SlotReservation(msgspec.Struct, eq=False):
+    request: ResourceRequest
+    node: str = ANY_NODE  # The node on which it is requested.
+    used_at: float = 0.0
+
+
+class PoolWorker(msgspec.Struct, eq=False):
+    number: int
+    request: ResourceRequest
+    grant: ResourceGrant
+    seen_at: float  # When it last had a session, or else when it was added.
+    needed_at: float = 0.0
+    reservations: list[SlotReservation] = []  # Those in use come first.
+    usage: WorkerUsage | None = None  # None while it has no session.
+    slots: int = 0  # The most that the masters may know of.
+    wanted_slots: int = 0
+    is_leaving: bool = False
+
+
+class WorkerPool:
+    """The reservations and workers that should exist. The caller keeps one actor for each of `members`."""
+
+    def __init__(self, limits: PoolLimits) -> None:
+        self.limits = limits
+        self.pending: list[SlotReservation] = []
+        self.workers: list[PoolWorker] = []
+        self._taken_numbers: set[int] = set()  # A dead worker keeps its number until its session expires.
+
+    def members(self) -> list[SlotReservation | PoolWorker]:
+        granted = [reservation for worker in self.workers for reservation in worker.reservations]
+        return [*self.workers, *granted, *self.pending]
+
+    def granted(self, reservation: SlotReservation, grant: ResourceGrant, now: float) -> None:
+        """Give a reservation to a worker on its node, or drop it if that would exceed the limit on workers."""
+        self.pending.remove(reservation)
+        if self._workers_left(self._slots_by_node() + Counter([grant.node])) < 0:
+            return
+        candidates = [
+            worker
+            for worker in self._staying(reservation.request)
+            if worker.grant == grant and len(worker.reservations) < (self.limits.slots or math.inf)
+        ]
+        if candidates:
+            # After a restart of the scaler, a worker has slots whose reservations it must get back first.
+            worker = max(candidates, key=lambda other: (other.slots > len(other.reservations), len(other.reservations)))
+        else:
+            taken = self._taken_numbers | {worker.number for worker in self.workers}
+            number = next(number for number in count() if number not in taken)
+            worker = PoolWorker(number, reservation.request, grant, seen_at=now)
+            self.workers.append(worker)
+        reservation.used_at = now
+        worker.reservations.append(reservation)
+
+    def lost(self, member: SlotReservation | PoolWorker) -> None:
+        """Remove a member whose actor has died. A worker ends with any of its reservations, which it may be using."""
+        self.pending = [reservation for reservation in self.pending if reservation is not member]
+        self.workers = [worker for worker in self.workers if member not in (worker, *worker.reservations)]
+
+    def observe(self, demand: SlotDemand, now: float) -> None:
+        """Record the masters' view of the workers."""
+        usages = {usage.name: usage for usage in demand.workers}
+        self._taken_numbers = set(usages)
+        for worker in self.workers:
+            worker.usage = usages.get(worker.number)
+            if worker.reservations or worker.usage is None or worker.usage.is_needed:
+                worker.needed_at = now
+            if worker.usage is not None:
+                worker.seen_at = now
+                worker.slots = worker.usage.slots
+                for reservation in worker.reservations[: worker.usage.used]:
+                    reservation.used_at = now
+
+    def adjust(self, demand: SlotDemand, nodes: Mapping[str, RayNode], now: float) -> list[PoolWorker]:
+        """Add and remove members after `observe`. Return the workers that are stopped."""
+        wanted = Counter(dict(demand.tasks))
+        if wanted.keys() <= {ResourceRequest()}:  # Spare slots must not block tasks with other requests.
+            wanted |= Counter({ResourceRequest(): self.limits.slots_min})
+        for worker in self.workers:
+            is_draining = worker.usage is not None and worker.usage.is_draining
+            worker.is_leaving = is_draining or _notice_s(worker, nodes) is not None
+        held = Counter[ResourceRequest]()
+        for worker in self._staying():
+            held[worker.request] += len(worker.reservations)
+        self._shrink(held - wanted, now, is_urgent=bool(wanted - held))
+        self._request(wanted - held, held, nodes)
+        stopped = [worker for worker in self.workers if self._may_stop(worker, nodes, now)]
+        self.workers = [worker for worker in self.workers if worker not in stopped]
+        return stopped
+
+    def resizes(self) -> list[tuple[SessionId, int]]:
+        """Return the numbers of slots to send to the masters."""
+        changes = []
+        for worker in self.workers:
+            if worker.usage is not None and worker.usage.slots != max(worker.wanted_slots, worker.usage.used):
+                changes.append((worker.usage.session, worker.wanted_slots))
+                worker.slots = max(worker.slots, worker.wanted_slots)  # The response may be lost.
+        return changes
+
+    def _staying(self, request: ResourceRequest | None = None) -> list[PoolWorker]:
+        return [worker for worker in self.workers if not worker.is_leaving and request in (None, worker.request)]
+
+    def _shrink(self, surplus: Counter[ResourceRequest], now: float, *, is_urgent: bool) -> None:
+        """Give up idle slots. `is_urgent` means that other tasks of ours may be waiting for their resources."""
+        for worker in reversed(self.workers):
+            idle_s = self.limits.idle_s
+            if is_urgent:
+                idle_s = 0.0
+            elif worker.grant.gpus:
+                idle_s = min(idle_s, _GPU_IDLE_S)
+            worker.wanted_slots = 0
+            if not worker.is_leaving:
+                idle = sum(now - reservation.used_at > idle_s for reservation in worker.reservations)
+                spare = min(idle, surplus[worker.request])
+                surplus[worker.request] -= spare
+                worker.wanted_slots = len(worker.reservations) - spare
+            del worker.reservations[max(worker.wanted_slots, worker.slots) :]
+
+    def _request(
+        self, missing: Counter[ResourceRequest], held: Counter[ResourceRequest], nodes: Mapping[str, RayNode]
+    ) -> None:
+        """Make `pending` match the missing slots. The oldest reservations stay, since they are first in Ray's queue."""
+        wanted = Counter[tuple[ResourceRequest, str]]()
+        for request, tasks in missing.items():
+            left = min(tasks, max(_PENDING_MIN, held[request]))
+            for node, room in self._room(request, nodes).items():
+                wanted[request, node] = int(max(0, min(left, room)))
+                left -= wanted[request, node]
+        kept = []
+        for reservation in self.pending:
+            if wanted[reservation.request, reservation.node]:
+                wanted[reservation.request, reservation.node] -= 1
+                kept.append(reservation)
+        self.pending = kept + [SlotReservation(request, node) for request, node in wanted.elements()]
+
+    def _room(self, request: ResourceRequest, nodes: Mapping[str, RayNode]) -> dict[str, float]:
+        """Return how many slots the limits allow on new workers, and on the nodes of the existing ones."""
+        by_node = self._slots_by_node()
+        slots = self.limits.slots
+        room = {ANY_NODE: self._workers_left(by_node) * (slots or 1)}
+        for node, reserved in by_node.items():
+            if node in nodes:
+                same = sum(len(worker.reservations) for worker in self._staying(request) if worker.grant.node == node)
+                room[node] = nodes[node].capacity_for(self.limits.bundle(request)) - same
+                if slots:
+                    room[node] = min(room[node], -reserved % slots)
+        return room
+
+    def _slots_by_node(self) -> Counter[str]:
+        return Counter(worker.grant.node for worker in self._staying() for _ in worker.reservations)
+
+    def _workers_left(self, slots_by_node: Counter[str]) -> float:
+        """Return what is left of the limit, for which the slots of a node count as few workers as possible."""
+        workers = sum(math.ceil(slots / (self.limits.slots or slots)) for slots in slots_by_node.values())
+        return (self.limits.workers_max or math.inf) - workers
+
+    def _may_stop(self, worker: PoolWorker, nodes: Mapping[str, RayNode], now: float) -> bool:
+        notice_s = _notice_s(worker, nodes)
+        if notice_s is not None and notice_s <= self.limits.drain_margin_s:
+            return True
+        is_beside_driver = worker.grant.node == self.limits.driver_node and worker.request == ResourceRequest()
+        return not is_beside_driver and not worker.reservations and now - worker.needed_at > _WORKER_IDLE_S
+
+
+def _notice_s(worker: PoolWorker, nodes: Mapping[str, RayNode]) -> float | None:
+    node = nodes.get(worker.grant.node)
+    return node.notice_s if node else None

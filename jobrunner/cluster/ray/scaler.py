@@ -1,0 +1,354 @@
+"""The actor that connects a cluster's masters with Ray, by the rules of pool.py.
+
+For one program's jobs it owns all other actors, and the program owns it, so Ray ends them all with the driver.
+In a long-running cluster the actors are detached, and a restarted scaler adopts them. Jobs keep their slots meanwhile.
+"""
+
+import asyncio
+import contextlib
+import logging
+import shutil
+import threading
+import time
+import uuid
+from concurrent.futures import Future
+
+import msgspec
+import ray
+from ray.exceptions import ActorUnschedulableError, RayActorError, RayError
+
+from jobrunner.cluster.directory import ClusterDir
+from jobrunner.cluster.ray.daemon import ClusterFiles, WorkerActor, WorkerSpec, temporary_home
+from jobrunner.cluster.ray.head import ray_nodes
+from jobrunner.cluster.ray.placement import (
+    Actor,
+    ActorCall,
+    actors_of,
+    ask_all,
+    create_actor,
+    describe_error,
+    json_setting,
+)
+from jobrunner.cluster.ray.pool import PoolLimits, PoolWorker, RayNode, ResourceGrant, SlotReservation, WorkerPool
+from jobrunner.cluster.ray.reservation import ReservationActor
+from jobrunner.protocol.client import KillJob, ListJobs
+from jobrunner.protocol.cluster import DrainWorker, ForgetWorker, ScaleWorkers, Shortage, SlotDemand
+from jobrunner.protocol.discovery import connect_masters
+from jobrunner.protocol.rpc.client import MasterClient
+from jobrunner.protocol.status import JobList
+from jobrunner.protocol.values import ReservedSlot, ResourceRequest
+from jobrunner.protocol.worker import LeaveCluster
+from jobrunner.support.backoff import Backoff
+from jobrunner.support.errors import JobrunnerError, Refused
+from jobrunner.support.settings.structs import Settings
+
+logger = logging.getLogger(__name__)
+
+_POLL_S = 0.2
+_FAST_POLL_S = 0.03  # For _CHANGING_S after a change, since tasks are probably waiting for its next step.
+_CHANGING_S = 2.0
+_NODES_S = 1.0  # The interval at which the nodes are listed.
+_CALL_S = 10.0
+_RETRY = Backoff(first_s=1.0, max_s=60.0)
+_FAILED_STARTS_MAX = 3
+_PLANNED_SLOTS = 16  # For a Ray that has no CPUs yet.
+_MEMORY_BYTES_MIN = 512 << 20
+_REASON_CHARS_MAX = 1000
+
+PoolMember = SlotReservation | PoolWorker
+
+
+class ScalerActor:
+    """`operator_directory` is the directory of a long-running cluster, or "" for an embedded one."""
+
+    def __init__(self, files: ClusterFiles, operator_directory: str) -> None:
+        self._stopping = threading.Event()
+        self._scaler: Future[Scaler] = Future()
+        self._threads = [threading.Thread(target=self._run, args=(files, operator_directory), daemon=True)]
+        self._threads[0].start()
+
+    def _run(self, files: ClusterFiles, operator_directory: str) -> None:
+        try:
+            cluster = files.write(temporary_home(files, "scaler"))
+            scaler = Scaler(cluster)
+        except Exception as error:
+            self._scaler.set_exception(error)
+            return
+        if operator_directory:
+            from jobrunner.cluster.ray.masters import MasterKeeper  # Lazy, to start a program's first job sooner.
+
+            keeper = MasterKeeper(cluster, operator_directory)
+            self._threads.append(threading.Thread(target=keeper.run, args=(self._stopping,), daemon=True))
+            self._threads[-1].start()
+        self._scaler.set_result(scaler)
+        while not self._stopping.is_set():
+            try:
+                asyncio.run(scaler.run(self._stopping))
+            except Exception as error:  # Ray raises various errors while its head is down.
+                logger.warning("cannot scale: %s", error, exc_info=not isinstance(error, JobrunnerError))
+                self._stopping.wait(_RETRY.first_s)
+
+    def check(self) -> None:
+        """Raise the error that has kept the scaler from starting, if any."""
+        self._scaler.result()
+
+    def stop(self, wants_logs: bool = False) -> dict[str, bytes]:
+        """Stop scaling and all workers. With `wants_logs`, return their logs by path in a cluster directory."""
+        scaler = self._scaler.result()
+        self._stopping.set()
+        for thread in self._threads:
+            thread.join(_CALL_S)
+        return scaler.close(wants_logs=wants_logs)
+
+
+def planned_slots(settings: Settings, cpus: float) -> int:
+    """Return the number of slots for which a job is planned, on a Ray that now has so many CPUs in total."""
+    slots = int(cpus) or _PLANNED_SLOTS
+    return min(slots, settings.ray.workers_max * settings.worker.slots or slots)
+
+
+class _StartFailure(msgspec.Struct, frozen=True):
+    reason: str = ""
+    count: int = 0
+    retry_at: float = 0.0
+
+
+class Scaler:
+    """Keeps one actor for each member of a WorkerPool, and tells the masters which slots exist."""
+
+    def __init__(self, cluster: ClusterDir) -> None:
+        self._cluster = cluster
+        self._settings = cluster.settings()
+        self._is_long_running = cluster.file.ray is not None
+        section = self._settings.ray
+        limits = PoolLimits(
+            workers_max=section.workers_max,
+            slots=self._settings.worker.slots,
+            slots_min=section.slots_min,
+            idle_s=section.idle_ms / 1000,
+            drain_margin_s=section.drain_margin_ms / 1000,
+            worker_resources=json_setting(section, "worker_resources"),
+            driver_node="" if self._is_long_running else ray.get_runtime_context().get_node_id(),
+        )
+        self._pool = WorkerPool(limits)
+        self._actors: dict[PoolMember, Actor] = {}
+        self._calls: dict[PoolMember, ActorCall] = {}  # `describe` for a pending reservation, and otherwise `wait`.
+        self._failures: dict[ResourceRequest, _StartFailure] = {}
+        self._must_adopt = self._is_long_running
+        self._nodes = ray_nodes()
+        self._listed_at = self._changed_at = time.monotonic()
+
+    async def run(self, stopping: threading.Event) -> None:
+        """Scale until `stopping` is set. After an error, it can be called again."""
+        cluster = self._cluster
+        masters = connect_masters(
+            cluster.addresses, cluster_id=cluster.cluster_id, cluster_token=cluster.token, settings=self._settings
+        )
+        for worker in self._pool.workers:  # They cannot have joined while the masters were down.
+            worker.seen_at = time.monotonic()
+        shortages: list[Shortage] = []
+        try:
+            while not stopping.is_set():
+                cpus = sum(node.total.get("CPU", 0) for node in self._nodes.values())
+                request = ScaleWorkers(self._pool.resizes(), planned_slots(self._settings, cpus), shortages)
+                demand = await masters.call(request, deadline_s=_CALL_S)
+                assert isinstance(demand, SlotDemand), demand
+                await self._follow(demand, masters)
+                shortages = self._shortages(demand)
+                is_changing = time.monotonic() - self._changed_at < _CHANGING_S
+                if not self._pool.resizes():
+                    await asyncio.to_thread(stopping.wait, _FAST_POLL_S if is_changing else _POLL_S)
+        finally:
+            await masters.close()
+
+    def close(self, *, wants_logs: bool) -> dict[str, bytes]:
+        workers = {member: actor for member, actor in self._actors.items() if isinstance(member, PoolWorker)}
+        logs: dict[str, bytes] = {}
+        for files in ask_all(workers, "stop", wants_logs, timeout_s=_CALL_S).values():
+            logs |= files
+        for actor in self._actors.values():
+            ray.kill(actor)
+        shutil.rmtree(self._cluster.path, ignore_errors=True)
+        return logs
+
+    async def _follow(self, demand: SlotDemand, masters: MasterClient) -> None:
+        now = time.monotonic()
+        if self._must_adopt:
+            self._adopt(demand, now)
+        self._pool.observe(demand, now)
+        self._collect_results(now)
+        has_new_node = any(worker.grant.node not in self._nodes for worker in self._pool.workers)
+        if has_new_node or now - self._listed_at > _NODES_S:
+            self._nodes = ray_nodes()
+            self._listed_at = now
+        for worker in self._pool.adjust(demand, self._nodes, now):
+            if worker.usage is not None:  # Otherwise the masters would report it as lost.
+                await _tell(masters, LeaveCluster(worker.usage.session))
+                await _tell(masters, ForgetWorker(worker.number))
+        for worker in list(self._pool.workers):
+            await self._check_worker(worker, masters, now)
+        self._update_actors(now)
+        for failure in self._failures.values():
+            if failure.count >= _FAILED_STARTS_MAX and not self._is_long_running:
+                await _kill_jobs(masters, f"no worker can start on Ray: {failure.reason}")
+
+    async def _check_worker(self, worker: PoolWorker, masters: MasterClient, now: float) -> None:
+        timeout_s = self._settings.limits.connect_timeout_ms / 1000 + self._settings.cluster.start_timeout_ms / 1000
+        if worker.grant.node not in self._nodes:
+            self._pool.lost(worker)
+        elif worker.usage is not None:
+            if worker.request in self._failures and worker.usage.slots:  # The job can go on with this worker.
+                self._failures[worker.request] = _StartFailure(retry_at=self._failures[worker.request].retry_at)
+            if worker.is_leaving and not worker.usage.is_draining:
+                await _tell(masters, DrainWorker(worker.number, reason="Ray is removing its node"))
+        elif now - worker.seen_at > timeout_s:
+            addresses = ", ".join(self._cluster.addresses)
+            self._fail(worker, f"it did not reach the masters at {addresses} within {timeout_s:g} s", now)
+
+    def _adopt(self, demand: SlotDemand, now: float) -> None:
+        """Take over the actors of an earlier scaler. Those that are not placed yet are requested anew."""
+        workers = actors_of(self._cluster, "worker")
+        reservations = actors_of(self._cluster, "slot")
+        descriptions = ask_all(workers | reservations, "describe", timeout_s=_CALL_S)
+        for name, actor in (workers | reservations).items():
+            if name not in descriptions:
+                ray.kill(actor)
+        self._must_adopt = False
+        for name in workers.keys() & descriptions.keys():
+            spec: WorkerSpec = descriptions[name]
+            worker = PoolWorker(spec.number, spec.slot.request, spec.grant, seen_at=now, needed_at=now)
+            self._pool.workers.append(worker)
+            self._watch(worker, workers[name])
+        self._pool.observe(demand, now)
+        for name in reservations.keys() & descriptions.keys():
+            request, *grant = descriptions[name]
+            reservation = SlotReservation(msgspec.msgpack.decode(request, type=ResourceRequest))
+            self._pool.pending.append(reservation)
+            self._pool.granted(reservation, ResourceGrant(*grant), now)
+            self._watch(reservation, reservations[name])
+        for worker in list(self._pool.workers):
+            if worker.slots > len(worker.reservations):
+                self._pool.lost(worker)
+
+    def _watch(self, member: PoolMember, actor: Actor) -> None:
+        self._actors[member] = actor
+        self._calls[member] = actor.wait.remote()
+
+    def _collect_results(self, now: float) -> None:
+        """Pass on to the pool which reservations Ray has granted, and which actors have ended."""
+        members = {call: member for member, call in self._calls.items()}
+        finished, _ = ray.wait(list(members), num_returns=max(1, len(members)), timeout=0)
+        for call in finished:
+            member = members[call]
+            del self._calls[member]
+            self._changed_at = now
+            try:
+                result = ray.get(call)
+            except ActorUnschedulableError:  # Its node is leaving, or none is large enough yet.
+                self._pool.lost(member)
+                self._failures[member.request] = _StartFailure(retry_at=now + _RETRY.first_s)
+            except RayError as error:
+                is_killed = isinstance(error, RayActorError) and not error.actor_init_failed
+                if is_killed and member not in self._pool.pending:
+                    self._pool.lost(member)
+                else:
+                    self._fail(member, describe_error(error), now)
+            else:
+                if isinstance(member, PoolWorker):
+                    self._fail(member, result, now)
+                elif member in self._pool.pending:
+                    _, *grant = result
+                    self._pool.granted(member, ResourceGrant(*grant), now)
+                    self._watch(member, self._actors[member])
+
+    def _fail(self, member: PoolMember, reason: str, now: float) -> None:
+        self._pool.lost(member)
+        earlier = self._failures.get(member.request, _StartFailure())
+        if now >= earlier.retry_at:  # Actors that were created together fail together, which counts once.
+            logger.warning("a worker on Ray has failed: %s", reason)
+            retry_at = now + _RETRY.pause_s(earlier.count)
+            self._failures[member.request] = _StartFailure(reason, earlier.count + 1, retry_at)
+
+    def _update_actors(self, now: float) -> None:
+        members = self._pool.members()
+        for member in self._actors.keys() - members:
+            self._calls.pop(member, None)
+            ray.kill(self._actors.pop(member))
+        for member in members:
+            if member in self._actors:
+                continue
+            self._changed_at = now
+            if isinstance(member, PoolWorker):
+                self._start_worker(member)
+            elif now >= self._failures.get(member.request, _StartFailure()).retry_at:
+                try:
+                    self._reserve(member)
+                except ValueError as error:  # Ray rejects the amounts or the labels.
+                    self._fail(member, describe_error(error), now)
+
+    def _reserve(self, reservation: SlotReservation) -> None:
+        resources = self._pool.limits.bundle(reservation.request)
+        labels = json_setting(self._settings.ray, "worker_labels")
+        actor = self._actors[reservation] = create_actor(
+            self._cluster,
+            ReservationActor,
+            msgspec.msgpack.encode(reservation.request),
+            name=f"{uuid.uuid4().hex[:12]}-slot-0",
+            node=reservation.node,
+            num_cpus=resources.pop("CPU"),
+            num_gpus=resources.pop("GPU", None),
+            memory=resources.pop("memory", None),
+            resources=resources,
+            label_selector=None if reservation.node else labels,
+        )
+        self._calls[reservation] = actor.describe.remote()
+
+    def _start_worker(self, worker: PoolWorker) -> None:
+        slot = self._slot_on(self._nodes[worker.grant.node], worker.request)
+        spec = WorkerSpec(worker.number, slot, worker.grant)
+        name = f"{uuid.uuid4().hex[:12]}-worker-{worker.number}"
+        files = ClusterFiles.read(self._cluster)
+        self._watch(worker, create_actor(self._cluster, WorkerActor, files, spec, name=name, node=worker.grant.node))
+
+    def _slot_on(self, node: RayNode, request: ResourceRequest) -> ReservedSlot:
+        """Choose the memory limits. A task that reserves none gets its CPUs' share of what nobody has reserved."""
+        bundle = self._pool.limits.bundle(request)
+        share = bundle["CPU"] / node.total["CPU"]
+        unreserved_bytes = max(_MEMORY_BYTES_MIN, node.free.get("memory", 0) * share)
+        memory_bytes = bundle.get("memory") or self._settings.worker.memory_bytes * share or unreserved_bytes
+        return ReservedSlot(request, int(memory_bytes), retry_bytes_max=int(node.total.get("memory", 0)) // 2)
+
+    def _shortages(self, demand: SlotDemand) -> list[Shortage]:
+        shortages = []
+        for request, _ in demand.tasks:
+            workers = [worker for worker in self._pool.workers if worker.request == request and worker.reservations]
+            if not any(worker.usage for worker in workers):
+                reason = self._wait_reason(request, is_starting=bool(workers))
+                shortages.append(Shortage(request, reason[:_REASON_CHARS_MAX]))
+        return shortages
+
+    def _wait_reason(self, request: ResourceRequest, *, is_starting: bool) -> str:
+        if failure := self._failures.get(request, _StartFailure()).reason:
+            return f"a worker on Ray; the last one has failed: {failure}"
+        if is_starting:
+            return "a worker to start on Ray"
+        section = self._settings.ray
+        with_cpus = msgspec.structs.replace(request, milli_cpus=request.milli_cpus or 1000)
+        wanted = " and ".join(filter(None, (str(with_cpus), section.worker_resources, section.worker_labels)))
+        bundle = self._pool.limits.bundle(request)
+        if any(node.capacity_for(bundle) for node in self._nodes.values() if node.notice_s is None):
+            return f"Ray to reserve {wanted}"
+        return f"a new node with {wanted}: no node of this Ray has that much"
+
+
+async def _tell(masters: MasterClient, message: msgspec.Struct) -> None:
+    with contextlib.suppress(Refused):  # The worker has just left, or has joined again.
+        await masters.call(message, deadline_s=_CALL_S)
+
+
+async def _kill_jobs(masters: MasterClient, reason: str) -> None:
+    listed = await masters.call(ListJobs(), deadline_s=_CALL_S)
+    assert isinstance(listed, JobList), listed
+    for job in listed.jobs:
+        if job.finished_at is None:
+            await masters.call(KillJob(job.id, reason), deadline_s=_CALL_S)

@@ -1,0 +1,16 @@
+"""The refusal of Ray's references in a job. They can be pickled, but mean nothing outside Ray's own processes."""
+
+from jobrunner.support.errors import SpecError
+
+_REMEDIES = {
+    "ObjectRef": "call ray.get() first, and use the value",
+    "ActorHandle": "pass a class instead, which loads its state in setup_slot()",
+}
+
+
+def refuse_ray_object(value: object) -> None:
+    """Raise SpecError for an ObjectRef or the handle of an actor."""
+    kind = type(value)
+    if kind.__name__ in _REMEDIES and kind.__module__.partition(".")[0] == "ray":
+        remedy = _REMEDIES[kind.__name__]
+        raise SpecError(f"the job holds a Ray {kind.__name__}, but its tasks are not connected to Ray: {remedy}")
