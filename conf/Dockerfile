@@ -16,7 +16,7 @@ RUN uv sync --locked --inexact --no-editable ${EXTRAS:+--extra "$EXTRAS"}
 
 FROM build AS build-ray
 # KubeRay's probes and autoscaler need the dashboard packages of ray[default], which are not in uv.lock.
-RUN uv sync --locked --inexact --no-editable --extra ray,tls && \
+RUN uv sync --locked --inexact --no-editable --extra ray && \
     uv pip install --python /opt/jobrunner "ray[default]==$(/opt/jobrunner/bin/python -c 'import ray; print(ray.__version__)')"
 
 FROM python:${PYTHON_VERSION}-slim-bookworm AS runtime

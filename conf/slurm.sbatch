@@ -122,7 +122,7 @@ up_on_ray() {
     start_nodes "$RAY_AUTH_TOKEN"
     retry $start_s are_ray_nodes_live || { echo "not all of Ray's nodes started within $start_s s" >&2; exit 3; }
     jobrunner cluster up --ray "$ray_address" --dir "$client" --masters "$masters" --workers "${#nodes[@]}" \
-        --slots "$SLURM_CPUS_ON_NODE" --set "ray.directory=$root/actors/{node}" --set ray.bind=node \
+        --slots "$SLURM_CPUS_ON_NODE" --set "ray.directory=$root/actors/{node}" \
         --set "cluster.start_timeout_ms=${start_s}000"
 }
 

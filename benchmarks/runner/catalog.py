@@ -21,6 +21,7 @@ MODULES = {
     "postgres": "benchmarks.tables.postgres",
     "s3": "benchmarks.tables.s3",
     "latency": "benchmarks.cluster.latency",
+    "ray": "benchmarks.cluster.on_ray",
     "locks": "benchmarks.cluster.locks",
     "many-workers": "benchmarks.cluster.many_workers",
     "planning": "benchmarks.components.planning",

@@ -19,8 +19,8 @@ from jobrunner.cluster.ray.launch import ActorInfo, RayStatus, survives_node_los
 from jobrunner.cluster.ray.masters import better_node, choose_node
 from jobrunner.cluster.ray.placement import check_section
 from jobrunner.cluster.ray.pool import RayNode
-from jobrunner.data.storage.filesystem import check_unchanged, stat_input
-from jobrunner.support.errors import InputChanged, SpecError, Unavailable
+from jobrunner.data.storage.filesystem import InputChanged, check_unchanged, stat_input
+from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import read_settings
 from jobrunner.support.settings.structs import LimitsSection, RaySection, Settings

@@ -124,7 +124,7 @@ def test_task_that_runs_out_of_memory_gets_a_larger_reservation_up_to_a_limit() 
     cluster = ElasticCluster()
     cluster.masters.submit(maps=1, reduces=0, failures_max=1)
     for reserved_gib, limit_gib in [(0, 1), (2, 2), (3, 3)]:
-        cluster.step(8)
+        cluster.step(15)
         [(session, start)] = cluster.masters.running("map")
         assert (cluster.reserved()["memory"], start.size.memory_bytes) == (reserved_gib * GIB, limit_gib * GIB)
         cluster.masters.fail(session, start, cause=EndCause.MEMORY)

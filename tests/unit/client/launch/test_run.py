@@ -83,7 +83,7 @@ class FakePreforked:
     started: dict[str, Any] | None = None
     discarded: bool = False
 
-    def start(self, settings: Settings, *, masters: int, workers: int, slots: int, ray: None) -> FakeCluster:
+    def start(self, settings: Settings, *, masters: int, workers: int, slots: int, ray: None = None) -> FakeCluster:
         self.started = {"masters": masters, "workers": workers, "slots": slots}
         return self.cluster
 
@@ -266,7 +266,6 @@ def launch(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(Client, "from_dir", lambda *_, **__: client_over(masters))
     monkeypatch.setattr(command, "open_client", lambda *_, **__: client_over(masters))
-    monkeypatch.setattr(command, "_show_link", lambda *_: None)
     Path("in.txt").write_text("a\n")
     Path("wordcount.py").write_text(WORDCOUNT)
     Path("data").mkdir()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
-from jobrunner.cluster.ray.daemon import FILES, read_files, write_files
+from jobrunner.cluster.ray.daemon import ClusterFiles
 from jobrunner.cluster.ray.placement import check_section
 from jobrunner.engine.resume.retention import create_cache
 from jobrunner.engine.shipping.loading.environment import _home
@@ -49,13 +49,11 @@ def test_other_owner_and_group_count(tmp_path: Path) -> None:
 
 
 def test_ray_directory_must_be_private_on_each_node(tmp_path: Path) -> None:
-    files = dict.fromkeys(FILES, b"{}")
-    write_files(tmp_path / "nodes/id", files)
-    assert read_files(tmp_path / "nodes/id") == files
+    files = ClusterFiles.read(create_cluster_dir(tmp_path / "cluster", Settings(), workers=0, slots=1))
+    files.write(tmp_path / "nodes/id")
     (tmp_path / "nodes").chmod(0o777)
-    assert not read_files(tmp_path / "nodes/id")
     with pytest.raises(SpecError, match=r"ray\.directory: every user"):
-        write_files(tmp_path / "nodes/other", files)
+        files.write(tmp_path / "nodes/other")
     with pytest.raises(SpecError, match=r"ray\.directory: every user"):
         check_section(RaySection(directory=f"{tmp_path}/nodes/{{node}}"))
     assert os.listdir(tmp_path / "nodes") == ["id"]
