@@ -249,8 +249,7 @@ def _base_main(sock: socket.socket, preload: Sequence[str]) -> None:
     processes.begin_child([sock.fileno()])
     portability.adopt_orphans()
     processes.keep_freed_memory()
-    os.environ.update(dict.fromkeys(unset_thread_variables(), "1"))
-    os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
+    _limit_threads()
     os.environ.pop(IN_TASK, None)  # Whatever started this worker may have been running a task.
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
     with gc_paused():
@@ -261,6 +260,11 @@ def _base_main(sock: socket.socket, preload: Sequence[str]) -> None:
         assert isinstance(hello, ipc.AgentHello), hello
         agent_pid = hello.agent
         ForkServer(agent, lambda server, request: _fork_from_base(server, request, agent_pid)).serve(agent_pid)
+
+
+def _limit_threads() -> None:
+    os.environ.update(dict.fromkeys(unset_thread_variables(), "1"))
+    os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
 
 
 def _import_numpy() -> None:

@@ -49,7 +49,7 @@ class Request(NamedTuple):
 
 def _preload(libraries: list[str]) -> None:
     gc.disable()
-    os.environ.update(forkserver._ENVIRONMENT)
+    forkserver._limit_threads()
     forkserver._import_numpy()
     thresholds = gc.get_threshold()
     forkserver._import_modules()
