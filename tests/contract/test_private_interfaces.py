@@ -39,9 +39,6 @@ def find(path):
 
 # The function, the number of positional arguments that we pass, including self, and our keywords.
 CALLS = [
-    # data.storage.s3_filesystem
-    ("urllib3:HTTPConnectionPool._get_conn", 1, []),
-    ("urllib3:HTTPConnectionPool._put_conn", 2, []),
     # data.storage.gcs, hdfs and native_hdfs
     ("gcsfs:GCSFileSystem._call", 4, ["json"]),
     ("fsspec.implementations.webhdfs:WebHDFS._call", 2, ["method", "path", "destination"]),

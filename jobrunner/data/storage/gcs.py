@@ -37,7 +37,8 @@ _UNKNOWN = frozenset({400, 405, 501})  # Emulators return these for unsupported 
 
 def read_range(filesystem: GCSFileSystem, path: str, *, start: int, end: int) -> tuple[bytes, Info]:
     """Like gcsfs's `cat_file`, which drops the generation that the response names."""
-    call = filesystem._call("GET", filesystem.url(path), headers={"Range": f"bytes={start}-{end - 1}"})
+    wanted = {"Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "gzip"}  # Or GCS would decompress the whole file.
+    call = filesystem._call("GET", filesystem.url(path), headers=wanted)
     headers, data = asyncio.run_coroutine_threadsafe(call, filesystem.loop).result()
     if generation := headers.get("x-goog-generation"):
         return data, {"generation": generation}

@@ -426,6 +426,11 @@ def _remote(
     def url_of(path: str) -> str:
         if scheme_of(url) in _ON_SERVERS:
             return server_of(url) + path
+        if scheme_of(url) == "abfs" and "." in server_of(url):  # adlfs omits the account.
+            container, slash, blob = path.partition("/")
+            if "@" in server_of(url):
+                return f"abfs://{container}@{server_of(url).partition('@')[2]}{slash}{blob}"
+            return f"{server_of(url)}/{path}"
         return str(tree.filesystem.unstrip_protocol(path))
 
     def expand(pattern: str) -> list[Info]:
@@ -449,7 +454,6 @@ def _remote(
         files, directories = tree.walk(roots)
         if directories and not files:
             names = [name.rpartition("/")[2] for root in roots for name in find_files(tree.filesystem, root["name"])]
-            names = list(filter(None, names))  # A folder marker has no name.
             _refuse_hidden(names, shown, notes)
     except SpecError as error:
         return [], _ListingNotes([error.message.removeprefix("input: ")])

@@ -204,7 +204,8 @@ def find_files(filesystem: AbstractFileSystem, path: str) -> dict[str, int]:
     """Return the sizes of all files below a directory, by path. Propagates the client library's errors."""
     if filesystem.async_impl or has_protocol(filesystem, "s3"):  # An object store lists all keys with a prefix at once.
         found = filesystem.find(path, detail=True)
-        return {name: found[name]["size"] for name in found if name != path}  # For a file, adlfs returns a list.
+        sizes = {name: found[name]["size"] for name in found if name != path}  # For a file, adlfs returns a list.
+        return {name: size for name, size in sizes.items() if size or not name.endswith("/")}  # Not folder markers.
     files = {}
     directories = [path]
     for directory in directories:  # Also visits what this loop appends. fsspec's own walk would hide errors.

@@ -303,35 +303,23 @@ class FileQueue:
                 self._remove(oldest).cancel()
                 self._depth //= 2
             self._next = max(self._next, number)
-            answered = self._refill(number)
+            self._refill(number)
             if number not in self._opened:
                 return None
             opening = self._remove(number)
-        for call in answered:
-            call.run()
         opened = opening.result()
         opened.window_max = WINDOW_BYTES
         return opened
 
-    def _refill(self, number: int) -> list[BackgroundCall[RemoteFile]]:
-        """Once half of the depth is used up, open further files, and return the small ones that were open before.
-
-        Requesting, receiving and parsing many files in turn keeps the code of each step in the CPU cache.
-        """
-        if self._next - number > self._depth // 2:
-            return []
-        earlier = [call for other, call in self._opened.items() if self._files[other][0].bytes <= SMALL_BYTES]
+    def _refill(self, number: int) -> None:
         while self._next < min(len(self._files), number + max(1, self._depth)) and self._opened_bytes < WINDOW_BYTES:
             self._open_next()
-        return earlier
 
     def _open_next(self) -> None:
         file, prepare = self._files[self._next]
         opened = self._open_file(file)
         opened.window_max = max(PIECE_BYTES, WINDOW_BYTES // 2 // len(self._files))
-        self._opened[self._next] = BackgroundCall(
-            partial(_prepared, opened, prepare), is_deferred=not opened.uses_threads
-        )
+        self._opened[self._next] = BackgroundCall(partial(_prepared, opened, prepare))
         self._opened_bytes += min(file.bytes, PIECE_BYTES)
         self._next += 1
 

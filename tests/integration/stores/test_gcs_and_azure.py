@@ -7,6 +7,7 @@
 Each store gets its own cluster, whose workers connect to it as they would to the real service.
 """
 
+import gzip
 from collections.abc import Iterator
 
 import pytest
@@ -14,6 +15,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.reader import open_output
 from jobrunner.data.storage.filesystem import open_filesystem
+from jobrunner.data.storage.listing import list_inputs
 from jobrunner.protocol.client import JobState
 from jobrunner.support.errors import SpecError
 from jobrunner.testing.local import wait_until
@@ -119,3 +121,30 @@ def test_input_may_name_one_file(shared: StoreTestbed) -> None:
         filesystem.pipe_file(f"{path}/b.txt", b"milk")
         with pytest.raises(SpecError, match="both a blob and a directory"):
             jr.read_text(url).collect()
+
+
+def test_content_encoding_loses_no_rows(shared: StoreTestbed) -> None:
+    url = f"{shared.scheme}://{shared.new_output()}/a.csv"
+    filesystem, path = open_filesystem(url)
+    data = gzip.compress(b"id\n" + b"".join(b"%d\n" % number for number in range(200_000)), compresslevel=1)
+    if shared.scheme == "abfs":
+        from azure.storage.blob import ContentSettings
+
+        filesystem.pipe_file(path, data, content_settings=ContentSettings(content_encoding="gzip"))
+    else:
+        filesystem.pipe_file(path, data, fixed_key_metadata={"content_encoding": "gzip"})
+    assert jr.read_csv(url).count(inline=True, settings={"input.split_bytes": 100_000}) == 200_000
+
+
+def test_azure_url_keeps_its_account(shared: StoreTestbed) -> None:
+    if shared.scheme != "abfs":
+        pytest.skip("only Azure has accounts")
+    container, _, directory = shared.new_output().partition("/")
+    account = open_filesystem(f"abfs://{container}")[0].service_client.account_name
+    url = f"abfs://{container}@{account}.dfs.core.windows.net/{directory}"
+    shared.store.put(f"{container}/{directory}/in/a.txt", b"tea")
+    assert [file.url for file in list_inputs([f"{url}/in"]).files] == [f"{url}/in/a.txt"]
+    jr.read_text(f"{url}/in").write_text(f"{url}/out", inline=True)
+    assert jr.read_text(f"{url}/out").collect(inline=True) == ["tea"]
+    with pytest.raises(SpecError, match="another account"):
+        jr.read_text(url.replace(f"@{account}", "@other")).count()

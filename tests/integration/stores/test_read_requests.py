@@ -14,6 +14,7 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 import fsspec.config
+import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.orc
@@ -121,10 +122,13 @@ def test_inputs_match_as_on_disk_and_list_only_what_they_need(lake: Lake, tmp_pa
 
 def test_large_directory_is_searched_for_markers_without_listing_it(lake: Lake) -> None:
     lake.put({f"{number:03}.txt": b"tea" for number in range(300)} | {"_delta_log/0.json": b"{}"})
-    before = traffic.counts()
+    requests: list[str] = []
+    lake.proxy.fault_for = lambda request: requests.append(request.path)
     with pytest.raises(jr.SpecError, match="Delta table"):
         check_directories(list_inputs([f"{lake.url}/29*.txt"]), refuses=True)
-    assert (traffic.counts() - before)[READ_BYTES] < 30_000
+    queries = [dict(parse_qsl(urlsplit(path).query)) for path in requests]
+    whole = [query for query in queries if f"s3://test/{query.get('prefix')}" == f"{lake.url}/"]
+    assert 0 < sum(int(query["max-keys"]) for query in whole) < 300
 
 
 def test_footers_of_other_partitions_are_read_only_if_needed(lake: Lake) -> None:
@@ -342,15 +346,81 @@ def test_options_of_fsspec_become_headers(lake: Lake, monkeypatch: pytest.Monkey
     assert filesystem.cat_file(path) == b"tea" and "cache-control" not in lake.headers
 
 
-@pytest.mark.parametrize(
-    ("bucket", "region", "url"),
-    [
-        ("lake", "eu-west-1", "https://lake.s3.eu-west-1.amazonaws.com"),
-        ("our.lake", "eu-west-1", "https://s3.eu-west-1.amazonaws.com/our.lake"),
-        ("lake", "cn-north-1", "https://lake.s3.cn-north-1.amazonaws.com.cn"),
-    ],
-)
-def test_amazon_is_addressed_in_the_region_of_the_bucket(
-    bucket: str, region: str, url: str, no_credentials: None
-) -> None:
-    assert S3FileSystem(anon=True).access.route(bucket, region=region).url == url
+def test_bucket_has_its_own_options(lake: Lake, moto_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner = S3FileSystem(key=KEY, secret=SECRET, endpoint_url=moto_server.endpoint)
+    owner.request("CreateBucket", "public", ACL="public-read")
+    owner.request("PutObject", "public/in/a.csv", Body=b"n\n1\n", ACL="public-read")
+    with proxy_before(moto_server.endpoint) as (endpoint, proxy):
+        proxy.refuses = lambda request: "Authorization" in request.headers
+        monkeypatch.setitem(fsspec.config.conf, "s3buckets", {"public": {"anon": True, "endpoint_url": endpoint}})
+        jr.read_csv("s3://public/in").write_delta(lake.url, **INLINE)
+    assert jr.read_delta(lake.url).collect(**INLINE) == [{"n": 1}]
+
+
+def test_credentials_are_requested_again(lake: Lake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    lake.put({"a": b"tea"})
+    (tmp_path / "issued").write_text(json.dumps({"Version": 1, "AccessKeyId": KEY, "SecretAccessKey": SECRET}))
+    use_profile(tmp_path, monkeypatch, f"credential_process = sh -c 'cd {tmp_path}; ! mkdir asked && cat issued'")
+    monkeypatch.setattr("jobrunner.data.storage.s3_access._CREDENTIALS_PATIENCE_S", 60)
+    assert open_input(f"{lake.url}/a").read() == b"tea"
+
+
+# --- Amazon's answers ------------------------------------------------------------------------------------------------
+
+
+def refusal(status: int, code: str, details: str = "") -> Fault:
+    return Fault(deliveries=0, answer=status, body=f"<Error><Code>{code}</Code>{details}</Error>".encode())
+
+
+def test_region_is_taken_from_a_refusal(lake: Lake) -> None:
+    lake.put({"a": b"tea"})
+    elsewhere = refusal(400, "AuthorizationHeaderMalformed", "<Region>eu-west-1</Region>")
+    lake.proxy.inject(elsewhere, lambda request: "eu-west-1" not in request.headers["Authorization"], times=99)
+    assert open_input(f"{lake.url}/a").read() == b"tea"
+
+
+def test_expired_token_is_named_although_head_has_no_body(lake: Lake) -> None:
+    lake.proxy.fault_for = lambda request: refusal(400, "ExpiredToken")
+    with pytest.raises(PermissionError, match="ExpiredToken"):
+        stat_input(f"{lake.url}/a")
+
+
+def test_conflict_and_throttling_are_retried_with_a_checksum(lake: Lake) -> None:
+    faults = iter([refusal(409, "ConditionalRequestConflict"), refusal(400, "ThrottlingException")])
+    lake.proxy.fault_for = lambda request: next(faults, None)
+    lake.proxy.refuses = lambda request: "Content-MD5" not in request.headers or "Expect" in request.headers
+    store, path = open_store(f"{lake.url}/a")
+    assert store.create(path, b"")
+
+
+def test_web_page_is_not_an_empty_listing(lake: Lake) -> None:
+    lake.put({"a": b"tea"})
+    lake.proxy.inject(Fault(deliveries=0, answer=200, body=b"<html/>"), lambda request: True)
+    store, path = open_store(lake.url)
+    assert store.list_files(path) == [f"{path}/a"]
+
+
+def test_equal_etags_outweigh_times(lake: Lake) -> None:
+    lake.put({"a": b"tea"})
+    planned = msgspec.structs.replace(stat_input(f"{lake.url}/a"), mtime_ns=1)
+    assert open_input(planned).read() == b"tea"
+
+
+def test_empty_folder_is_a_free_output(moto_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in moto_server.env.items():
+        monkeypatch.setenv(name, value)
+    rows = jr.from_items([{"n": 1}])
+    for write in (rows.write_parquet, rows.write_delta):
+        filesystem, path = open_filesystem(f"s3://test/{uuid.uuid4().hex}")
+        filesystem.pipe_file(f"{path}/", b"")
+        write(f"s3://{path}", **INLINE)
+        assert list(jr.open_output(f"s3://{path}")) == [{"n": 1}]
+
+
+def test_refused_log_entry_fails_the_job(lake: Lake) -> None:
+    def is_entry(request: Handler) -> bool:
+        return request.command == "PUT" and "_delta_log" in request.path
+
+    lake.proxy.inject(refusal(403, "AccessDenied"), is_entry, times=99)
+    with pytest.raises(jr.JobFailed, match="403"):
+        jr.from_items([{"n": 1}]).write_delta(lake.url, masters=1, settings={"output.retry_ms": 1})

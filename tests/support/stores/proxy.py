@@ -35,6 +35,7 @@ class Fault:
     deliveries: int
     answer: Literal["last", "half", "none", "silence"] | int
     is_delayed: bool = False
+    body: bytes = b""  # Instead of the gateway's own.
 
 
 DROPPED = Fault(deliveries=0, answer="none")
@@ -156,7 +157,7 @@ class Handler(BaseHTTPRequestHandler):
             self.proxy.closed.wait()
         elif isinstance(fault.answer, int):
             error = {"message": "the gateway's reason", "type": "Gateway", "code": fault.answer}
-            self._respond(fault.answer, [], json.dumps({"error": error}).encode())
+            self._respond(fault.answer, [], fault.body or json.dumps({"error": error}).encode())
         if fault.answer in ("half", "silence", "none"):
             self.close_connection = True
 

@@ -60,8 +60,7 @@ from jobrunner.data.formats.lakehouse.table import (
     describe_error,
 )
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
-from jobrunner.data.storage.filesystem import exists, open_filesystem
-from jobrunner.data.storage.listing import list_names
+from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.partition_columns import partition_directory
 from jobrunner.data.storage.retries import TransientError, send
 from jobrunner.data.storage.urls import is_local, scheme_of
@@ -117,8 +116,13 @@ _KEEP_LOG = PostCommitHookProperties(cleanup_expired_logs=False)
 _UNESCAPED = "/=+,@()!$&';:"  # The punctuation that deltalake leaves as it is in the paths of the log.
 # deltalake reports the answer of a store only in the text of its errors.
 _BUSY = re.compile(r"429 Too Many Requests|503 Service Unavailable")
-_EXPIRED = re.compile(r"400 Bad Request|403 Forbidden")
-_BROKEN = re.compile(r"status code: (408|500|502|504)|HTTP error: ")
+_MISDIRECTED = re.compile(r"400 Bad Request|403 Forbidden|redirect without LOCATION")
+_DENIED = re.compile(r"(?!.*after \d+ retries).*(400 Bad Request|401 Unauthorized|403 Forbidden)")
+_BROKEN = re.compile(r"status code: (408|500|502|504)|HTTP error: |redirect without LOCATION")
+
+
+class RequestDenied(PermissionError):
+    """The store has refused every try of a request, so none can be in flight."""
 
 
 class DeltaLog(LakehouseTable):
@@ -132,8 +136,6 @@ class DeltaLog(LakehouseTable):
 
     def load(self, version: int | None = None) -> TableSnapshot | None:
         url = self.address.name
-        if scheme_of(url) == "s3" and not open_filesystem(url)[0].access.endpoint:
-            list_names(f"{url}/{LOG}/none")  # Finds the bucket's region. deltalake follows no redirect.
         try:
             return _load(self.address, version)
         except TableNotFoundError:
@@ -166,6 +168,8 @@ class DeltaLog(LakehouseTable):
     def state_after(self, error: Exception) -> TransactionState:
         if is_local(self.address.name):
             return TransactionState.ENDED
+        if isinstance(error, RequestDenied):
+            return TransactionState.REJECTED
         return TransactionState.OPEN
 
 
@@ -563,6 +567,7 @@ def _send(url: str, call: Callable[[dict[str, str]], T]) -> T:
     """Call deltalake with storage options, under the retry policy. Its own retries last only a few seconds."""
     if is_local(url):
         return call({})
+    failures: list[str] = []
 
     def request() -> T:
         options = _storage_options(url)
@@ -570,20 +575,19 @@ def _send(url: str, call: Callable[[dict[str, str]], T]) -> T:
             return call(options)
         except Exception as error:
             text = describe_error(error)
+            failures.append(text)
+            if options and _MISDIRECTED.search(text):  # There may be new credentials, or another region.
+                filesystem, path = open_filesystem(url)
+                filesystem.access.reload()
+                filesystem.access.find_region(bucket=path.partition("/")[0])
             if _BUSY.search(text) or _BROKEN.search(text):
                 raise TransientError(text, is_busy=bool(_BUSY.search(text))) from error
-            if options and _EXPIRED.search(text):  # New credentials may have been written to their file.
-                open_filesystem(url)[0].access.reload()
-            if _storage_options(url) != options:
+            if _storage_options(url) != options and not any(map(_DENIED.match, failures[:-1])):
                 raise TransientError(text) from error
+            if all(map(_DENIED.match, failures)):
+                raise RequestDenied(text) from error
             raise
 
-    try:
-        return send(url, request)
-    except Exception as error:
-        if "redirect without LOCATION" not in str(error):
-            raise
-    exists(f"{url}/{LOG}")  # Unlike deltalake, the file system learns the bucket's region from a redirect.
     return send(url, request)
 
 
