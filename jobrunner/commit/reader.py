@@ -498,7 +498,7 @@ def _names_in(path: str) -> list[str]:
         return any(entry["type"] != "directory" for entry in filesystem.find(directory, detail=True).values())
 
     names = (entry["name"] for entry in entries if entry["type"] != "directory" or has_files(entry["name"]))
-    return sorted(name.rstrip("/").rpartition("/")[2] for name in names)
+    return sorted(name.rstrip("/").rpartition("/")[2] for name in names if name != f"{root}/")  # A folder marker.
 
 
 def _manifest_problems(manifest: Manifest) -> Iterator[str]:

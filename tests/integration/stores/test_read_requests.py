@@ -422,5 +422,5 @@ def test_refused_log_entry_fails_the_job(lake: Lake) -> None:
         return request.command == "PUT" and "_delta_log" in request.path
 
     lake.proxy.inject(refusal(403, "AccessDenied"), is_entry, times=99)
-    with pytest.raises(jr.JobFailed, match="403"):
+    with pytest.raises(jr.JobrunnerError, match="403"):
         jr.from_items([{"n": 1}]).write_delta(lake.url, masters=1, settings={"output.retry_ms": 1})

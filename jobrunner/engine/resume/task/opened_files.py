@@ -59,6 +59,7 @@ _OWN_IO_PATHS = (
 _OWN_IO = tuple(OWN_DIRECTORY + path for path in _OWN_IO_PATHS)
 _OPEN_OUTPUT = (OWN_DIRECTORY + "commit/open_output.py", OWN_DIRECTORY + "commit/reader.py")  # The job calls it.
 _STORE_THREAD = "fsspecIO"  # It reads the credentials and certificates of object stores.
+_NETRC = "/netrc.py"  # aiohttp reads these credentials for Azure, in a thread that cannot be traced back to us.
 # These search the directories in sys.path, whose entries change with every output that is written beside the job.
 _MODULE_SEARCH = re.compile(r"importlib|pkg_resources")
 _MODULE_LISTING = re.compile(r"importlib|pkg_resources|pkgutil")  # A job may list its own plugins with pkgutil.
@@ -423,6 +424,8 @@ def _is_for_job(unless: re.Pattern[str] | None = None) -> bool:
     for file in _callers():
         if callee == linecache.__file__ != file:  # Libraries call it for the source lines of tracebacks and warnings.
             return not _is_library(file) and not file.startswith(OWN_DIRECTORY)
+        if file.endswith(_NETRC) and _is_library(file):
+            return False
         callee = file
         if file.startswith(_OPEN_OUTPUT):
             return True
