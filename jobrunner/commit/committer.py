@@ -8,7 +8,7 @@ submitter's sentinel or the job's own output. Otherwise the step raises StageGon
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, ClassVar, Protocol
@@ -85,6 +85,11 @@ class OutputCommitter(ABC):
     def supports(cls, url: str) -> bool:
         """Return whether this kind of URL selects the committer, which otherwise a format does. Does no I/O."""
         return False
+
+    @classmethod
+    def early_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
+        """Return the slow steps of `validate` that share their results, and so can begin in the background."""
+        return []
 
     @classmethod
     @abstractmethod

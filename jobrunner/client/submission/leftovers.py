@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, cast
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.cluster.run_directory import forget_job, killed_runs_of
 from jobrunner.commit.directory.checks import canonical_output
+from jobrunner.commit.object_store.paths import PROBE
 from jobrunner.commit.recovery import Leftover, OutputLocation
 from jobrunner.commit.registry import DATABASE, choose_committer, committer_named
 from jobrunner.data.formats.registry import is_database, is_table
@@ -66,7 +67,8 @@ def clean_up_leftovers(
         logger.debug("output %s: cannot look for leftovers: %s", shown_url(url), error)
         return
     shown = shown_url(output)
-    if active:  # Unfinished uploads carry no job id and may be theirs.
+    only_probes = all(PROBE in upload.target for leftover in leftovers for upload in leftover.uploads)
+    if active or only_probes:  # Unfinished uploads carry no job id, and may be theirs or this job's.
         leftovers = [one for one in leftovers if one.job and one.job not in active]
     for one in leftovers[:_NAMED_MAX]:
         logger.warning("output %s: %s", shown, _describe(one, shlex.quote(shown)))

@@ -8,13 +8,18 @@ This only saves work. Safety comes from the committers, which refuse to publish 
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.preparation import choose_output
-from jobrunner.data.formats.lakehouse.snapshot_cache import forget_snapshots, sharing_snapshots
-from jobrunner.data.storage.urls import shown_url
+from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.storage.filesystem import preload
+from jobrunner.data.storage.listing import list_inputs
+from jobrunner.data.storage.planning_cache import forget_results, sharing_results
+from jobrunner.data.storage.traffic import BackgroundCall, traffic
+from jobrunner.data.storage.urls import is_object_store, shown_url
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.run_report import Commit
 from jobrunner.support.errors import SpecError
@@ -35,16 +40,29 @@ def unless_repeated(
     """
     from jobrunner.client.submission.leftovers import clean_up_leftovers
 
-    with sharing_snapshots():
+    with traffic.planning(), sharing_results(), ExitStack() as early_calls:
         commit = _find_commit(request, settings)
+        if commit is None and is_object_store(request.output) and not request.graph.is_incremental:
+            _begin_requests(request, settings, early_calls)
         clean_up_leftovers(request.output, request.job, settings, is_active, format=request.graph.output_format)
         _end_if_committed(request, commit)
         try:
             yield
         except (SpecError, IdleRun):  # Another run may have committed meanwhile, and so created the output.
-            forget_snapshots()
+            forget_results()
             _end_if_committed(request, _find_commit(request, settings))
             raise
+
+
+def _begin_requests(request: JobRequest, settings: Settings, stack: ExitStack) -> None:
+    """Begin together what planning would request in sequence. It finds the results and errors in `planning_cache`."""
+    committer, wanted = choose_output(request, settings)
+    preload([request.output, *wanted.inputs])
+    for call in committer.early_calls(wanted):
+        stack.enter_context(BackgroundCall(call))
+    for urls, format in request.sources():
+        if isinstance(format, FileInputFormat) and all(map(is_object_store, urls)):
+            BackgroundCall(partial(list_inputs, urls, as_records=format.shows_file_names))  # An error need not wait.
 
 
 def locate_output(request: JobRequest, settings: Settings) -> str:

@@ -4,7 +4,7 @@ import contextlib
 import errno
 import os
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -29,6 +29,7 @@ from jobrunner.data.formats.lakehouse.table import (
 )
 from jobrunner.data.formats.lazy_imports import row_values
 from jobrunner.data.formats.registry import load_format
+from jobrunner.data.storage.capabilities import probe_create
 from jobrunner.data.storage.filesystem import exists
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
@@ -52,6 +53,15 @@ class LakehouseCommitter(OutputCommitter):
         self._target: LakehouseTarget = load_format(plan.output.format).target
         self._directory = open_directory(plan.output.url)
         self._job = TableJob(self._directory, self._target.address, plan.job, plan.output_settings)
+
+    @classmethod
+    def early_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
+        from jobrunner.commit.object_store.checks import probe_location
+
+        assert isinstance(request.format, LakehouseFormat)
+        address = request.format.address(request.url)
+        open_table(address)  # Imports the library, which threads should not do concurrently.
+        return [lambda: planned_snapshot(address), lambda: probe_location(probe_create, request.url, request.inputs)]
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
@@ -193,16 +203,18 @@ class LakehouseCommitter(OutputCommitter):
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> "LakehouseAttempt":
         job = self._job
-        job.check_gate()
+        if is_local(self._directory.url):  # A claim would create the directories of a missing mount.
+            job.check_gate()
         claim = f"{job.staging}/attempts/{token}"
-        if not self._directory.claim(claim):
-            raise Refused(f"{shown_url(self._directory.url)}/{claim} exists: this attempt has run before")
+        is_new = self._directory.claim(claim)
         try:
             job.check_gate()  # Cleanup may have deleted the claim of an earlier run of this attempt.
         except StageGone:
             self._directory.delete(claim)
             self._directory.prune(job.staging)
             raise
+        if not is_new:
+            raise Refused(f"{shown_url(self._directory.url)}/{claim} exists: this attempt has run before")
         return LakehouseAttempt(job, token)
 
     def publish(self, winners: Winners) -> RunReport:
@@ -212,8 +224,8 @@ class LakehouseCommitter(OutputCommitter):
             self.prove_access()
             return replace(report, outcome=RunOutcome.NOTHING_NEW, committed_by=None)
         with proving_refusals(self):
-            self._job.publish(self._target, record)
-        commit = self._job.stored_commit()
+            commit = self._job.publish(self._target, record)
+        commit = commit or self._job.stored_commit()
         if commit is None:  # The table has just been deleted.
             return report
         return commit.report
@@ -328,7 +340,7 @@ def _check_location(address: TableAddress, location: str, request: OutputRequest
     else:
         from jobrunner.commit.object_store.checks import probe_location
 
-        can_create = probe_location(location, request.inputs)
+        can_create = probe_location(probe_create, location, request.inputs)
         if address.kind == "delta" and not can_create:
             raise SpecError(f"output: {address} is on a store without conditional writes, so commits could be lost")
         if is_new:

@@ -29,6 +29,10 @@ class TableDirectory(Protocol):
         """Create or replace a file, atomically and durably."""
         ...
 
+    def put_new(self, path: str, data: bytes) -> None:
+        """Like `put`, unless the file exists. Of concurrent calls, any may win."""
+        ...
+
     def claim(self, path: str) -> bool:
         """Create a file. Return False if it exists."""
         ...
@@ -82,6 +86,10 @@ class _LocalDirectory:
     def put(self, path: str, data: bytes) -> None:
         self._create(path, lambda full: write_atomically(full, data))
         self.sync_names([path])
+
+    def put_new(self, path: str, data: bytes) -> None:
+        if not self.exists(path):
+            self.put(path, data)
 
     def claim(self, path: str) -> bool:
         try:
@@ -172,6 +180,9 @@ class _StoreDirectory:
 
     def put(self, path: str, data: bytes) -> None:
         self._store.put(f"{self._root}/{path}", data)
+
+    def put_new(self, path: str, data: bytes) -> None:
+        self._store.create(f"{self._root}/{path}", data)
 
     def claim(self, path: str) -> bool:
         data = os.urandom(16).hex().encode()

@@ -44,7 +44,6 @@ from jobrunner.commit.manifest import (
 )
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.lakehouse.formats import ADDRESS_FILE, open_table
-from jobrunner.data.formats.lakehouse.snapshot_cache import forget_snapshots
 from jobrunner.data.formats.lakehouse.table import (
     DataFile,
     Footprint,
@@ -61,7 +60,9 @@ from jobrunner.data.formats.lakehouse.table import (
 )
 from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.filesystem import map_urls
-from jobrunner.data.storage.urls import is_local, shown_url
+from jobrunner.data.storage.planning_cache import forget_results
+from jobrunner.data.storage.traffic import BackgroundCall
+from jobrunner.data.storage.urls import is_local, is_object_store, shown_url
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.values import BAD_RECORDS, FOOTPRINT
 from jobrunner.support.backoff import Backoff
@@ -72,6 +73,7 @@ from jobrunner.support.settings.structs import OutputSection
 from jobrunner.support.system.files import write_atomically
 
 T = TypeVar("T")
+_Loading = BackgroundCall[TableSnapshot | None]
 
 STAGING = f"{ROOT}/table/staging"
 COMMITS = f"{ROOT}/table/commits"
@@ -178,8 +180,8 @@ class TableJob:
     # --- sentinels ---
 
     def write_sentinels(self) -> None:
-        self.directory.put(self.sentinel, msgspec.json.encode(self.address))
-        self.directory.put(self.gate, b"open")
+        write_sentinel = partial(self.directory.put, self.sentinel, msgspec.json.encode(self.address))
+        concurrently(self.directory.url, write_sentinel, lambda: self.directory.put(self.gate, b"open"))
         if self._catalog_sentinel:
             os.makedirs(os.path.dirname(self._catalog_sentinel), exist_ok=True)
             write_atomically(self._catalog_sentinel, b"")
@@ -202,48 +204,58 @@ class TableJob:
 
     # --- publishing ---
 
-    def publish(self, target: LakehouseTarget, record: CommitRecord) -> None:
-        """Commit the winners' files unless that has happened. Raises CommitRefused, CorruptData, StorageFailed."""
+    def publish(self, target: LakehouseTarget, record: CommitRecord) -> Commit | None:
+        """Commit the winners' files unless that has happened. Return the commit if this call has made it.
+
+        Raises CommitRefused, CorruptData, StorageFailed.
+        """
+        if not is_object_store(self.address.name):  # A catalog must not be opened without proof of access.
+            return self._publish(target, record, loading=None)
+        loading = BackgroundCall(open_table(self.address).load)
+        with loading:
+            return self._publish(target, record, loading)
+
+    def _publish(self, target: LakehouseTarget, record: CommitRecord, loading: _Loading | None) -> Commit | None:
         _, has_manifest = concurrently(self.directory.url, self.prove_access, self._has_manifest)
         if has_manifest:
-            return
+            return None
         try:
             record = with_all_files(record, lambda winner: self.directory.read(self.listing_path(winner.token)))
         except FileNotFoundError as error:
             if self._has_manifest():  # Another publisher has finished, and so has the cleanup.
-                return
+                return None
             self._refuse_if_aborted()
             raise CorruptData(f"{shown_url(str(error.filename))} is missing", url=self.directory.url) from error
         manifest = self._manifest(record)
         inspect = cache(lambda: self._inspect(target, record, manifest))
         read_footprint = cache(lambda: self._footprint(record))
+        survey = partial(concurrently, self.directory.url, self._refuse_if_aborted, inspect, read_footprint)
+        surveyed = None
+        if loading:
+            with contextlib.suppress(Exception):  # The first try meets the error again, unless the job is decided.
+                surveyed = survey()
         new_version = None
 
         def commit(snapshot: TableSnapshot | None, mark: JobMark) -> None:
-            nonlocal new_version
+            nonlocal new_version, surveyed
             failpoint("table.publish.loaded")
             # Every try repeats these checks on the snapshot that it commits on. The writer that won the previous race
             # may have committed the same key, loaded the same input files or changed the schema.
-            _, _, (layout, files), footprint, has_record = concurrently(
-                self.directory.url,
-                self._refuse_if_aborted,
-                lambda: check_key(record.key, snapshot, self.address),
-                inspect,
-                read_footprint,
-                lambda: self.directory.exists(self.record_path),
-            )
+            _, (layout, files), footprint = surveyed or survey()
+            surveyed = None
+            check_key(record.key, snapshot, self.address)
             new_layout = check_table(target, layout, snapshot, self.directory.url, self.job, footprint)
             check_not_loaded(target, record.new_files, snapshot)
-            if not has_record:
-                table_record = TableRecord(target, record, layout, _version_of(snapshot), footprint)
-                self.directory.put(self.record_path, msgspec.json.encode(table_record))
+            table_record = TableRecord(target, record, layout, _version_of(snapshot), footprint)
+            write_record = partial(self.directory.put_new, self.record_path, msgspec.json.encode(table_record))
+            if record.new_files is not None:  # An abort tidies the loaded files only if it finds the record.
+                write_record()
             versions = {**key_versions(self.job, record.key), **self._write_loaded_files(target, record, snapshot)}
             change = TableChange(target.mode, files, footprint.replaced, new_layout=new_layout, versions=versions)
-            failpoint("table.publish.recorded")
             # Announce the transaction, and only then check the gate again. `settle` does the reverse: it deletes the
             # gate and then reads the announcements. So either we stop here, or it knows that it must fence us. The
             # first check alone would let a paused publisher commit files that cleanup has since deleted.
-            with self._open_transaction(mark.transaction):
+            with self._open_transaction(mark.transaction, write_record):
                 self._refuse_if_aborted()
                 failpoint("table.publish.before")
                 if snapshot is None:
@@ -252,11 +264,12 @@ class TableJob:
                     new_version = snapshot.commit(mark, change)
             failpoint("table.publish.after")
 
-        if self.transact(commit, JobOutcome.COMMITTED) == JobOutcome.ABORTED:
+        if self.transact(commit, JobOutcome.COMMITTED, loading) == JobOutcome.ABORTED:
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
         if record.new_files is not None:
             tidy_record(self.address, self.job)
         self._write_manifest(manifest, new_version)
+        return None if new_version is None else commit_of(manifest, self.directory.url, new_version)
 
     def _write_loaded_files(
         self, target: LakehouseTarget, record: CommitRecord, snapshot: TableSnapshot | None
@@ -268,9 +281,11 @@ class TableJob:
         return write_segment(self.directory.url, snapshot, self.job, record.new_files, replaces=replaces)
 
     @contextlib.contextmanager
-    def _open_transaction(self, transaction: uuid.UUID) -> Iterator[None]:
+    def _open_transaction(self, transaction: uuid.UUID, write_record: Callable[[], None]) -> Iterator[None]:
         """Record that a transaction may take effect at any time, and then what an error tells about it."""
-        path = self._record_state(transaction, TransactionState.OPEN)
+        announce = partial(self._record_state, transaction, TransactionState.OPEN)
+        _, path = concurrently(self.directory.url, write_record, announce)
+        failpoint("table.publish.recorded")
         try:
             yield
         except (CommitRefused, SpecError):  # No request was sent.
@@ -309,14 +324,14 @@ class TableJob:
 
     def _write_manifest(self, manifest: Manifest, version: int | None = None) -> None:
         """Write the manifest of a committed job. Only the process that made the commit knows its `version`."""
-        write_address = partial(self.directory.put, ADDRESS_FILE, msgspec.json.encode(self.address))
-        has_manifest, _ = concurrently(self.directory.url, self._has_manifest, write_address)
-        if has_manifest:
-            return
+        if self.address.kind == "iceberg":  # A Delta table needs no more than its directory.
+            self.directory.put(ADDRESS_FILE, msgspec.json.encode(self.address))
         if version is None:
+            if self._has_manifest():
+                return
             version = self.committed_version()
         stored = TableManifest(manifest, time.time_ns() // 1_000_000, version)
-        self.directory.put(self.manifest_path, msgspec.json.encode(stored))
+        self.directory.put_new(self.manifest_path, msgspec.json.encode(stored))
 
     def committed_version(self) -> int | None:
         """Search the table for the version with the job's rows. Raises StorageFailed."""
@@ -361,9 +376,14 @@ class TableJob:
 
         return united_footprint(list(map_urls(read, list(sizes), urls=[self.directory.url])))
 
-    def transact(self, commit: Callable[[TableSnapshot | None, JobMark], None], outcome: JobOutcome) -> JobOutcome:
+    def transact(
+        self,
+        commit: Callable[[TableSnapshot | None, JobMark], None],
+        outcome: JobOutcome,
+        loading: _Loading | None = None,
+    ) -> JobOutcome:
         """Call `commit` on the latest version until the table has a mark of the job, and return that mark."""
-        forget_snapshots()  # A submitter that finishes an earlier job must plan on the result.
+        forget_results()  # A submitter that finishes an earlier job must plan on the result.
         failures = conflicts = 0
         error: Exception | None = None
         tried: int | None = None
@@ -372,7 +392,7 @@ class TableJob:
             try:
                 # Look for the mark before every try. A commit whose response was lost has raised an error although it
                 # was applied, and repeating it would append the rows twice.
-                snapshot = open_table(self.address).load()
+                snapshot = loading.result() if loading and error is None else open_table(self.address).load()
                 if snapshot is not None and (found := snapshot.outcome(self.job)):
                     if transactions and not self.directory.exists(self.sentinel):  # Cleanup has missed their files.
                         snapshot.delete_unapplied(self.job, transactions)
@@ -476,22 +496,30 @@ class TableJob:
     def clean_up(self) -> bool:
         """Settle the job, and delete its files other than committed ones. Return True if its sentinel existed."""
         url = self.directory.url
-        had_sentinel, has_manifest = map_urls(self.directory.exists, (self.sentinel, self.manifest_path), urls=[url])
+        close_gate = partial(self.directory.delete, self.gate)
+        has_sentinel = partial(self.directory.exists, self.sentinel)
+        early = [] if self._catalog_sentinel else [close_gate]  # A host with another catalog must change nothing.
+        had_sentinel, has_manifest, *_ = concurrently(url, has_sentinel, self._has_manifest, *early)
         # Nothing is deleted until the outcome is final, or a delayed commit would add missing files to the table.
         if has_manifest:
-            self.directory.delete(self.gate)
+            if not early:
+                close_gate()
             outcome = JobOutcome.COMMITTED
         else:
             if had_sentinel:
                 self.prove_access()
             outcome = self.settle()
         failpoint("table.cleanup.settled")
-        concurrently(url, self._delete_unapplied, self._delete_unlisted, self.prune)
+        list_staging = partial(self.directory.files, self.staging)
+        *_, staged = concurrently(url, self._delete_unapplied, self._delete_unlisted, self.prune, list_staging)
         failpoint("table.cleanup.deleted")
         # The manifest now proves access, and later only the staging files lead here.
         if outcome == JobOutcome.COMMITTED:
             self._delete_catalog_sentinel()
-        self._delete_staging()
+        if outcome == JobOutcome.COMMITTED and is_object_store(url):  # One request; the next job deletes any rest.
+            self.directory.delete(*staged)
+        else:
+            self._delete_staging()
         self._delete_catalog_sentinel()
         return had_sentinel
 

@@ -100,13 +100,15 @@ def open_store_attempt(
     paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int
 ) -> StoreAttempt:
     """Start an attempt. Raises StageGone if the job has finished, and Refused if this attempt has already run."""
-    if store.head(paths.marker) is None:
-        raise StageGone(f"{shown_url(paths.url)}: the job is over, its staging files are gone", url=paths.url)
     claim = f"{paths.attempt(partition=partition, attempt=attempt, token=token)}/claim"
     # If a response is lost, the client repeats the request, which then fails its own condition. Random content tells
     # that case from a second run of the attempt, which could overwrite the files of a winner.
     data = uuid.uuid4().hex.encode()
-    if not store.create(claim, data) and store.read(claim)[0] != data:
+    is_new, marker = concurrently(paths.url, lambda: store.create(claim, data), lambda: store.head(paths.marker))
+    if marker is None:
+        store.delete(claim)
+        raise StageGone(f"{shown_url(paths.url)}: the job is over, its staging files are gone", url=paths.url)
+    if not is_new and store.read(claim)[0] != data:
         raise Refused(f"{claim} exists: this attempt has run before")
     return StoreAttempt(paths, store, partition=partition, attempt=attempt, token=token)
 

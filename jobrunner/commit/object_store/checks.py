@@ -9,8 +9,9 @@ import glob
 import os
 import posixpath
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from typing import TypeVar
 
 import msgspec
 
@@ -20,18 +21,21 @@ from jobrunner.commit.directory.paths import staging_paths_at
 from jobrunner.commit.directory.publish import find_foreign_files, inspect_output
 from jobrunner.commit.manifest import listed_directories, listed_names
 from jobrunner.commit.nesting import refuse_nested
-from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url
+from jobrunner.commit.object_store.paths import PROBE, ROOT, StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import describe_lock_holder, find_lock_holder
 from jobrunner.commit.object_store.staging import inspect_store_output
-from jobrunner.data.storage.capabilities import StoreCapabilities, capabilities_of, open_store, probe_create
+from jobrunner.data.storage.capabilities import StoreCapabilities, capabilities_of, open_store
 from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.filesystem import is_file_server
 from jobrunner.data.storage.hdfs import FileTree, RenameResult, open_tree, probe_renames
 from jobrunner.data.storage.object_store import ObjectStore
+from jobrunner.data.storage.planning_cache import shared_result
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.spec.plan_values import IfExists, OutputTarget
+
+T = TypeVar("T")
 
 _NO_JOB = job_id_from_number(0)
 _NO_REPLACE = "an existing output cannot be replaced"
@@ -48,7 +52,7 @@ def check_store_output(
         store, path = open_store(output)
         found, _, _ = concurrently(
             output,
-            lambda: capabilities_of(store, f"{path}/{ROOT}/probe-{uuid.uuid4().hex}"),
+            lambda: probe_location(capabilities_of, url, inputs),
             lambda: _check_existing(StorePaths(output, path, _NO_JOB), store, if_exists),
             lambda: refuse_nested(output),
         )
@@ -69,11 +73,11 @@ def check_store_output(
     )
 
 
-def probe_location(url: str, inputs: Iterable[str]) -> bool:
-    """Return whether a directory's store has conditional writes. Raises SpecError if a job cannot write there."""
+def probe_location(probe: Callable[[ObjectStore, str], T], url: str, inputs: Iterable[str]) -> T:
+    """Probe the store of a directory, once for each job. Raises SpecError if a job cannot write there."""
     with _checking(url, inputs) as output:
         store, path = open_store(output)
-        return probe_create(store, f"{path}/{ROOT}/probe-{uuid.uuid4().hex}")
+        return shared_result((probe, output), lambda: probe(store, f"{path}/{PROBE}{uuid.uuid4().hex}"))
 
 
 def caveats(store: StoreCapabilities) -> list[str]:
@@ -156,19 +160,23 @@ def _check_tree(tree: FileTree, path: str, shown: str, if_exists: IfExists, *, r
 
 def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists) -> None:
     shown = shown_url(paths.url)
-    holder = find_lock_holder(paths, store)
+    holder, current, objects = concurrently(
+        paths.url,
+        lambda: find_lock_holder(paths, store),
+        lambda: inspect_store_output(paths, store),
+        lambda: store.list_files(paths.output),
+    )
     if holder is not None:
         raise SpecError(f"output: {shown}: {describe_lock_holder(paths, holder)}")
-    current = inspect_store_output(paths, store)
     if current.job is None:
-        foreign = next((path for path in store.list_files(paths.output) if not path.startswith(f"{paths.root}/")), None)
+        foreign = next((path for path in objects if not path.startswith(f"{paths.root}/")), None)
         if foreign is not None:
             name = foreign.removeprefix(f"{paths.output}/")
             raise SpecError(f"output: {shown} is not empty ({name}); expected a directory that is absent or empty")
     elif if_exists == "error":
         raise SpecError(describe_existing(shown, current))
     if current.job is not None:
-        files = [path.removeprefix(f"{paths.output}/") for path in store.list_files(paths.output)]
+        files = [path.removeprefix(f"{paths.output}/") for path in objects]
         listed = listed_names(current.data)
         directories = listed_directories(listed)
         present = set()

@@ -3,6 +3,7 @@
 import time
 import uuid
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from jobrunner.commit.committer import (
@@ -18,13 +19,12 @@ from jobrunner.commit.object_store.attempt import StoreAttempt, discard_attempt,
 from jobrunner.commit.object_store.paths import StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, set_up_store
-from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.capabilities import capabilities_of, open_store
 from jobrunner.data.storage.object_store import ManifestStore, ObjectStore
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import StageGone
-from jobrunner.support.spec.job_key import text_of
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 
 if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
@@ -53,6 +53,12 @@ class ObjectStoreCommitter(OutputCommitter):
     @classmethod
     def supports(cls, url: str) -> bool:
         return not is_local(url)
+
+    @classmethod
+    def early_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
+        from jobrunner.commit.object_store.checks import probe_location
+
+        return [lambda: probe_location(capabilities_of, request.url, request.inputs)]
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
@@ -99,13 +105,7 @@ class ObjectStoreCommitter(OutputCommitter):
             self.store.delete(probe)
 
     def set_up(self) -> None:
-        def action() -> None:
-            output = self._plan.output
-            can_withdraw = self.store.can_withdraw and output.can_withdraw
-            key = text_of(output.key)
-            set_up_store(self.paths, self.store, needs_create=output.can_create, can_withdraw=can_withdraw, key=key)
-
-        self.prove_access()  # Once is enough: unlike a mount, a store cannot disappear without an error.
+        action = partial(set_up_store, self.paths, self.store, self._plan.output, self.prove_access)
         with proving_refusals(self):
             self._retry.run(action, what="set up", url=self._shown)
 

@@ -22,6 +22,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId, parse_job_id
 
 ROOT = "_jobrunner"
+PROBE = f"{ROOT}/probe-"
 
 
 class StorePaths(msgspec.Struct, frozen=True):

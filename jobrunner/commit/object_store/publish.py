@@ -22,6 +22,7 @@ During a replacement, _SUCCESS is temporarily absent, except with `manifest`.
 
 import contextlib
 import errno
+from collections.abc import Callable
 from functools import partial
 from itertools import compress
 from typing import NamedTuple
@@ -43,7 +44,6 @@ from jobrunner.commit.object_store.paths import StorePaths, kept_path
 from jobrunner.commit.object_store.staging import (
     StoreOutputState,
     delete_replaced,
-    delete_staging_files,
     inspect_store_output,
     read_reservation,
     withdraw_all,
@@ -97,9 +97,8 @@ def lock_output(paths: StorePaths, store: ObjectStore) -> None:
     raise OSError(errno.EAGAIN, "the output keeps changing", paths.output)
 
 
-def unlock_output(paths: StorePaths, store: ObjectStore) -> None:
+def _unlock_output(paths: StorePaths, store: ObjectStore, lock: _OutputLock | None) -> None:
     """Delete the lock if this job holds it. Idempotent. Call only when the job can no longer release files."""
-    lock = _read_lock(paths, store)
     if lock is None or lock.holder != paths.job:
         return
     try:
@@ -179,7 +178,6 @@ class StorePublisher:
         except (CommitRefused, CorruptData):
             self._delete_late_notes()
             raise
-        self._delete_late_notes()
         failpoint("commit.publish.reported")
 
     def _delete_late_notes(self) -> None:
@@ -195,23 +193,26 @@ class StorePublisher:
         if self._record.winners and not store.list_files(paths.attempts):
             store.delete(paths.record)
             store.delete(paths.replaced)
-            unlock_output(paths, store)
+            _unlock_output(paths, store, _read_lock(paths, store))
 
     def _publish_once(self) -> bool:
         """Try to publish. Return False if another process interfered and the caller should retry."""
         paths = self._paths
         store = self._store
-        if read_reservation(paths, store):  # Without a reservation nothing is released, and _SUCCESS alone decides.
-            lock_output(paths, store)
-        # Read the output before STAGE.json. In the other order, a publisher could pause between the reads until its job
-        # is over, and then take the output of a later job for the one that it is meant to replace.
-        current = inspect_store_output(paths, store)
         reserved = read_reservation(paths, store)
+        if reserved:  # Without a reservation nothing is released, and _SUCCESS alone decides.
+            lock_output(paths, store)
+        current = inspect_store_output(paths, store)
         if current.job == paths.job:
+            self._delete_late_notes()
             return True
+        if not current.is_free:
+            # Read STAGE.json after the output. Otherwise a publisher could pause between the reads until its job is
+            # over, and then take the output of a later job for the one that it is meant to replace.
+            reserved = read_reservation(paths, store)
         if reserved is None:
             # Another worker may have published the job and cleaned up between the two reads above.
-            if self._is_published():
+            if self._confirm_published():
                 return True
             message = f"the staging files of {shown_url(paths.url)} are gone, and nothing was published"
             raise CommitRefused(message, url=paths.url)
@@ -284,12 +285,15 @@ class StorePublisher:
         if self._record.if_exists == "error":
             raise CommitRefused(f"{url} exists (the output of {current.job})", url=self._paths.url)
 
-    def _is_published(self) -> bool:
-        return inspect_store_output(self._paths, self._store).job == self._paths.job
+    def _confirm_published(self) -> bool:
+        """Return whether the output is this job's. Every publication ends here, so also delete its late notes."""
+        inspect = partial(inspect_store_output, self._paths, self._store)
+        current, _ = concurrently(self._paths.url, inspect, self._delete_late_notes)
+        return current.job == self._paths.job
 
     def _refuse_unless_published(self) -> bool:
         """Handle a missing _SUCCESS reservation: either another process published, or publication is impossible."""
-        if self._is_published():
+        if self._confirm_published():
             return True
         url = self._paths.url
         reasons = "this job was withdrawn, or replaced since, or the store deletes unfinished uploads"
@@ -314,7 +318,7 @@ class StorePublisher:
         else:
             is_written = self._store.create(self._paths.success, self._manifest)
         failpoint("commit.publish.after")
-        return is_written and self._is_published()
+        return is_written and self._confirm_published()
 
     def _release_success(self, staged: StagedObject) -> bool:
         try:
@@ -476,29 +480,45 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
         current = inspect_store_output(paths, store)  # Only now is the outcome final.
     failpoint("commit.cleanup.trash")
     kept = {paths.sentinel}
+    withdrawals = []
     if current.job == paths.job:
         kept |= {paths.part(part.path) for part in current.parts if part.path}
+        if store.kind == "manifest":  # A replacement has not consumed the reservation, which only the marker names.
+            withdraw_success(paths, store, reserved)
         # Only the staging files lead to these, so they go first, or a crash would orphan them.
-        concurrently(
+        withdrawals = [
+            partial(withdraw_success, paths, store, reserved),
+            partial(withdraw_unpublished, paths, store),
+            partial(delete_replaced, paths, store),
+        ]
+
+    def sweep(*steps: Callable[[], None]) -> bool:
+        files, lock, *_ = concurrently(
             paths.url,
-            lambda: withdraw_success(paths, store, reserved),
-            lambda: withdraw_unpublished(paths, store),
-            lambda: delete_replaced(paths, store),
+            lambda: store.list_files(paths.staging),
+            lambda: _read_lock(paths, store),
+            lambda: store.delete(paths.marker),  # Before the other files, so that no attempt or publisher can start.
+            *steps,
         )
-    delete_staging_files(paths, store, kept)
+        left = [path for path in files if path not in kept]
+        # Unlock only after the staged files are withdrawn, or a delayed release could overwrite a part of the next job.
+        concurrently(paths.url, lambda: store.delete_many(left), lambda: _unlock_output(paths, store, lock))
+        return bool(left)
+
+    sweep(*withdrawals)
     failpoint("commit.cleanup.after")
 
     def delete_late_files() -> None:
         for _ in range(_ROUNDS_MAX):  # Other processes may still be writing.
-            if not delete_staging_files(paths, store, kept):
+            if not sweep():
                 break
 
-    # Unlock only after the staged files are withdrawn, or a delayed release could overwrite a part of the next job.
-    concurrently(paths.url, delete_late_files, lambda: unlock_output(paths, store))
-    if sentinel is None:
-        return False
-    store.delete(paths.sentinel)
-    return True
+    if current.job != paths.job:  # Without an output, a retry of this step needs the sentinel as proof of access.
+        delete_late_files()
+        store.delete(paths.sentinel)
+    else:
+        concurrently(paths.url, delete_late_files, lambda: store.delete(paths.sentinel))
+    return sentinel is not None
 
 
 def _is_half_replaced(paths: StorePaths, store: ObjectStore) -> bool:

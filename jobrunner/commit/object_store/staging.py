@@ -6,8 +6,7 @@ the job, and cleanup withdraws the staged files, so a stale step has nothing to 
 
 import contextlib
 import posixpath
-import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -21,6 +20,8 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.worker import Winner
 from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.failpoints import failpoint
+from jobrunner.support.spec.job_key import text_of
+from jobrunner.support.spec.plan_values import OutputTarget
 
 
 class Marker(msgspec.Struct, frozen=True):
@@ -38,39 +39,46 @@ class Marker(msgspec.Struct, frozen=True):
 _decoder = msgspec.json.Decoder(Marker)
 
 
-def set_up_store(
-    paths: StorePaths, store: ObjectStore, *, needs_create: bool, can_withdraw: bool, key: str | None = None
-) -> None:
-    """Write STAGE.json, and verify that the store behaves as it did in the client's probe.
+def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputTarget, prove_access: Callable[[], None]) -> None:
+    """Reserve _SUCCESS if the store can withdraw that, and write STAGE.json.
 
-    With `can_withdraw`, reserve _SUCCESS. With `needs_create`, raise CommitRefused if the store ignores this worker's
-    conditional requests, on which the plan relies.
+    Raises CommitRefused if the plan relies on conditional requests, and the store ignores those of this worker.
     """
+    reserved = ""
+
+    def reserve() -> None:
+        nonlocal reserved
+        if store.can_withdraw and output.can_withdraw and not reserved:
+            reserved = store.reserve(paths.success, paths.staged_success, {JOB: paths.job})
 
     def write_marker() -> None:
-        if store.head(paths.marker) is not None:
+        if marker is not None:
+            withdraw_success(paths, store, reserved)
             return
-        metadata: dict[str, str] = {JOB: paths.job}
-        reserved = ""
-        if can_withdraw:
-            reserved = store.reserve(paths.success, paths.staged_success, metadata)
-        data = msgspec.json.encode(Marker(paths.job, paths.url, reserved, key))
+        reserve()
+        data = msgspec.json.encode(Marker(paths.job, paths.url, reserved, text_of(output.key)))
         # A repeated request fails its own condition, so only the content shows that a concurrent setup won the race.
         has_lost = not store.create(paths.marker, data) and read_reservation(paths, store) != reserved
         if has_lost:
             withdraw_success(paths, store, reserved)
 
     def check_conditions() -> None:
-        if not needs_create:
+        if not output.can_create:
             return
-        probe = f"{paths.staging}/probe-{uuid.uuid4().hex}"
-        store.create(probe, b"first")
-        is_honoured = not store.create(probe, b"second") and store.honours_create
-        store.delete(probe)
-        if not is_honoured:
+        was_created = store.create(paths.sentinel, paths.job.encode())
+        if not store.honours_create or (was_created and store.create(paths.sentinel, paths.job.encode())):
             raise CommitRefused(f"{shown_url(paths.url)}: conditional requests are not honoured here", url=paths.url)
+        if was_created:  # The job is over, and its cleanup had deleted the sentinel.
+            store.delete(paths.sentinel)
 
     failpoint("commit.setup.before")
+    # A spare upload is harmless, whereas all setups share the path of any other kind of reservation.
+    early = [reserve] if store.kind == "multipart" else []
+    try:
+        _, marker, *_ = concurrently(paths.url, prove_access, lambda: store.head(paths.marker), *early)
+    except Exception:
+        withdraw_success(paths, store, reserved)
+        raise
     concurrently(paths.url, write_marker, check_conditions)
     failpoint("commit.setup.after")
 
@@ -154,15 +162,6 @@ def withdraw_unpublished(paths: StorePaths, store: ObjectStore) -> None:
         expected.update(f"{directory}/{count}.begun" for count in range(1, len(winner.files) + 1))
     incomplete = {posixpath.dirname(path) for path in notes if path not in expected}
     withdraw_begun(paths, store, [path for path in notes if posixpath.dirname(path) in incomplete])
-
-
-def delete_staging_files(paths: StorePaths, store: ObjectStore, kept: set[str]) -> bool:
-    """Delete the files of a withdrawn or published job, except `kept`. Return True if there were any."""
-    # The marker goes before the other files, so that no new attempt or publisher can start.
-    _, files = concurrently(paths.url, lambda: store.delete(paths.marker), lambda: store.list_files(paths.staging))
-    left = [path for path in files if path not in kept]
-    store.delete_many(left)
-    return bool(left)
 
 
 def delete_replaced(paths: StorePaths, store: ObjectStore) -> None:

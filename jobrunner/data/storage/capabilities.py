@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from jobrunner.data.storage.concurrency import map_concurrently
+from jobrunner.data.storage.concurrency import concurrently, map_concurrently
 from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.object_store import (
     UNKNOWN_REQUEST,
@@ -65,14 +65,11 @@ def open_store(url: str) -> tuple[ObjectStore, str]:
 
 def capabilities_of(store: ObjectStore, path: str) -> StoreCapabilities:
     """Like `probe`, but reuse a recent result for the same bucket if a short test agrees with it."""
-    return _remembered(probe, store, path, reserve=_test_reservation)
+    return _remembered(probe, store, path)
 
 
 def _remembered(
-    full_probe: Callable[[ObjectStore, str], StoreCapabilities],
-    store: ObjectStore,
-    path: str,
-    **short_tests: Callable[[ObjectStore, str], bool],
+    full_probe: Callable[[ObjectStore, str], StoreCapabilities], store: ObjectStore, path: str
 ) -> StoreCapabilities:
     if not store.endpoint:
         return full_probe(store, path)
@@ -83,10 +80,9 @@ def _remembered(
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         if 0 <= time.time() - file.stat().st_mtime < _REMEMBERED_S:
             remembered = msgspec.json.decode(file.read_bytes(), type=StoreCapabilities)
-    if remembered is not None:  # Permissions depend on the user and the path, so they are never remembered.
-        create, *_ = _run_tests(store, path, create=_test_create, **short_tests)
-        if create == remembered.create:
-            return remembered
+    # Permissions depend on the user and the path, so they are never remembered.
+    if remembered is not None and _short_test(store, path, reserves=remembered.withdraw) == remembered.create:
+        return remembered
     found = full_probe(store, path)
     with contextlib.suppress(OSError):
         file.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -155,11 +151,26 @@ def _test_create(store: ObjectStore, path: str) -> bool:
     return False
 
 
-def _test_reservation(store: ObjectStore, path: str) -> bool:
-    """Begin and abort an upload, which needs its own permission."""
-    reserved = store.reserve(path, path, {})
-    store.withdraw(StagedObject(path, reserved))
-    return True
+def _short_test(store: ObjectStore, path: str, *, reserves: bool) -> bool:
+    """Use the permissions of a job, in two round trips. Return True if only one of two creates succeeds."""
+
+    def create_twice() -> bool:
+        try:
+            created = map_concurrently(lambda data: store.create(path, data), (b"first", b"second"), serial_max=0)
+        except OSError:
+            with contextlib.suppress(OSError):
+                store.delete(path)
+            raise
+        store.delete(path)
+        return not all(created) and store.honours_create
+
+    def reserve() -> None:
+        if reserves:
+            target = f"{path}.reserve"
+            store.withdraw(StagedObject(target, store.reserve(target, target, {})))
+
+    is_conditional, _ = concurrently(store.endpoint, create_twice, reserve)
+    return is_conditional
 
 
 def _test_swap(store: ObjectStore, path: str) -> bool:

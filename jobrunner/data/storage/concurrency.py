@@ -4,6 +4,7 @@ import errno
 import operator
 import threading
 from collections.abc import Callable, Sequence
+from contextvars import copy_context
 from typing import Any, TypeVar, overload
 
 from jobrunner.data.storage.traffic import REQUESTS_MAX
@@ -44,7 +45,10 @@ def map_concurrently(action: Callable[[T], R], items: Sequence[T], *, serial_max
                 errors[number] = error
 
     # An interrupt must not wait for these threads, which may be waiting for a store for minutes.
-    threads = [threading.Thread(target=work, daemon=True) for _ in range(min(REQUESTS_MAX, len(items)))]
+    threads = [
+        threading.Thread(target=copy_context().run, args=[work], daemon=True)
+        for _ in range(min(REQUESTS_MAX, len(items)))
+    ]
     try:
         for thread in threads:
             thread.start()

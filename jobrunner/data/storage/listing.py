@@ -40,10 +40,12 @@ from jobrunner.data.storage.filesystem import (
 from jobrunner.data.storage.globs import expand_local, is_hidden
 from jobrunner.data.storage.object_store import Info, find_files, is_denial, send_for, to_os_error
 from jobrunner.data.storage.partition_columns import file_columns, path_columns
+from jobrunner.data.storage.planning_cache import shared_result
 from jobrunner.data.storage.remote_tree import RemoteTree
 from jobrunner.data.storage.urls import (
     canonical_url,
     is_local,
+    is_object_store,
     is_text,
     local_path,
     refuse_password,
@@ -62,7 +64,6 @@ _MARKER = re.compile(
     r"\.|_(SUCCESS|temporary|jobrunner|started_|committed_|logs$|delta_log|\w*metadata|_magic|_pycache_)"
 )
 _PROBLEMS_SHOWN = 20
-_OBJECT_STORES = ("s3", "gs", "abfs", "oss")
 _ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec omits the server from paths on these stores.
 
 
@@ -159,7 +160,11 @@ def list_inputs(
     notes = _ListingNotes(as_records=as_records, may_be_empty=may_be_empty)
     files: list[InputFile] = []
     remotes = [text for text in inputs if not is_local(text)]
-    list_remote = partial(_remote, as_records=as_records, may_be_empty=may_be_empty)
+
+    def list_remote(text: str) -> tuple[list[InputFile], _ListingNotes]:
+        call = partial(_remote, text, as_records=as_records, may_be_empty=may_be_empty)
+        return shared_result((text, as_records, may_be_empty), call)
+
     remote_listings = dict(zip(remotes, map_urls(list_remote, remotes, urls=remotes), strict=True))
     for text in inputs:
         if text in stored:
@@ -482,7 +487,7 @@ def _is_literal(url: str) -> bool:
 
 def _is_in_bucket(url: str) -> bool:
     """Return True for a URL in an existing bucket, where an empty directory cannot be told from a missing one."""
-    if scheme_of(url) not in _OBJECT_STORES:
+    if not is_object_store(url) and scheme_of(url) != "oss":
         return False
     try:
         return exists(server_of(url))

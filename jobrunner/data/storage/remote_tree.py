@@ -17,7 +17,7 @@ from jobrunner.data.storage.filesystem import ABSENT, file_info, is_file_server,
 from jobrunner.data.storage.globs import PathFilter, is_hidden
 from jobrunner.data.storage.object_store import Info, send_for
 from jobrunner.data.storage.traffic import BackgroundCall, map_in_background
-from jobrunner.data.storage.urls import is_http, scheme_of
+from jobrunner.data.storage.urls import is_http, is_object_store, scheme_of
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
@@ -34,7 +34,7 @@ class RemoteTree:
 
     def __init__(self, url: str, enough: int = sys.maxsize) -> None:
         self.filesystem, self.path = open_filesystem(url)
-        self.has_prefixes = scheme_of(url) in ("s3", "gs", "abfs")
+        self.has_prefixes = is_object_store(url)
         self._url = url
         self._enough = enough
         self._listed: dict[tuple[str, str], list[Info]] = {}  # By directory, and the prefix of the names.

@@ -6,8 +6,8 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import CancelledError
-from contextlib import contextmanager
-from contextvars import ContextVar
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, TypeVar
@@ -89,7 +89,8 @@ class TrafficMeter:
 class BackgroundCall(Generic[T]):
     """A call that starts as soon as one of `REQUESTS_MAX` threads is free. Callers limit how many they create.
 
-    With `is_deferred`, it starts only when its result is asked for, in that thread.
+    With `is_deferred`, it starts only when its result is asked for, in that thread. As a context, it does not
+    outlive the block, except after an interrupt.
     """
 
     def __init__(self, call: Callable[[], T], *, is_deferred: bool = False) -> None:
@@ -99,7 +100,17 @@ class BackgroundCall(Generic[T]):
         self._unfinished.acquire()
         self._claim = threading.Lock()  # Acquired by the thread that makes the call, and never released.
         if not is_deferred:
+            self._call = partial(copy_context().run, call)
             _threads.submit(self)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.cancel()
+        if kind is None or issubclass(kind, Exception):
+            with suppress(Exception):
+                self.result()
 
     def run(self) -> None:
         if not self._claim.acquire(blocking=False):

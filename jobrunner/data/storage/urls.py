@@ -77,6 +77,10 @@ def is_local(url: str) -> bool:
     return ("://" not in url or url.startswith(_LOCAL)) and not url.startswith(_ONE_SLASH)
 
 
+def is_object_store(url: str) -> bool:
+    return scheme_of(url) in ("s3", "gs", "abfs")
+
+
 def is_http(url: str) -> bool:
     return url.startswith(("http://", "https://"))
 

@@ -19,7 +19,7 @@ from jobrunner.commit.directory.disk import DEFINITE
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.storage.filesystem import InputChanged, check_unchanged, map_urls
 from jobrunner.data.storage.mounts import ON_OVERLAY, is_on_overlay, may_hang, read_mounts
-from jobrunner.data.storage.urls import is_local, local_path, scheme_of, shown_url
+from jobrunner.data.storage.urls import is_local, is_object_store, local_path, scheme_of, shown_url
 from jobrunner.engine.planner.plan import JobPlan, path_of_file
 from jobrunner.engine.resume.stores import checkpoint_store
 from jobrunner.engine.runtime import ipc
@@ -29,7 +29,9 @@ from jobrunner.support.errors import CommitRefused, JobrunnerError, StageGone, S
 from jobrunner.support.spec.plan_values import InputFile, is_external
 
 _PROGRESS_S = 5.0
+_PROOF_VALID_S = 5.0
 _OF_THIS_HOST = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.
+_proven_until: dict[str, float] = {}  # For the last job that this process has set up.
 
 
 def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
@@ -42,6 +44,8 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
     try:
         if start.kind is TaskKind.SETUP:
             committer.set_up()
+            _proven_until.clear()
+            _proven_until[plan.job] = time.monotonic() + _PROOF_VALID_S
         elif start.kind is TaskKind.PUBLISH:
             winners = msgspec.msgpack.decode(run.outputs[0].read(), type=Winners, strict=False)
             report = committer.publish(winners)
@@ -115,7 +119,10 @@ def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
     wanted = start.check
     checks = [_input_check(number, file) for number, file in enumerate(plan.path_files, 1) if wanted >> number & 1]
     if wanted >> OUTPUT_PATH & 1:
-        checks.append(_output_check(plan, thorough=False))
+        # These steps prove access themselves, and a store's answer stays valid for a moment.
+        is_recent = time.monotonic() < _proven_until.get(plan.job, 0)
+        is_proven = is_object_store(plan.output.url) and (start.kind in (TaskKind.SETUP, TaskKind.CLEANUP) or is_recent)
+        checks.append(_output_check(plan, thorough=False, is_proven=is_proven))
     return _run_checks(checks, plan)
 
 
@@ -140,10 +147,11 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
     return _run_checks(checks, plan)
 
 
-def _output_check(plan: JobPlan, *, thorough: bool) -> _Check:
+def _output_check(plan: JobPlan, *, thorough: bool, is_proven: bool = False) -> _Check:
     def check() -> None:
         committer = committer_for(plan)
-        committer.prove_access()
+        if not is_proven:
+            committer.prove_access()
         if not plan.output.is_on_overlay and is_on_overlay(plan.output.url):
             raise StageGone(f"{plan.output.url} {ON_OVERLAY}", url=plan.output.url)
         committer.check_writable(thorough=thorough)

@@ -50,7 +50,7 @@ def test_requests_of_a_partitioned_output(proxy: Proxy, url: str, commit: str, f
     requests = record(proxy)
     sales.write_parquet(url, partition_by=["day"], inline=True, mappers=1, settings={"output.commit": commit})
     assert count(requests, "part-") == for_each_file * DAYS
-    assert count(requests, "probe") <= 8
+    assert count(requests, "probe") <= 5
     assert count(requests, "^DELETE") <= 7
     assert count(requests, "^GET .*begun") == 0
     assert count(requests, "prefix=") == count(requests, "prefix=[^&]*(out|_delta_log|_SUCCESS)")

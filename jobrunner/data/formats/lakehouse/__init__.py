@@ -6,7 +6,6 @@
 
     formats.py          the public classes Delta and Iceberg
     table.py            the interface to a table, and the values that plans store
-    snapshot_cache.py   one load of each table for the planning of a job
     delta_log.py        the implementation on deltalake
     iceberg_catalog.py  the implementation on pyiceberg, with the other iceberg_*.py and catalog_requests.py
     increments.py       the rows appended since a version, with delta_history.py and iceberg_history.py
@@ -14,5 +13,5 @@
     merging.py          the ranges of keys with which a merge rules out files
     schemas.py          the Arrow types that tables can store, and field ids
 
-Only `formats.py`, `table.py` and `snapshot_cache.py` may be imported without pyarrow and the libraries.
+Only `formats.py` and `table.py` may be imported without pyarrow and the libraries.
 """

@@ -13,7 +13,6 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
-from jobrunner.data.formats.lakehouse.snapshot_cache import shared_snapshot
 from jobrunner.data.formats.lakehouse.table import (
     Kind,
     LakehouseTable,
@@ -30,6 +29,7 @@ from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.outputs import RowWriter
 from jobrunner.data.formats.tabular.tables import TableFormat
 from jobrunner.data.storage.filesystem import open_input
+from jobrunner.data.storage.planning_cache import shared_result
 from jobrunner.data.storage.urls import canonical_url, refuse_password, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import Extra
@@ -439,7 +439,7 @@ def open_table(address: TableAddress) -> LakehouseTable:
 def planned_snapshot(address: TableAddress, version: int | None = None) -> TableSnapshot | None:
     """Like `LakehouseTable.load`, but all steps that plan one job get the same snapshot."""
     key = msgspec.json.encode((address, version), order="sorted")
-    return shared_snapshot(key, lambda: open_table(address).load(version))
+    return shared_result(key, lambda: open_table(address).load(version))
 
 
 def load_snapshot(address: TableAddress, version: int | None = None) -> TableSnapshot:

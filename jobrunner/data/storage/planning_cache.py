@@ -1,0 +1,35 @@
+"""The listings, probes and table snapshots that the planning of one job shares, so that each can begin early.
+
+Planning may use a snapshot that is no longer the latest, because the commit checks everything again. Commits never use
+this cache.
+"""
+
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, TypeVar
+
+from jobrunner.data.storage.traffic import BackgroundCall
+
+T = TypeVar("T")
+
+_calls = ContextVar[dict[Hashable, BackgroundCall[Any]]]("calls")
+
+
+@contextmanager
+def sharing_results() -> Iterator[None]:
+    token = _calls.set({})
+    try:
+        yield
+    finally:
+        _calls.reset(token)
+
+
+def shared_result(key: Hashable, call: Callable[[], T]) -> T:
+    """Make a call. Within `sharing_results`, all calls with one key get the result or the error of the first."""
+    first: BackgroundCall[T] = _calls.get({}).setdefault(key, BackgroundCall(call, is_deferred=True))
+    return first.result()
+
+
+def forget_results() -> None:
+    _calls.get({}).clear()
