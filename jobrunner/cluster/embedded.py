@@ -328,7 +328,7 @@ def prefork_embedded(*, forks_tasks: bool, has_workers: bool = True) -> Embedded
     fork_server = take_fork_server(forks_tasks=forks_tasks) if has_workers else None
     may_fork = forks_tasks or portability.private_bytes(os.getpid()) < _FORKED_BYTES_MAX
     if may_fork and portability.can_fork():
-        with gc_paused():
+        with gc_paused(freezes=False):
             import_for_all()
             _import_for_rpc()
             if next(_launches):  # A program that runs many jobs should not import these for each.

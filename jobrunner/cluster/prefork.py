@@ -104,7 +104,7 @@ def take_fork_server(*, forks_tasks: bool) -> ForkServerHandle:
 def _start(forks_tasks: bool, preload: Sequence[str] = ()) -> ForkServerHandle:
     refuse_during_import()
     if forks_tasks and portability.can_fork():
-        with gc_paused():
+        with gc_paused(freezes=False):
             import_for_all()
     return start_fork_server(one_job=True, may_fork=forks_tasks, preload=preload)
 

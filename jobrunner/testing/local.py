@@ -1,7 +1,6 @@
 """A real cluster on this machine, for fault-injection tests."""
 
 import os
-import shutil
 import signal
 import tempfile
 import time
@@ -18,6 +17,7 @@ from jobrunner.support.errors import Unavailable
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import load_settings_text, resolve_settings
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.files import remove_tree
 from jobrunner.support.system.portability import descendants
 
 _LOGS_BYTES_MAX = 8_000  # Total for all daemons, since many tools truncate the output of failed tests.
@@ -91,7 +91,7 @@ class LocalCluster:
             self._send(daemon, signal.SIGCONT)
         cluster_down(self.directory)
         if self._own:
-            shutil.rmtree(self.directory, ignore_errors=True)
+            remove_tree(str(self.directory))
 
     @property
     def client(self) -> Client:

@@ -180,7 +180,7 @@ def plan_in_process(
     """Plan the same tasks as a real run, which keep no finished work. `target` is as in `prepare`."""
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
     with unless_repeated(request, settings), _sample_isolated(request.graph):
-        return prepare(request, settings, slots=lambda: slots, one_host=True, target=target)
+        return prepare(request, settings, slots=lambda: slots, one_host=True, in_place=True, target=target)
 
 
 @exclusive()

@@ -25,7 +25,6 @@ from jobrunner.protocol.status import JobStatus, WorkerState
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.gc_pause import imports_frozen
 
 if TYPE_CHECKING:
     from jobrunner.cluster.embedded import EmbeddedCluster
@@ -43,15 +42,15 @@ _TOO_LATE = "too late"
 def prepare_embedded(request: JobRequest, settings: Settings, *, workers: int, slots: int) -> "BuiltJob":
     """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or IdleRun."""
     kept = partial(_cached_work, settings)
-    with imports_frozen(), unless_repeated(request, settings):
-        built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, kept=kept)
+    with unless_repeated(request, settings):
+        built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, in_place=True, kept=kept)
     _check_fits(built, settings, workers=workers, slots=slots)
     return built
 
 
 def prepare_on_ray(request: JobRequest, settings: Settings, workers: "RayWorkers") -> "BuiltJob":
     """Like `prepare_embedded`, for workers on Ray. Also raises Unavailable."""
-    with imports_frozen(), unless_repeated(request, settings):
+    with unless_repeated(request, settings):
         built = prepare(request, settings, slots=cache(workers.scaler.planned_slots))
     workers.scaler.wait_until_started()
     return built

@@ -66,8 +66,8 @@ def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | Non
     job = replace(job, files=(), archives=(), requirements=())
     before = open_code(code)
     snapshot = snapshot_of(job)
-    bundle = open_code(pack_job(job, snapshot=snapshot))
-    code = pack_code(replace(bundle, files=before.files, requirements=before.requirements, packages=None, versions={}))
+    bundle = open_code(pack_job(job, snapshot=snapshot, in_place=True))
+    code = pack_code(replace(bundle, files=before.files, requirements=before.requirements, versions={}))
     if plan.resume is not None:
         resume = replace(plan.resume, run=new_id())
         plan = JobCodeFingerprints(job, snapshot, code).added_to(plan, resume, history)

@@ -37,7 +37,6 @@ from jobrunner.protocol.run_options import (
 )
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.gc_pause import imports_frozen
 from jobrunner.support.system.hash_seed import has_hash_seed
 from jobrunner.support.system.signals import signal_handler
 
@@ -104,7 +103,6 @@ def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
         return _result(run_job(_python_launch(job, given), _python_progress))
 
 
-@imports_frozen()
 def run_query(
     job: "JobDefinition", given: RunOptions, is_small: "Callable[[Sequence[PlannedInput]], bool]"
 ) -> "JobResult":
@@ -117,7 +115,9 @@ def run_query(
     options = resolve_options(LaunchOptions, launch.options)
     settings = launch.load_settings()
     request = msgspec.structs.replace(launch.load_job(), is_small=is_small)
-    built = prepare(request, settings, slots=partial(default_slots, settings, slots=options["slots"]), one_host=True)
+    built = prepare(
+        request, settings, slots=partial(default_slots, settings, slots=options["slots"]), one_host=True, in_place=True
+    )
     if built.plan.is_small_query:
         return _result(Outcome(run_planned(built, settings)))
     launch = msgspec.structs.replace(launch, load_job=lambda: request)

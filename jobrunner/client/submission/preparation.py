@@ -123,6 +123,7 @@ def prepare(
     *,
     slots: Callable[[], int],
     one_host: bool = False,
+    in_place: bool = False,
     kept: "Callable[[str, str], KeptWork] | None" = None,
     target: "OutputTarget | None" = None,
 ) -> "BuiltJob":
@@ -130,7 +131,7 @@ def prepare(
 
     `slots` returns the cluster's slot count and is called only if the plan depends on it. `one_host` means that all
     workers run on this machine. `kept` returns the cluster's finished work for a user and an output, to resume from.
-    A `target` replaces the output, which is then not accessed.
+    A `target` replaces the output, which is then not accessed. With `in_place`, tasks get no copy of package data.
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
@@ -153,7 +154,7 @@ def prepare(
 
     snapshot = snapshot_of(graph)
     snapshot.data_urls = [target.url, *(file.url for file in files_among(division.files))]
-    bundle = pack_job(graph, spools, snapshot=snapshot, bytes_max=settings.limits.job_bytes_max)
+    bundle = pack_job(graph, spools, snapshot=snapshot, in_place=in_place, bytes_max=settings.limits.job_bytes_max)
     has_user_classes = bool(snapshot.classes)  # Even without a function, a task may call the methods of items.
     is_small_query = request.is_small is not None and not has_user_classes and request.is_small(division.files)
     if not is_small_query:

@@ -57,12 +57,13 @@ def _is_same(old: object, new: object) -> bool:
 
 def _variables(function: FunctionType) -> dict[str, object]:
     """Return the values of the variables that a function shares with the code that defined it."""
-    from jobrunner.engine.shipping.loading.fingerprint import global_names
+    from jobrunner.engine.shipping.loading.fingerprint import global_names, resolve_global
 
     code = function.__code__
     values = {}
     if "<locals>" not in code.co_qualname:
-        values = {name: function.__globals__[name] for name in global_names(code) if name in function.__globals__}
+        namespace = function.__globals__
+        values = {name: resolve_global(namespace, name) for name in global_names(code) if name in namespace}
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # The variable has no value yet.
             values[name] = cell.cell_contents

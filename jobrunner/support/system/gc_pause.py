@@ -11,6 +11,7 @@ def gc_paused(*, freezes: bool = True) -> Iterator[None]:
     """Disable garbage collection. With `freezes`, exempt all existing objects from it afterwards.
 
     Nearly all objects created by imports survive, so traversing them would waste time and copy the pages of a fork.
+    Never freeze in the user's process, whose cycles would then stay until it exits.
     """
     was_enabled = gc.isenabled()
     gc.disable()
@@ -21,15 +22,6 @@ def gc_paused(*, freezes: bool = True) -> Iterator[None]:
             _freeze()
         if was_enabled:
             gc.enable()
-
-
-@contextmanager
-def imports_frozen() -> Iterator[None]:
-    """Freeze all objects if the block imports anything, because collecting large libraries delays the exit."""
-    modules = len(sys.modules)
-    yield
-    if len(sys.modules) > modules:
-        _freeze()
 
 
 def _freeze() -> None:

@@ -15,6 +15,7 @@ processes that `start_process` started and that have run no user code, like mult
 import contextlib
 import errno
 import fcntl
+import gc
 import io
 import math
 import os
@@ -29,6 +30,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
+from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.hash_seed import SEED_VARIABLE, environment_with_hash_seed
 
 LINUX = sys.platform == "linux" and os.environ.get("JOBRUNNER_PORTABLE", "") in ("", "0")
@@ -86,7 +88,10 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
         # Ctrl-C would make a starting interpreter print a fatal error. `main` must unblock the signal.
         return os.posix_spawn(sys.executable, _python_command(main), environment, setsigmask=[signal.SIGINT])
     _libc()
-    pid = os.fork()
+    with gc_paused(freezes=False):
+        pid = os.fork()
+        if pid == 0:
+            gc.freeze()  # The finalizers of the parent's garbage must not run here too.
     if pid == 0:
         for sock in close:
             sock.close()

@@ -157,6 +157,31 @@ def test_path_of_input_inside_a_package_is_kept(project: Project) -> None:
     assert list(open_output(project.directory / "out")) == [("a", str(project.directory / "etl/in.txt"))]
 
 
+def test_constraints_and_links_are_relative_to_their_file(project: Project) -> None:
+    project.write("deps/all.txt", "--no-index\n--find-links wheels\n-c pins/old.txt\nrates")
+    project.write("deps/pins/old.txt", "rates<2")
+    project.write("deps/wheels/README", "")
+    for version in "12":
+        write_wheel(project.directory / "deps/wheels", "rates", version, {"rates.py": f"VAT = {version}"})
+    job = (
+        "import jobrunner\ndef rate(line):\n    import rates\n    yield line, rates.VAT\njob = jobrunner.Job(map=rate)"
+    )
+    assert project.run(job, "--requirements", "deps/all.txt") == ["a\t1"]
+
+
+def test_copy_is_read_only_and_keys_keep_their_paths(project: Project) -> None:
+    project.write("pets/__init__.py", "LABELS = {__path__[0] + '/cat.png': 'cat'}")
+    project.write("pets/cat.png", "")
+    job = (
+        "import pathlib, jobrunner, pets\n"
+        "def label(line):\n"
+        "    writable = [path for path in pathlib.Path(pets.__file__).parents[:2] if path.stat().st_mode & 0o222]\n"
+        "    yield pets.LABELS.get(jobrunner.param('path')), len(writable)\n"
+        "job = jobrunner.Job(map=label)"
+    )
+    assert project.run(job, "--param", f"path={project.directory}/pets/cat.png") == ["cat\t0"]
+
+
 def test_status_shows_installation_and_kill_ends_it(project: Project) -> None:
     with socket.create_server(("127.0.0.1", 0)) as index:
         index.settimeout(120)

@@ -13,6 +13,7 @@ import marshal
 import os
 import sys
 import threading
+import types
 from collections.abc import Iterable
 from contextvars import ContextVar
 from enum import EnumType
@@ -220,7 +221,7 @@ class Fingerprinter:
             self.visit(sys.modules.get(module or ""))
             attributes = None
             if self.is_own(module):
-                attributes = getattr(value, "__dict__", None)
+                attributes = alias_value(value) if is_type_alias(value) else getattr(value, "__dict__", None)
             return [_plain_name(module), reduced, attributes]
         make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
         if getattr(make, "__name__", "") == "_restore_array" and make.__module__ == "pyarrow.lib":
@@ -257,12 +258,37 @@ def has_foreign_metaclass(kind: type) -> bool:
     return type(kind).__module__ not in ("builtins", "abc", "enum")
 
 
+def is_type_alias(value: object) -> bool:
+    return type(value).__name__ == "TypeAliasType"  # Of typing or typing_extensions.
+
+
+def alias_value(alias: Any) -> object:
+    try:
+        return alias.__value__
+    except NameError:  # It uses a name that exists only under TYPE_CHECKING.
+        return Any
+
+
+def is_lazy_import(value: object) -> bool:
+    return type(value) is getattr(types, "LazyImportType", None)
+
+
+def resolve_global(namespace: dict[str, Any], name: str) -> Any:
+    """Return a global, or MISSING. A `lazy import` is carried out, as by its first use, if its module exists."""
+    if is_lazy_import(namespace.get(name)):
+        with contextlib.suppress(ImportError):
+            namespace[name] = namespace[name].resolve()
+    return namespace.get(name, MISSING)
+
+
 def look_up(owner: object, path: str) -> Any:
     """Return the attribute at a dotted path, or MISSING. The `__getattr__` of a module or class is not called."""
     for name in path.split("."):
         if owner is None or owner is MISSING:
             return MISSING
-        if isinstance(owner, ModuleType | type):
+        if isinstance(owner, ModuleType):
+            owner = resolve_global(vars(owner), name)
+        elif isinstance(owner, type):
             owner = vars(owner).get(name, MISSING)
         else:
             owner = getattr(owner, name, MISSING)

@@ -14,6 +14,7 @@ import os
 import pickle
 import sys
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
@@ -95,6 +96,21 @@ def set_attributes(target: object, attributes: dict[str, object]) -> None:
 
 def make_cell() -> CellType:
     return CellType()
+
+
+@cache
+def make_sentinel(module: str, name: str) -> object:
+    return eval(f"sentinel({name!r})", {"__name__": module})  # It belongs to the module of its caller.
+
+
+def make_alias(name: str, scope: dict[str, object]) -> object:
+    exec(f"type {name} = __value__", scope)  # Only the statement evaluates its value lazily.
+    return scope[name]
+
+
+def fill_alias(alias: object, state: tuple[dict[str, object], object]) -> None:
+    scope, value = state
+    scope["__value__"] = value
 
 
 class _SnapshotUnpickler(pickle.Unpickler):

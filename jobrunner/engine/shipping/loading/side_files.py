@@ -24,7 +24,7 @@ from jobrunner.data.storage.filesystem import read_head
 from jobrunner.engine.functions.context import set_files
 from jobrunner.engine.shipping.bundle import PackageFiles, SideFile
 from jobrunner.engine.shipping.loading.importing import package_copy
-from jobrunner.support.system.files import make_directories
+from jobrunner.support.system.files import make_directories, remove_tree
 
 _LINKS_MAX = 10_000
 _LINKED_LEVELS = 4  # From a package in `libs/NAME/src` up to its workspace.
@@ -66,6 +66,8 @@ def _write_packages(packages: PackageFiles, directory: str) -> None:
         for parent in map(str, Path(root).parents[:_LINKED_LEVELS]):
             if package_copy.path_of(parent) == parent and not os.path.islink(directory + parent):
                 _link_all(directory + parent, source=parent)
+    for folder, _, _ in os.walk(directory):
+        os.chmod(folder, 0o500)  # What a task wrote here would vanish with the job.
 
 
 def _extract(directory: str, write: Callable[[str], None]) -> None:
@@ -75,7 +77,7 @@ def _extract(directory: str, write: Callable[[str], None]) -> None:
             write(made)
             os.rename(made, directory)
         except BaseException as error:
-            shutil.rmtree(made, ignore_errors=True)
+            remove_tree(made)
             if not (isinstance(error, OSError) and os.path.isdir(directory)):  # Another process won the race.
                 raise
 

@@ -3,6 +3,7 @@
 import logging
 import os
 import re
+import subprocess
 from collections.abc import Iterator, Sequence
 from importlib.util import find_spec
 from itertools import accumulate, islice
@@ -16,6 +17,7 @@ from jobrunner.engine.shipping.bundle import ModuleSource, PackageFiles
 from jobrunner.engine.shipping.distributions import installed_distributions
 from jobrunner.engine.shipping.loading.importing import is_installed
 from jobrunner.engine.shipping.packing.side_files import FoundFile, load_files
+from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import SpecError
 
 logger = logging.getLogger(__name__)
@@ -36,15 +38,21 @@ def read_packages(modules: Sequence[ModuleSource], projects: Sequence[Path], spo
     if not roots and not projects:
         return None
     installed, metadata = _installed_projects(projects, roots)
+    ignored = {path for root in roots for path in _ignored_by_git(root.resolve())}
     roots |= installed
-    paths = sorted({path for root in roots for path in islice(_walk(root.resolve()), _FILES_MAX + 1)})
+    paths = sorted({path for root in roots for path in islice(_walk(root.resolve(), ignored), _FILES_MAX + 1)})
     if len(paths) > _FILES_MAX:
         names = ", ".join(sorted(map(str, roots)))
         raise SpecError(f"found over {_FILES_MAX} files to ship in {names}: to omit a directory, create {_SKIP} in it")
     has_data = any(path.suffix not in (".py", ".pyi", ".typed") for path in paths)
     if not (has_data or installed or any(_USES_FILES.search(module.source) for module in modules)):
         return None
-    found = _small_files(paths)
+    omitted = {path for path in paths if _is_ignored(path, ignored)}
+    if names_omitted := sorted(set(map(str, omitted)) - {module.file for module in modules}):
+        logger.warning(
+            "package files that Git ignores do not ship: %s; use files=", first_few(names_omitted, _NAMED_MAX, ", ")
+        )
+    found = _small_files([path for path in paths if path not in omitted])
     return PackageFiles(
         roots={str(spelling): str(root.resolve()) for root in sorted(roots) for spelling in (root, root.resolve())},
         importable={root.stem: str(root.resolve().parent) for root in sorted(roots) if _is_importable(root)},
@@ -92,18 +100,38 @@ def _installed_projects(projects: Sequence[Path], roots: set[Path]) -> tuple[set
     return copies, metadata
 
 
-def _walk(path: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
+def _ignored_by_git(root: Path) -> list[Path]:
+    """Return the files and directories that Git ignores in a package's repository. Raises SpecError."""
+    repository = next((directory for directory in (root, *root.parents) if (directory / ".git").exists()), None)
+    if repository is None:
+        return []
+    command = ["git", "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"]
+    try:
+        listed = subprocess.run(command, cwd=repository, capture_output=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError) as error:
+        fix = f"make `git status` work there, or create {_SKIP} in it to ship only its modules"
+        raise SpecError(f"cannot ask Git which files of {root} it ignores: {fix}") from error
+    return [repository / os.fsdecode(name) for name in listed.split(b"\0") if name]
+
+
+def _is_ignored(path: Path, ignored: set[Path]) -> bool:
+    real = Path(os.path.realpath(path))
+    return not is_installed(str(path)) and not ignored.isdisjoint([path, real, *real.parents])
+
+
+def _walk(path: Path, ignored: set[Path], above: tuple[Path, ...] = ()) -> Iterator[Path]:
     """Yield the files that are not hidden, and the directories that are left out. Links are followed."""
     real = Path(os.path.realpath(path))
     if _HIDDEN.fullmatch(path.name) or _HIDDEN.fullmatch(real.name):
         return
     is_loop = any(directory.is_relative_to(real) for directory in above)
     is_open = path.is_dir() and os.access(path, os.R_OK | os.X_OK)
-    if is_loop or not is_open or any((path / marker).exists() for marker in _MARKERS):
+    is_ignored = bool(above) and is_open and _is_ignored(path, ignored)
+    if is_loop or is_ignored or not is_open or any((path / marker).exists() for marker in _MARKERS):
         yield path
         return
     for child in path.iterdir():
-        yield from _walk(child, (*above, real))
+        yield from _walk(child, ignored, (*above, real))
 
 
 def _small_files(paths: Sequence[Path]) -> dict[str, FoundFile]:

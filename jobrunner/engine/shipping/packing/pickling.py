@@ -42,10 +42,16 @@ _VALUES_BYTES_MIN = 1 << 16  # Minimum budget for values, so that an oversized b
 
 
 def pack_job(
-    job: JobGraph, spools: BlobSpools | None = None, *, snapshot: JobSnapshot | None = None, bytes_max: int = 1 << 30
+    job: JobGraph,
+    spools: BlobSpools | None = None,
+    *,
+    snapshot: JobSnapshot | None = None,
+    in_place: bool = False,
+    bytes_max: int = 1 << 30,
 ) -> bytes:
     """Serialize the job's functions and everything they ship with. Large side files are added to `spools`.
 
+    With `in_place`, tasks use the original files of packages, so only the code ships.
     The job's global random generators are advanced afterwards, so that its next run gets different numbers.
     Raises SpecError naming any unpicklable function or global, or code that exceeds `bytes_max`.
     """
@@ -69,9 +75,8 @@ def pack_job(
         requirements = reader.read(job)
         projects = reader.directories
         versions = {name: version for name, version in versions.items() if name not in reader.pins}
-    packages = read_packages(modules, projects, spools)
-    # Functions may compare paths with those of the job's data, which stays in the original.
-    if packages and not any(url.startswith(root + os.sep) for root in packages.roots for url in snapshot.data_urls):
+    packages = None if in_place else read_packages(modules, projects, spools)
+    if packages and not snapshot.compares_paths_in(packages.roots):
         snapshot.package_roots = tuple(packages.roots)
     texts = _function_sources(snapshot.codes, modules)
     bundle = Bundle(

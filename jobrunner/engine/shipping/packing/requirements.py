@@ -15,6 +15,7 @@ from urllib.parse import unquote
 import tomli_w
 from packaging.requirements import InvalidRequirement, Requirement
 
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.bundle import Requirements, SideFile
 from jobrunner.engine.shipping.distributions import normalized, own_requirements
@@ -27,6 +28,11 @@ _LOCAL = re.compile(
     r"(?:(?:-e|--editable)[ =]*)?(?:\S+ *@ *(?=file:))?(?:file://)?"
     r"(?P<path>[./].*?|[^:]+\.(?:whl|tar\.gz|zip))(?P<rest>(?:\[.*\])?(?:\s*;.*|\s+--hash.*)?)"
 )
+_CONSTRAINTS = re.compile(r"(?:-c|--constraint)[ =]*+(?!\w+://)(.+)")
+_RELATIVE_LINKS = re.compile(r"(?:-f|--find-links)[ =]*+(?!\w+://|[/$])(.+)")
+_BRANCH = re.compile(
+    r"(?:\bgit\+\w+://|://(?=\S+(?:/archive/\S+\.(?:zip|gz)|\.git\b)))(?!.*[0-9a-f]{40})"
+)  # Without a commit or hash.
 _DEPTH_MAX = 20
 
 
@@ -80,6 +86,21 @@ class RequirementsReader:
             if nested := _NESTED.fullmatch(line):
                 file = home / nested[1]
                 yield from self._lines(_read_text(file).replace("\\\n", " ").splitlines(), file.parent, depth - 1)
+            elif constraints := _CONSTRAINTS.fullmatch(line):
+                pins = dict(self.pins)
+                text = "\n".join(self._lines([f"-r {constraints[1]}"], home, depth - 1))
+                self.pins = pins  # A constraint installs nothing.
+                name = f"constraints-{len(self._packages)}.txt"
+                self._packages[name] = SideFile(name, text.encode())
+                yield f"-c {name}"
+            elif links := _RELATIVE_LINKS.fullmatch(line):
+                directory = next(filter(Path.is_dir, (home / links[1], Path(links[1]))), None)
+                if directory is None:
+                    raise SpecError(f"requirements: --find-links names {home / links[1]}, which is not a directory")
+                for file in sorted(directory.iterdir()):
+                    if file.name.endswith((".whl", ".tar.gz", ".zip")):
+                        self._packages[file.name] = SideFile(file.name, file.read_bytes())
+                yield "--find-links ."
             elif local := _LOCAL.fullmatch(line):
                 # In a workspace's member, uv exports paths that are relative to the workspace.
                 candidates = [base / unquote(local["path"]) for base in (Path.cwd(), home, *home.parents)]
@@ -92,6 +113,11 @@ class RequirementsReader:
                 if "[" in line:
                     allowed = f"the libraries of those extras; {NOT_ON_PYPI}"
                     raise SpecError(f"requirements: found {line!r}, allowed: {allowed}")
+            elif _BRANCH.search(line):
+                raise SpecError(
+                    f"requirements: {shown_url(line)} can change, but workers would keep their first installation; "
+                    "name the full hash of a commit, or use a lock file"
+                )
             elif line:
                 self._note_pin(line.partition("--hash")[0])
                 yield line

@@ -8,6 +8,7 @@ and unpicklable values get only a fingerprint.
 """
 
 import ast
+import builtins
 import contextlib
 import io
 import linecache
@@ -17,9 +18,11 @@ import re
 import sys
 import traceback
 import zlib
+from abc import ABCMeta
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum, EnumType
-from functools import lru_cache
+from functools import lru_cache, partial
+from itertools import accumulate, chain
 from pathlib import PosixPath
 from types import (
     CellType,
@@ -48,14 +51,18 @@ from jobrunner.engine.shipping.loading import restore
 from jobrunner.engine.shipping.loading.fingerprint import (
     ATOMS,
     Fingerprinter,
+    alias_value,
     global_names,
     has_foreign_metaclass,
     is_large_atom,
+    is_lazy_import,
+    is_type_alias,
     look_up,
     module_of_globals,
     nested_code,
     operations,
     reduce_environment,
+    resolve_global,
 )
 from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_module
 from jobrunner.engine.shipping.loading.process_settings import read_settings, read_variables
@@ -118,6 +125,7 @@ class JobSnapshot(Fingerprinter):
         self.home = home
         self.data_urls: Iterable[str] = ()  # The job's input files and output.
         self.package_roots: tuple[str, ...] = ()  # Paths into these are pickled as paths into a worker's copy.
+        self._lookups: list[Iterable[object]] = []  # The dicts and sets that the roots can reach.
         self._reading: ReachedValue | None = None
         self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()
@@ -148,12 +156,23 @@ class JobSnapshot(Fingerprinter):
         """Return the installed modules that the roots can reach, or whose functions or classes they can."""
         return {name for name, is_own in self._own.items() if name and name in sys.modules and not is_own}
 
+    def compares_paths_in(self, directories: Iterable[str]) -> bool:
+        """Return whether the job's data, or a key of a dict or set, is in one of these directories.
+
+        Records may then hold such paths too, so those of the functions must not be changed.
+        """
+        prefixes = tuple(directory + os.sep for directory in directories)
+        paths = (key for key in chain(self.data_urls, *self._lookups) if type(key) in (str, PosixPath))
+        return any(str(path).startswith(prefixes) for path in paths)
+
     # --- reachability ------------------------------------------------------------------------------------------------
 
     def visit(self, value: Any) -> None:
         kind = type(value)
         if self._reading and issubclass(kind, type | ModuleType | FunctionType):
             self._reading.code.append(value)
+        if kind in (dict, set, frozenset):
+            self._lookups.append(value)
         if issubclass(kind, type):
             self._add_class(value)
             return
@@ -274,7 +293,9 @@ class JobSnapshot(Fingerprinter):
         namespace = vars(sys.modules[module])
         for name in names:
             if name in namespace and (not _is_special(name) or name in ("__getattr__", "__version__")):
-                self._add_value(namespace[name], (module, name))
+                value = resolve_global(namespace, name)
+                if not (is_lazy_import(value) and _is_importable(module)):  # Workers may have what is missing here.
+                    self._add_value(value, (module, name))
 
     def _add_value(self, value: object, place: Place) -> None:
         one = self._values.get(id(value))
@@ -373,8 +394,10 @@ class JobSnapshot(Fingerprinter):
     def _submodules(self) -> list[str]:
         """Return the submodules that functions may access as attributes, as after `import xml.dom` in another cell."""
         found = list(self._libraries)
+        lazy = (accumulate(name.split("."), "{}.{}".format) for name in list(getattr(sys, "lazy_modules", ())))
+        imported = set(sys.modules).union(*lazy)
         for package in found:
-            found += [f"{package}.{name}" for name in self.names if f"{package}.{name}" in sys.modules]
+            found += [f"{package}.{name}" for name in self.names if f"{package}.{name}" in imported]
         return found[len(self._libraries) :]
 
     def _pickle_values(self, values: list[ReachedValue], sink: "_LimitedBuffer") -> bytes:
@@ -450,6 +473,9 @@ class JobSnapshot(Fingerprinter):
         internals = {}
         with contextlib.suppress(Exception):  # Workers report the error if they need these pickles.
             make, arguments = _reduce_class(kind)[:2]
+            if "__slots__" in vars(kind) and type(kind) in (type, ABCMeta):  # cloudpickle sets them too late.
+                _, _, _, namespace, *_ = arguments
+                namespace["__slots__"] = vars(kind)["__slots__"]
             internals = {name: pickled(value) for name, value in self._internals(kind).items()}
             skeleton = pickled(_PickledCall(make, (*arguments[:-2], None, None)))  # Omits cloudpickle's random id.
         name = f"{kind.__module__}.{kind.__qualname__}"
@@ -521,6 +547,11 @@ class _SnapshotPickler(CodePickler):
             return restore.make_cell, ()
         if kind is CachedFunction and not snapshot.is_named(value):
             return reduce_cached(value)
+        is_sentinel = kind is getattr(builtins, "sentinel", None)
+        if is_sentinel or is_type_alias(value):  # Pickle saves only their names, which a notebook's workers lack.
+            home = snapshot.modules.get(value.__module__)
+            if home is not None and not home.is_importable:
+                return (restore.make_sentinel, (home.name, value.__name__)) if is_sentinel else _reduce_alias(value)
         if value is os.environ:
             return reduce_environment(value)
         if name := global_generator_name(value):
@@ -557,6 +588,13 @@ class _LimitedBuffer(io.BytesIO):
                 if self._compressed > self._bytes_max:
                     raise _SizeLimitError
         return len(view)
+
+
+def _reduce_alias(alias: Any) -> tuple[object, ...]:
+    if alias.__type_params__ or sys.version_info < (3, 12):
+        return partial(type(alias), type_params=alias.__type_params__), (alias.__name__, alias_value(alias))
+    scope = {"__name__": alias.__module__}  # It gets the value afterwards, because an alias may be recursive.
+    return restore.make_alias, (alias.__name__, scope), (scope, alias_value(alias)), None, None, restore.fill_alias
 
 
 def _reduce_class(kind: type) -> Any:

@@ -48,6 +48,9 @@ def test_requirements_files_are_inlined_with_local_packages(tmp_path: Path, monk
         ("pyproject.toml", "not a valid uv.lock"),
         (["./x.whl"], r"x\.whl"),
         (["jobrunner[s3]"], "the libraries of those extras"),
+        (["rates @ git+https://host/rates@main"], "full hash of a commit"),
+        (["https://host/rates/archive/main.zip"], "full hash of a commit"),
+        (["--find-links none"], "not a directory"),
         (["-r loop.txt"], "levels of -r includes"),
     ],
 )

@@ -1,6 +1,7 @@
 """Selection of the modules that ship with a job, and their import on workers."""
 
 import importlib.util
+import subprocess
 import sys
 import traceback
 from collections.abc import Iterator
@@ -223,6 +224,18 @@ def test_hidden_and_large_files_stay_behind(monkeypatch: pytest.MonkeyPatch, cap
     assert packages is not None
     assert sorted(file.name for file in packages.files) == [str(Path(name).absolute()) for name in shipped]
     assert "model.bin" in caplog.text
+
+
+@pytest.mark.long
+def test_files_that_git_ignores_stay_behind(caplog: pytest.LogCaptureFixture) -> None:
+    names = ["etl/__init__.py", "etl/a.sql", "etl/id_rsa", "etl/private/a", "secrets/b"]
+    write_files(dict.fromkeys(names, "") | {".gitignore": "id_rsa\nprivate/\nsecrets"})
+    Path("etl/link").symlink_to("../secrets/b")
+    subprocess.run(["git", "init", "--quiet"], check=True)
+    packages = bundle_of("import etl\ndef work(line): yield etl").packages
+    assert packages is not None
+    assert sorted(Path(file.name).name for file in packages.files) == ["__init__.py", "a.sql"]
+    assert "id_rsa" in caplog.text and "private" in caplog.text
 
 
 def test_versions_are_recorded_and_compared(monkeypatch: pytest.MonkeyPatch) -> None:

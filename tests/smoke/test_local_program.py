@@ -1,0 +1,46 @@
+"""A local run leaves a program's files, classes and memory as they are, with the syntax of each version of Python."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ALIASES = {
+    False: "from typing_extensions import TypeAliasType\nCents = Pair = TypeAliasType('Cents', int)",
+    True: "type Cents = int | list[Cents] | Sale\ntype Pair[T] = tuple[T, T]",
+}
+IMPORTS = "{lazy}import xml.dom.minidom\n{lazy}from shop.rates import VAT\nNOTHING = {sentinel}"
+PROGRAM = """
+import gc
+from dataclasses import dataclass
+from pathlib import Path
+import jobrunner as jr
+
+@dataclass(slots=True)
+class Sale:
+    cents: Cents
+
+def sell(cents: Cents, extra: Pair = NOTHING):
+    assert extra is NOTHING and xml.dom.minidom.Node and Cents.__value__
+    (Path(__file__).parent.parent / "receipt").touch()
+    return Sale(cents + VAT)
+
+if {condition}:
+    frozen = gc.get_freeze_count()
+    assert jr.from_items([5]).map(sell).collect(masters=1) == [Sale(7)]
+    assert gc.get_freeze_count() <= frozen
+"""
+
+
+@pytest.mark.parametrize("condition", ["True", "__name__ == '__main__'"], ids=["notebook", "guard"])
+def test_program_in_a_package(tmp_path: Path, condition: str) -> None:
+    imports = IMPORTS.format(lazy="", sentinel="object()")
+    if sys.version_info >= (3, 15):
+        imports = IMPORTS.format(lazy="lazy ", sentinel="sentinel('NOTHING')")
+    program = "\n".join([imports, ALIASES[sys.version_info >= (3, 12)], PROGRAM.format(condition=condition)])
+    (tmp_path / "shop").mkdir()
+    for name, text in {"__init__": "", "rates": "VAT = 2", "daily": program}.items():
+        (tmp_path / "shop" / f"{name}.py").write_text(text)
+    subprocess.run([sys.executable, "-m", "shop.daily"], cwd=tmp_path, check=True, timeout=120)
+    assert (tmp_path / "receipt").exists()
