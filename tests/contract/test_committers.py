@@ -533,7 +533,7 @@ def test_stale_setup_does_not_disturb_running_job(output: FaultyOutput) -> None:
     """It pauses before a request while another setup and the attempts run."""
     job = output.job()
     prepared: list[Winners] = []
-    for fault in at_each_request(output, lambda: prepared.append(prepare(job))):
+    for fault in at_each_request(output, lambda: prepared.append(prepare(job)), requests_min=4):
         job.write_sentinel()
         output.before = fault
         job.set_up()

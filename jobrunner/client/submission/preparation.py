@@ -185,9 +185,7 @@ def prepare(
     built = msgspec.structs.replace(built, submit=submit)
     refuse_read_outside(request.params)  # Planning has called the methods of custom formats.
     _warn_about(request, plan)
-    if not one_host:
-        return _located(built, settings)
-    return built
+    return built if one_host else _located(built, settings)
 
 
 def this_user() -> str:

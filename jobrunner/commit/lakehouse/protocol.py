@@ -229,7 +229,10 @@ class TableJob:
         manifest = self._manifest(record)
         inspect = cache(lambda: self._inspect(target, record, manifest))
         read_footprint = cache(lambda: self._footprint(record))
-        survey = partial(concurrently, self.directory.url, self._refuse_if_aborted, inspect, read_footprint)
+
+        def survey() -> tuple[None, tuple[TableLayout, list[DataFile]], Footprint]:
+            return concurrently(self.directory.url, self._refuse_if_aborted, inspect, read_footprint)
+
         surveyed = None
         if loading:
             with contextlib.suppress(Exception):  # The first try meets the error again, unless the job is decided.
@@ -521,7 +524,7 @@ class TableJob:
         else:
             self._delete_staging()
         self._delete_catalog_sentinel()
-        return had_sentinel
+        return bool(had_sentinel)
 
     def _delete_unlisted(self) -> None:
         unlisted = self.unlisted_files()

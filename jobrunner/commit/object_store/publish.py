@@ -483,14 +483,12 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
     withdrawals = []
     if current.job == paths.job:
         kept |= {paths.part(part.path) for part in current.parts if part.path}
+        # Only the staging files lead to these, so they go first, or a crash would orphan them.
+        withdrawals = [partial(withdraw_unpublished, paths, store), partial(delete_replaced, paths, store)]
         if store.kind == "manifest":  # A replacement has not consumed the reservation, which only the marker names.
             withdraw_success(paths, store, reserved)
-        # Only the staging files lead to these, so they go first, or a crash would orphan them.
-        withdrawals = [
-            partial(withdraw_success, paths, store, reserved),
-            partial(withdraw_unpublished, paths, store),
-            partial(delete_replaced, paths, store),
-        ]
+        else:
+            withdrawals.append(partial(withdraw_success, paths, store, reserved))
 
     def sweep(*steps: Callable[[], None]) -> bool:
         files, lock, *_ = concurrently(

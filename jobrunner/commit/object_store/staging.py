@@ -21,7 +21,7 @@ from jobrunner.protocol.worker import Winner
 from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.spec.job_key import text_of
-from jobrunner.support.spec.plan_values import OutputTarget
+from jobrunner.support.spec.plan_values import OutputPlan
 
 
 class Marker(msgspec.Struct, frozen=True):
@@ -39,7 +39,7 @@ class Marker(msgspec.Struct, frozen=True):
 _decoder = msgspec.json.Decoder(Marker)
 
 
-def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputTarget, prove_access: Callable[[], None]) -> None:
+def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prove_access: Callable[[], None]) -> None:
     """Reserve _SUCCESS if the store can withdraw that, and write STAGE.json.
 
     Raises CommitRefused if the plan relies on conditional requests, and the store ignores those of this worker.

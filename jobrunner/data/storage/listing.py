@@ -163,7 +163,9 @@ def list_inputs(
 
     def list_remote(text: str) -> tuple[list[InputFile], _ListingNotes]:
         call = partial(_remote, text, as_records=as_records, may_be_empty=may_be_empty)
-        return shared_result((text, as_records, may_be_empty), call)
+        if may_be_empty:  # An incremental load lists overlapping sources twice, to see what has arrived since.
+            return call()
+        return shared_result((text, as_records), call)
 
     remote_listings = dict(zip(remotes, map_urls(list_remote, remotes, urls=remotes), strict=True))
     for text in inputs:

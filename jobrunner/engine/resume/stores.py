@@ -21,7 +21,7 @@ import msgspec
 from jobrunner.data.storage import capabilities
 from jobrunner.data.storage.filesystem import open_filesystem, stat_info
 from jobrunner.data.storage.object_store import ManifestStore, to_os_error
-from jobrunner.data.storage.urls import is_local, local_path, scheme_of, shown_url
+from jobrunner.data.storage.urls import is_local, is_object_store, local_path, scheme_of, shown_url
 from jobrunner.engine.resume.records import JOURNAL, FinishedTask, digest, find_task
 from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.support.errors import CorruptData
@@ -35,7 +35,7 @@ LINEAGE = re.compile(r"[0-9a-f]{24}\.[0-9a-f]{20}")
 FILE = re.compile(r"[0-9a-f]{20}(\.[0-9a-z]+){2}")
 
 _CHECKPOINT_ROOT = "_finished"  # Input listings skip names that start with an underscore.
-_BUCKETS = ("s3", "gs", "abfs")  # These have no directories, and `makedirs` would create a bucket.
+
 _WORKER_TIMEOUT_S = 10.0
 _SIGNATURE_BYTES = 65  # A line break and 64 hexadecimal digits.
 _PAGE_BYTES = 1 << 16  # Content per signature. A reader of a range transfers whole pages.
@@ -247,7 +247,7 @@ class RemoteStore(WorkStore):
                 sink.sync()
 
     def create(self, lineage: str) -> None:
-        if scheme_of(self.url) not in _BUCKETS:
+        if not is_object_store(self.url):  # It has no directories, and `makedirs` would create a bucket.
             with self._at(lineage) as (filesystem, path):
                 filesystem.makedirs(path, exist_ok=True)
 

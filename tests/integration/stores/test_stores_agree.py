@@ -232,16 +232,16 @@ def test_upload_listing_is_paginated(seaweed_server: StoreServer, monkeypatch: p
     reserved = [store.reserve(f"{path}/{number}", "", {}) for number in range(5)]
     send, pages = store._request, []
 
-    def with_small_pages(operation: str, bucket: str, query: dict[str, str]) -> Any:
+    def with_small_pages(operation: str, bucket: str, **query: str) -> Any:
         pages.append(operation)
-        return send(operation, bucket, query=query | {"max-uploads": "2"})
+        return send(operation, bucket, **query, MaxUploads=2)
 
     monkeypatch.setattr(store, "_request", with_small_pages)
     assert sorted(upload.source for upload in store.uploads(path)) == sorted(reserved)
     assert len(pages) >= 3
 
-    def without_marker(operation: str, bucket: str, query: dict[str, str]) -> Any:
-        return with_small_pages(operation, bucket, {"uploads": "", "prefix": query["prefix"]})
+    def without_marker(operation: str, bucket: str, **query: str) -> Any:
+        return with_small_pages(operation, bucket, Prefix=query["Prefix"])
 
     monkeypatch.setattr(store, "_request", without_marker)
     with pytest.raises(OSError, match="repeats a page"):

@@ -101,17 +101,21 @@ def _installed_projects(projects: Sequence[Path], roots: set[Path]) -> tuple[set
 
 
 def _ignored_by_git(root: Path) -> list[Path]:
-    """Return the files and directories that Git ignores in a package's repository. Raises SpecError."""
-    repository = next((directory for directory in (root, *root.parents) if (directory / ".git").exists()), None)
+    """Return the files and directories that Git ignores in a package's repository."""
+    repository = next(filter(_is_repository, (root, *root.parents)), None)
     if repository is None:
         return []
     command = ["git", "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"]
     try:
         listed = subprocess.run(command, cwd=repository, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError) as error:
-        fix = f"make `git status` work there, or create {_SKIP} in it to ship only its modules"
-        raise SpecError(f"cannot ask Git which files of {root} it ignores: {fix}") from error
+        logger.warning("cannot ask Git which files of %s it ignores, so all count as ignored: %s", root, error)
+        return [root]
     return [repository / os.fsdecode(name) for name in listed.split(b"\0") if name]
+
+
+def _is_repository(directory: Path) -> bool:
+    return os.path.isfile(directory / ".git") or os.path.exists(directory / ".git/HEAD")
 
 
 def _is_ignored(path: Path, ignored: set[Path]) -> bool:

@@ -63,7 +63,6 @@ def pack_job(
     found = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
     modules = found.local
     refuse_table_writes([module for module in modules if _is_run(module, snapshot)], imported)
-    python = f"{sys.version_info.major}.{sys.version_info.minor}"
     files = read_side_files(job, spools, bytes_max=bytes_max // _FILES_SHARE) if job.files or job.archives else []
     versions = versions_of(found.imported | snapshot.installed_modules())
     requirements = None
@@ -82,7 +81,7 @@ def pack_job(
     bundle = Bundle(
         pickled=b"",
         sys_path=_sys_path(job),
-        python=python,
+        python=f"{sys.version_info.major}.{sys.version_info.minor}",
         modules=modules,
         texts=texts,
         files=files,
@@ -93,10 +92,7 @@ def pack_job(
         check_versions=job.check_versions,
         reuse_processes=job.keeps_processes,
     )
-    sizes = {module.name: len(module.source) for module in modules}
-    sizes |= {file.name: len(file.data) for file in files}
-    if requirements:
-        sizes |= {package.name: len(package.data) for package in requirements.packages}
+    sizes = _sizes_by_name(bundle)
     taken = sum(sizes.values()) + sum(map(len, texts.values()))
     if taken > bytes_max // 16:  # Compress an extra time only if the exact size may matter.
         taken = len(pack_code(bundle))
@@ -114,6 +110,12 @@ def pack_job(
         raise SpecError(f"the job ships {len(packed)} bytes, mostly in {named}; allowed: {allowed}")
     advance_generators(snapshot.values())
     return packed
+
+
+def _sizes_by_name(bundle: Bundle) -> dict[str, int]:
+    wheels = bundle.requirements.packages if bundle.requirements else []
+    sizes = {module.name: len(module.source) for module in bundle.modules}
+    return sizes | {file.name: len(file.data) for file in (*bundle.files, *wheels)}
 
 
 def snapshot_of(job: JobGraph) -> JobSnapshot:

@@ -592,7 +592,8 @@ class _LimitedBuffer(io.BytesIO):
 
 def _reduce_alias(alias: Any) -> tuple[object, ...]:
     if alias.__type_params__ or sys.version_info < (3, 12):
-        return partial(type(alias), type_params=alias.__type_params__), (alias.__name__, alias_value(alias))
+        kind: Any = type(alias)
+        return partial(kind, type_params=alias.__type_params__), (alias.__name__, alias_value(alias))
     scope = {"__name__": alias.__module__}  # It gets the value afterwards, because an alias may be recursive.
     return restore.make_alias, (alias.__name__, scope), (scope, alias_value(alias)), None, None, restore.fill_alias
 
