@@ -473,7 +473,8 @@ class JobSnapshot(Fingerprinter):
         internals = {}
         with contextlib.suppress(Exception):  # Workers report the error if they need these pickles.
             make, arguments = _reduce_class(kind)[:2]
-            if "__slots__" in vars(kind) and type(kind) in (type, ABCMeta):  # cloudpickle sets them too late.
+            is_plain = type(kind) in (type, ABCMeta) and not issubclass(kind, tuple)
+            if is_plain and "__slots__" in vars(kind):  # cloudpickle sets them too late.
                 _, _, _, namespace, *_ = arguments
                 namespace["__slots__"] = vars(kind)["__slots__"]
             internals = {name: pickled(value) for name, value in self._internals(kind).items()}
