@@ -30,6 +30,8 @@ if {condition}:
     frozen = gc.get_freeze_count()
     assert jr.from_items([5]).map(sell).collect(masters=1) == [Sale(7)]
     assert gc.get_freeze_count() <= frozen
+    unclosed = open("unclosed", "w")
+    unclosed.write("flushed")
 """
 
 
@@ -44,3 +46,4 @@ def test_program_in_a_package(tmp_path: Path, condition: str) -> None:
         (tmp_path / "shop" / f"{name}.py").write_text(text)
     subprocess.run([sys.executable, "-m", "shop.daily"], cwd=tmp_path, check=True, timeout=120)
     assert (tmp_path / "receipt").exists()
+    assert (tmp_path / "unclosed").read_text() == "flushed"

@@ -11,6 +11,7 @@ nearly everything lazily, and takes the job and the settings as functions, to ca
 A Python program keeps that cluster for its next run: see `cluster/kept.py`.
 """
 
+import atexit
 import os
 import re
 import signal
@@ -37,6 +38,7 @@ from jobrunner.protocol.run_options import (
 )
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.gc_pause import skip_last_collection
 from jobrunner.support.system.hash_seed import has_hash_seed
 from jobrunner.support.system.signals import signal_handler
 
@@ -58,6 +60,8 @@ _EXCLUDED = {
 }
 _ADDRESSES = re.compile(r"[^/]+:\d+")
 _S3_MODULES = ("jobrunner.data.storage.s3", "jobrunner.commit.object_store.committer")
+
+atexit.register(skip_last_collection)  # It would take a fifth of the time of a small query.
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,6 +1,7 @@
 """Suspension of garbage collection. This module is imported first at startup, so keep it small."""
 
 import gc
+import io
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,6 +23,13 @@ def gc_paused(*, freezes: bool = True) -> Iterator[None]:
             _freeze()
         if was_enabled:
             gc.enable()
+
+
+def skip_last_collection() -> None:
+    """At exit, spare the collection of large libraries, unless it may have to flush a file that was left open."""
+    files = (value for value in gc.get_objects() if type(value) is io.FileIO and not value.closed)
+    if not any(file.writable() and file.fileno() > 2 for file in files):
+        _freeze()
 
 
 def _freeze() -> None:
