@@ -16,7 +16,7 @@ from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Each, First, Max, Min, Sum, refuse_field
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.graph.builder import GraphBuilder, is_built_in_reducer, label_of
-from jobrunner.engine.graph.limits import check_call_limits, read_resource_request, read_retry_delay
+from jobrunner.engine.graph.limits import check_call_limits, check_timeout, read_resource_request, read_retry_delay
 from jobrunner.engine.graph.stages import (
     ROLES,
     IncrementalOptions,
@@ -193,6 +193,8 @@ class Job(JobDefinition):
                    does, or more than the run's `max_error_rate` allows, or else `input.bad_records_max`.
     retries:       How often a call of `map` that raises is repeated.
     retry_delay:   Seconds before the first retry. Each further pause is twice as long, up to 60 s. Defaults to 1.
+    timeout:       Seconds for one call of `map`, which then runs in a child process. A call that takes longer counts
+                   as one that raised, and so does any call that ends its process twice. Inline runs ignore it.
     reuse_processes: Allow one process to run several tasks of this job even if the functions keep state, such as a
                    model in a `functools.cache`. The output must not depend on which tasks ran earlier in the process.
                    A class with a `setup_slot` method implies this.
@@ -222,6 +224,7 @@ class Job(JobDefinition):
     on_error: BadRecordPolicy = "fail"
     retries: int = 0
     retry_delay: float | None = None
+    timeout: float | None = None
     cpus: float | None = None
     memory: int | str | None = None
     gpus: float | None = None
@@ -255,6 +258,7 @@ class Job(JobDefinition):
             name=self.name,
             on_error=self.on_error,
             retries=self.retries,
+            timeout_s=float(self.timeout or 0),
             resources=resources,
             reuse_processes=self.reuse_processes,
             files=self.files,
@@ -366,6 +370,9 @@ class Job(JobDefinition):
         else:
             are_blocking = not has_async
         concurrency = step.concurrency or self.concurrency or 0
+        if self.timeout:
+            for function in maps:
+                check_timeout(function, concurrency=concurrency if are_blocking or is_async(function) else 1)
         limits = CallLimits(
             concurrency=concurrency,
             in_threads=are_blocking and concurrency > 1,
@@ -426,11 +433,11 @@ class Job(JobDefinition):
                 raise SpecError(f"{name}: given for a whole dataset, allowed: for one call, as in map(fn, {name}=10)")
         if any(map(is_fused, maps)):
             fix = "pass it to one call of map(), flat_map() or filter()"
-            refuse_policy(error_policy(self.on_error, self.retries), f"for a whole dataset; {fix}")
+            refuse_policy(error_policy(self.on_error, self.retries, self.timeout), f"for a whole dataset; {fix}")
 
     def _check_maps(self, maps: Sequence[object]) -> None:
         check_call_limits(self.concurrency, self.rate_limit, maps)
-        policy = error_policy(self.on_error, self.retries)
+        policy = error_policy(self.on_error, self.retries, self.timeout)
         if any(is_batch(function) or takes_split(function) for function in maps):
             refuse_policy(policy, "with a map function that takes many records at once")
 

@@ -56,11 +56,11 @@ from jobrunner.engine.functions.reducers import (
     Reducer,
 )
 from jobrunner.engine.functions.user_function import short_name
-from jobrunner.engine.graph.limits import StepResources, check_call_limits, read_retry_delay
+from jobrunner.engine.graph.limits import StepResources, check_call_limits, check_timeout, read_retry_delay
 from jobrunner.engine.shipping.loop_variables import note_variables
 from jobrunner.protocol.run_options import CheckOptions, CollectOptions, TaskOptions, WriteOptions, takes_options
 from jobrunner.support.errors import SpecError
-from jobrunner.support.spec.error_policy import error_policy, refuse_policy
+from jobrunner.support.spec.error_policy import ErrorPolicy, error_policy, refuse_policy
 from jobrunner.support.spec.plan_values import BadRecordPolicy
 
 if TYPE_CHECKING:
@@ -91,6 +91,7 @@ class FilterKeywords(TypedDict, total=False):
     on_error: BadRecordPolicy
     retries: int
     retry_delay: float | None
+    timeout: float | None
 
 
 class StepKeywords(TypedDict, total=False):
@@ -175,6 +176,7 @@ class Dataset(Generic[T]):
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
         retry_delay: float | None = None,
+        timeout: float | None = None,
         cpus: float | None = None,
         gpus: float | None = None,
         memory: int | str | None = None,
@@ -188,13 +190,14 @@ class Dataset(Generic[T]):
 
         `on_error`, `retries` and `retry_delay` handle the exceptions of `fn`, here and in `flat_map` and `filter`: see
         `Job`. Kept records need an output, so `collect`, `count` and the like only skip and count them, unless given
-        `output=`.
+        `output=`. A call that ends its process twice counts as one that raised, and so does one that takes more than
+        `timeout` seconds, even in native code. Inline runs have no such protection.
 
         `cpus`, `gpus` and `memory` (bytes, or text such as "8GiB") are reserved for each task that calls `fn`, here and
         in `flat_map`, `map_batches` and `map_groups`. They default to those of the run. `gpus=0.5` lets two tasks share
         a device. Functions with different requests run in different stages, and the records keep their order.
         """
-        policy = error_policy(on_error, retries)
+        policy = error_policy(on_error, retries, timeout)
         delay_s = read_retry_delay(retry_delay, retries=retries)
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
         return self._apply(
@@ -223,12 +226,13 @@ class Dataset(Generic[T]):
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
         retry_delay: float | None = None,
+        timeout: float | None = None,
         cpus: float | None = None,
         gpus: float | None = None,
         memory: int | str | None = None,
     ) -> "Dataset[Any]":
         """Replace each record by the records that `fn(record)` yields or returns. None means no records."""
-        policy = error_policy(on_error, retries)
+        policy = error_policy(on_error, retries, timeout)
         delay_s = read_retry_delay(retry_delay, retries=retries)
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
         return self._apply(
@@ -257,13 +261,14 @@ class Dataset(Generic[T]):
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
         retry_delay: float | None = None,
+        timeout: float | None = None,
     ) -> "Dataset[T]":
         """Keep the records for which an expression, or `fn(record)`, is true. None does not count as true.
 
         An expression, such as `col("day") >= date(2026, 12, 1)`, is much faster, and lets the job skip files. A
         function must not change its record.
         """
-        policy = error_policy(on_error, retries)
+        policy = error_policy(on_error, retries, timeout)
         delay_s = read_retry_delay(retry_delay, retries=retries)
         if not isinstance(fn, Expression):
             return self._apply("filter", fn, concurrency, rate_limit, policy=policy, retry_delay_s=delay_s)
@@ -280,6 +285,9 @@ class Dataset(Generic[T]):
         schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
+        retries: int = 0,
+        retry_delay: float | None = None,
+        timeout: float | None = None,
         cpus: float | None = None,
         gpus: float | None = None,
         memory: int | str | None = None,
@@ -290,9 +298,11 @@ class Dataset(Generic[T]):
         `__arrow_c_stream__`, such as a pyarrow table or a pandas or Polars frame, or a dict of arrays, or None. The
         data stays in Arrow and keeps its types up to the output, or without `schema` up to the next shuffle.
 
-        batch_size:   The maximum number of rows. By default as many as the input has at once, or up to 4,096 records.
+        batch_size:   The rows of each batch but a task's last, unless they are too large for memory. By default as
+                      many as the input has at once, or up to 4,096 records.
         batch_format: "arrow" for a `pyarrow.RecordBatch`, "pandas" for a data frame, or "numpy" for a dict of arrays.
         schema:       The columns of the results, as for `map`.
+        retries, timeout: As for `map`, for each batch. A batch that still fails, fails the job.
         """
         if batch_size is not None:
             _check_count("batch_size", batch_size, least=1)
@@ -301,6 +311,8 @@ class Dataset(Generic[T]):
         if batch_format == "pandas":
             _check_pandas("map_batches")
         options: dict[str, Any] = {"batch_size": batch_size, "batch_format": batch_format}
+        options["policy"] = error_policy("fail", retries, timeout)
+        options["retry_delay_s"] = read_retry_delay(retry_delay, retries=retries)
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
         return self._apply("map_batches", fn, concurrency, rate_limit, schema=schema, resources=resources, **options)
 
@@ -313,11 +325,14 @@ class Dataset(Generic[T]):
         *,
         schema: SchemaLike = None,
         retry_delay_s: float = RETRY_DELAY_S,
+        policy: ErrorPolicy | None = None,
         **options: Any,
     ) -> "Dataset[Any]":
         _check_function(method, fn)
         schema = declared_schema(method, schema)
         check_call_limits(concurrency, rate_limit, [fn])
+        if policy is not None and policy.timeout_s:
+            check_timeout(fn, concurrency=concurrency)
         limits = CallLimits(
             concurrency=concurrency or 0,
             rate=float(rate_limit or 0),
@@ -325,7 +340,7 @@ class Dataset(Generic[T]):
             retry_delay_s=retry_delay_s,
         )
         call = called(method, short_name(fn), short_name(fn))
-        return Dataset(MapNode(call, (self._node,), method, fn, limits, schema, **options))
+        return Dataset(MapNode(call, (self._node,), method, fn, limits, schema, policy, **options))
 
     # --- columns -----------------------------------------------------------------------------------------------------
 

@@ -38,6 +38,7 @@ from jobrunner.engine.functions.user_function import (
     UserFunction,
     items_of,
     prepare_callable,
+    prepare_protected,
     with_limits,
 )
 from jobrunner.engine.runtime.user_code import ProgressMeter, RecordCursor, Steps
@@ -91,6 +92,12 @@ class Operator(msgspec.Struct, frozen=True):
         """Return the operator for one of the stages whose outputs, in order, make up a dataset."""
         if "branch" in self.__struct_fields__:
             return msgspec.structs.replace(self, branch=branch)
+        return self
+
+    def before_limit(self) -> Self:
+        """Return the operator for a stage that may need only a few records, so that few calls are made in vain."""
+        if "starts_small" in self.__struct_fields__:
+            return msgspec.structs.replace(self, starts_small=True)
         return self
 
     @property
@@ -288,7 +295,9 @@ class Apply(Operator, frozen=True):
         return (self.policy,)
 
     def start(self, items: Iterator[Any], closings: list[Iterator[object]]) -> Iterator[object]:
-        function = with_limits(prepare_callable(self.function, self.method), self.limits)
+        prepare = partial(prepare_callable, role=self.method)
+        timeout_s = self.policy.timeout_s if self.policy else 0.0
+        function = with_limits(prepare_protected(self.function, self.method, prepare, timeout_s), self.limits)
         calls = TimedCalls(function.call, function.label, gives_many=self.may_yield)
         if function.is_concurrent:
             results = self._apply_async(function, items)
@@ -326,10 +335,13 @@ class Apply(Operator, frozen=True):
     def _apply_guarded(
         self, call: Callable[..., Any], items: Iterator[object], policy: ErrorPolicy, limits: CallLimits
     ) -> Iterator[object]:
+        from jobrunner.data.columns.arrow import copy_if_table
         from jobrunner.engine.runtime.record_errors import ErrorGuard  # Lazy: it imports pyarrow.
 
         def results_of(record: object) -> Iterator[object]:
             results = self.apply(call, iter((record,)))
+            if self.takes == "batches":
+                return map(copy_if_table, results)
             if self.may_yield:
                 return map(object_reuse.own_copy, results)
             return results
@@ -440,11 +452,12 @@ class FlatMap(Apply, frozen=True):
 
 
 class MapBatches(Apply, frozen=True):
-    """`batch_size` is the maximum number of rows in a batch. With None, batches that exist are passed as they are."""
+    """`batch_size` is the number of rows in a batch. With None, batches that exist are passed as they are."""
 
     batch_size: int | None = None
     batch_format: BatchFormat = "arrow"
     result_schema: "pa.Schema | None" = None
+    starts_small: bool = False
 
     method = "map_batches"
     takes = "batches"
@@ -452,16 +465,21 @@ class MapBatches(Apply, frozen=True):
 
     def batches_of(self, items: Iterator[Any], *, are_batches: bool) -> Iterator[object]:
         """Yield the function's arguments."""
+        from jobrunner.dataset.tables.batches import full_batches, growing_slices
         from jobrunner.dataset.tables.frames import in_format
 
-        if are_batches:
-            batches = slices_of(items, self.batch_size)
-        else:
+        if not are_batches:
             batches = self._converted(items)
+        elif self.batch_size:
+            batches = full_batches(items, self.batch_size)
+        elif self.starts_small:
+            batches = growing_slices(items)
+        else:
+            batches = slices_of(items, None)
         return (in_format(batch, self.batch_format) for batch in batches)
 
     def _converted(self, records: Iterator[object]) -> Iterator["pa.RecordBatch"]:
-        for rows in own_rows(records, self.batch_size):
+        for rows in own_rows(records, self.batch_size, starts_small=self.starts_small):
             try:
                 batches = list(value_batches.batches_of(rows))
             except value_batches.BatchConversionError as error:
@@ -485,17 +503,25 @@ class MapBatches(Apply, frozen=True):
         return batches_in(result, self.result_schema)
 
 
-def own_rows(records: Iterator[object], size: int | None = None) -> Iterator[list[object]]:
-    """Yield lists of copies of the records, with rows as dicts. Without `size`, large records make short lists."""
+def own_rows(
+    records: Iterator[object], size: int | None = None, *, starts_small: bool = False
+) -> Iterator[list[object]]:
+    """Yield lists of copies of the records, with rows as dicts. Large records make short lists.
+
+    Without `size`, `starts_small` makes the lengths double from 1.
+    """
     copies = map(_own_row, records)
     if size == 1:  # Nothing is read ahead.
         yield from ([row] for row in copies)
     rows: list[object] = []
     held_bytes = 0
-    while run := list(islice(copies, size or _MEASURED_RECORDS)):
+    bytes_max = 2 * task().buffer_bytes if size else _BATCH_BYTES
+    length = size or (1 if starts_small else _BATCH_RECORDS)
+    while run := list(islice(copies, min(length - len(rows), _MEASURED_RECORDS))):
         rows += run
         held_bytes += object_reuse.item_bytes(run[0]) * len(run)
-        if size or len(rows) >= _BATCH_RECORDS or held_bytes >= _BATCH_BYTES:
+        if len(rows) == length or held_bytes >= bytes_max:
+            length = size or min(2 * length, _BATCH_RECORDS)
             yield from read_ahead(rows)
             rows = []
             held_bytes = 0

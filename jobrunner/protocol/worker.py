@@ -161,6 +161,7 @@ class AttemptFailure(Value, tag=True, frozen=True, omit_defaults=True):
     ran_ms: Natural = 0
     denials: tuple[Denial, ...] = ()
     traffic: StoreTraffic | None = None
+    is_crash: bool = False  # Its process has ended by itself, or its functions could not be isolated.
 
 
 Ended = MapResult | OutputResult | CommitTaskResult | AttemptFailure
@@ -381,6 +382,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.
     earlier: EarlierAttempt | None = None  # Only copy its output, or fail with LOST_INPUT. There are no `inputs`.
     stage_tasks: int = 0  # The number of tasks of its stage. After coalescing, it is lower than in the plan.
+    is_isolated: bool = False  # An earlier attempt has crashed, so the functions run in child processes.
 
     @property
     def schema_bytes(self) -> int:

@@ -46,6 +46,7 @@ CLEAN_UP_S = 10.0  # How long to wait for a cleanup that no worker is busy with.
 _CLEAN_UP_INTERVALS_MAX = 360
 _CLEAN_UP_ATTEMPTS_MAX = 2
 _NO_VERSION = (1 << 63) - 1  # Higher than any real version, so WaitJob returns early only if the job finishes.
+_SLOW_SETUP_S = 1.0
 _WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
 _POLL_S = 0.2  # Polling interval of `watch`.
 _RECORD_BYTES = 200  # Longer records are truncated in error messages.
@@ -335,10 +336,18 @@ def bad_input_lines(status: JobStatus, *, output_stays: bool) -> Iterator[str]:
 
 
 def job_warnings(status: JobStatus) -> Iterator[str]:
-    """Yield the warnings about a successful job's parameters, and those of its tasks."""
+    """Yield the warnings about a successful job's parameters and constructors, and those of its tasks."""
     yield from unread_warnings(status.notes.params_read, status.notes.params_unset)
     for warning in status.notes.warnings:
         yield f"on a worker: {warning}"
+    for stage in status.stages:
+        for function in stage.functions:
+            is_slow = function.setup_seconds >= max(_SLOW_SETUP_S, function.seconds / 2)
+            if is_slow and stage.tasks > 1 and not function.has_slot_setup:
+                yield (
+                    f"{function.name} was set up anew for each of {stage.tasks} tasks, which took "
+                    f"{function.setup_seconds:.1f} s: load its model in a method setup_slot(), which runs once per slot"
+                )
 
 
 def add_resume_note(error: BaseException, command: str = "") -> None:

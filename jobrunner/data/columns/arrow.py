@@ -413,3 +413,12 @@ def aggregate(table: pa.Table, aggregates: Sequence[tuple[str, str]], keys: Sequ
         Declaration("aggregate", AggregateNodeOptions(wanted, keys=list(keys))),
     ]
     return Declaration.from_sequence(steps).to_table(use_threads=False)
+
+
+def copy_if_table(item: object) -> object:
+    """Copy the buffers of a table, which may be those of a larger one, or of an array that a later call overwrites."""
+    if isinstance(item, pa.RecordBatch) and item.num_columns:
+        return pa.RecordBatch.from_arrays([pa.concat_arrays([column]) for column in item.columns], schema=item.schema)
+    if isinstance(item, pa.Table):
+        return pa.Table.from_batches(map(copy_if_table, item.to_batches()), item.schema)
+    return item

@@ -196,7 +196,10 @@ class Stages:
         broadcasts = branch.broadcasts
         gives = branch.operators[-1].gives
         assert gives != "chunks"
-        function = Fused(branch.operators, _input_kind(branch), gives, branch.steps)
+        operators = branch.operators
+        last_limit = max((at for at, operator in enumerate(operators) if operator.stops_early), default=0)
+        operators = (*(operator.before_limit() for operator in operators[:last_limit]), *operators[last_limit:])
+        function = Fused(operators, _input_kind(branch), gives, branch.steps)
         if branch.source is not None:
             assert branch.read is not None
             format = input_format(branch.source.format)

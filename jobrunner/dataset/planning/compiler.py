@@ -17,6 +17,9 @@ from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter,
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.plan import (
     CheckedNode,
+    JoinNode,
+    KeyedNode,
+    LimitNode,
     MapGroupsNode,
     MapNode,
     Node,
@@ -165,12 +168,13 @@ class Compiler:
         """Compile all nodes, and return the open branches of the last. `in_one_task` applies to a sort of a table."""
         nodes = topological(self.plan.root)
         uses = Counter(source for node in nodes for source in node.inputs)
+        before_limits = _before_limits(nodes)
         before_functions = {source for node in nodes if node.functions for source in node.inputs}
         for node in nodes:
             if isinstance(node, CheckedNode):
                 continue
             if node.functions:
-                self._compile_with_resources(node)
+                self._compile_with_resources(node, is_before_limit=node in before_limits)
             else:
                 self._compile(node)
             branches = self._branches_of(node)
@@ -213,17 +217,24 @@ class Compiler:
         else:
             self._branches[node] = branches
 
-    def _compile_with_resources(self, node: Node) -> None:
-        """Compile a node whose functions must share no stage with those that request other resources."""
+    def _compile_with_resources(self, node: Node, *, is_before_limit: bool) -> None:
+        """Compile a node whose functions must share no stage with those that request other resources.
+
+        Before a limit they do share one, since an earlier stage would process all records.
+        """
         resources = node.resources if isinstance(node, MapNode | MapGroupsNode) else StepResources()
         first_resources = resources if isinstance(node, MapNode) else StepResources()
         # The function of `map_groups` runs after a shuffle, so only its key functions continue the input's stages.
-        if not isinstance(node, MapGroupsNode) or len(node.functions) > 1:
+        continues_inputs = not isinstance(node, MapGroupsNode) or len(node.functions) > 1
+        if continues_inputs and not is_before_limit:
             for source in node.inputs:
                 ready = [self.stages.ready_for(branch, first_resources) for branch in self._branches_of(source)]
                 self._set_branches(source, ready)
         self._compile(node)
-        marked = [msgspec.structs.replace(branch, resources=resources) for branch in self._branches_of(node)]
+        marked = [
+            msgspec.structs.replace(branch, resources=resources.covering(branch.resources))
+            for branch in self._branches_of(node)
+        ]
         self._set_branches(node, marked)
 
     def _compile(self, node: Node) -> None:
@@ -268,6 +279,15 @@ class Compiler:
         scan = partial(self.plan.scans[node].narrow, filters=node.hints)
         branch = Branch(source=narrowed.input, read=node, scan=scan, calls=(node.call,), notes=notes)
         self._tables[node] = self._on_tables.scanned(node, branch)
+
+
+def _before_limits(nodes: Sequence[Node]) -> set[Node]:
+    """Return the nodes whose records reach a limit without a shuffle. `nodes` are in topological order."""
+    found = set[Node]()
+    for node in reversed(nodes):
+        if isinstance(node, LimitNode) or node in found:
+            found.update(source for source in node.inputs if not isinstance(source, KeyedNode | JoinNode))
+    return found
 
 
 def _scan_notes(node: ReadNode, narrowed: PrunedSource, columns: Sequence[str], *, all_columns: int) -> tuple[str, ...]:

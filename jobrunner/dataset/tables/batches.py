@@ -6,7 +6,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import Integers, Mask, array_of, batch_of, number_column, numbers_of
+from jobrunner.data.columns.arrow import Integers, Mask, array_of, batch_of, copy_if_table, number_column, numbers_of
 from jobrunner.data.columns.conversion import as_list, conform
 from jobrunner.data.columns.types import contains_type, without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
@@ -194,6 +194,54 @@ def _limited(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tupl
 
 
 # --- spilling --------------------------------------------------------------------------------------------------------
+
+
+def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.RecordBatch]:
+    """Cut and join batches to `size` rows. The last has fewer, and so may those with very large rows."""
+    held: list[pa.RecordBatch] = []
+    held_rows = held_bytes = 0
+    for batch in batches:
+        start = 0
+        while start < len(batch):
+            length = min(size - held_rows, len(batch) - start)
+            if length == size:
+                yield from sliced(batch, start, length)
+            else:
+                held.append(copy_if_table(batch.slice(start, length)))
+                held_rows += length
+                held_bytes += held[-1].nbytes
+            start += length
+            if held_rows == size or held_bytes >= 2 * task().buffer_bytes:
+                yield from _joined(held)
+                held = []
+                held_rows = held_bytes = 0
+    if held:
+        yield from _joined(held)
+
+
+def _joined(batches: list[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    if all(batch.schema == batches[0].schema for batch in batches):
+        joined = [concatenated(batches)]
+    else:  # They come from a function, whose column of only None has no type.
+        try:
+            tables = [pa.Table.from_batches([batch]) for batch in batches]
+            joined = pa.concat_tables(tables, promote_options="default").combine_chunks().to_batches()
+        except pa.ArrowException:
+            joined = batches
+    for batch in joined:
+        yield from read_ahead(batch)
+
+
+def growing_slices(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Cut batches so that each slice has at most as many rows as all before it, plus one."""
+    passed = 0
+    for batch in batches:
+        start = 0
+        while start < len(batch):
+            length = min(passed + 1, len(batch) - start)
+            yield from sliced(batch, start, length)
+            start += length
+            passed += length
 
 
 def open_spool() -> TableSpool:

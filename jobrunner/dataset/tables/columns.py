@@ -374,11 +374,12 @@ class ToBatches(Operator, frozen=True):
 
     schema: pa.Schema
     method: str
+    starts_small: bool = False
 
     gives = "batches"
 
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
-        for rows in own_rows(items):
+        for rows in own_rows(items, starts_small=self.starts_small):
             try:
                 yield batch_of_rows(rows, self.schema)
             except ColumnTypeError as error:

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.machinery import ModuleSpec
+from itertools import compress
 from types import ModuleType
 from typing import Any
 
@@ -24,6 +25,7 @@ _NUMPY = "numpy.random"
 _SEEDED = 0x80000000  # The first word of a Mersenne Twister after seeding. The first draw overwrites it.
 _task: TaskId | None = None  # The most recently seeded task.
 _seed = 0  # Its seed for `random`.
+_drawn_in_children: set[str] = set()
 _twin = random.Random(0)
 _generators: dict[int, tuple[Any, bytes]] = {}  # The job's RNGs and their initial states, by id.
 
@@ -41,6 +43,7 @@ def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
     """Seed the global and adopted generators for a task. `seeds` come from `draw_seeds`."""
     global _task, _seed
     _task = task
+    _drawn_in_children.clear()
     for_random, for_numpy = seeds or (task.job, task.job)  # A sample of the input has no seeds.
     _seed = _derive(for_random)
     random.seed(_seed)
@@ -67,7 +70,20 @@ def drawn_generators() -> tuple[bool, bool, bool]:
         words = state.get("key", [0])  # Only a Mersenne Twister has them.
         of_numpy = bool(words[0] != _SEEDED)
     of_random = random.getrandbits(64) != _twin.getrandbits(64)
-    return of_random, of_numpy, bool(_generators)
+    return of_random or "random" in _drawn_in_children, of_numpy or "numpy" in _drawn_in_children, bool(_generators)
+
+
+def peek_drawn() -> tuple[bool, bool, bool]:
+    """Like `drawn_generators`, in the middle of a task."""
+    state = random.getstate()
+    drawn = drawn_generators()
+    random.setstate(state)
+    return drawn
+
+
+def note_drawn(drawn: Sequence[bool]) -> None:
+    """Add the `peek_drawn` of a child process that runs a function of this task."""
+    _drawn_in_children.update(compress(("random", "numpy"), drawn))
 
 
 def advance_generators(values: Iterable[object]) -> None:

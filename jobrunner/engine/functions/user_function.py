@@ -81,10 +81,11 @@ class UserFunction(msgspec.Struct, frozen=True):
     is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
     limits: CallLimits = CallLimits()  # Unless it `is_concurrent`, `call` waits for the rate limit itself.
     label: FunctionLabel | None = None  # The name under which its time is reported. None for jobrunner's own functions.
+    is_isolated: bool = False  # `call` waits for a child process, even if the function is async.
 
     @property
     def is_concurrent(self) -> bool:
-        return self.is_async or self.limits.in_threads
+        return (self.is_async or self.limits.in_threads) and not self.is_isolated
 
     def opening(self) -> Iterable[Any]:
         """Run setup() and return its pairs or tables. Raises BadResult."""
@@ -158,7 +159,7 @@ class TimedCalls:
         if type(result) is GeneratorType:
             return self._with_returned(result)
         if isinstance(result, _CALLING):
-            return self._timer.items(_until_exhausted(result))
+            return self._timer.items(until_exhausted(result))
         return result
 
     def _with_returned(self, generator: Generator[object, None, object]) -> Generator[object, None, object]:
@@ -196,7 +197,7 @@ def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[
             return result
         return _with_returned(result, part, counted)
     if isinstance(result, _CALLING):
-        return _until_exhausted(result)
+        return until_exhausted(result)
     remedy = _remedy(result, counted=counted)
     if remedy is None:
         return result  # type: ignore[no-any-return]
@@ -257,7 +258,7 @@ def _remedy(result: object, *, counted: bool) -> str | None:
     return None
 
 
-def _until_exhausted(items: Iterable[object]) -> Iterator[object]:
+def until_exhausted(items: Iterable[object]) -> Iterator[object]:
     """Yield from an iterator that calls user code, without mistaking a StopIteration from that code for the end."""
     take = iter(items).__next__
     while True:
@@ -315,10 +316,10 @@ def prepare_function(function: Any, role: str, *, counted: bool = False) -> User
     """
     if inspect.isroutine(function):
         return _prepare_routine(function, role, counted)
-    call: Callable[[Callable[[], Any]], Any] = _call_and_await
+    call: Callable[[Callable[[], Any]], Any] = call_and_await
     if is_async(function):  # An async class may open connections anywhere, which needs a running event loop.
         call = slot_state().call_in_loop
-    label = _label(function, role)
+    label = function_label(function, role)
     set_up = partial(FunctionTimer(label, is_setup=True).call, call)
     if isinstance(function, type):
         instance = set_up(function)
@@ -353,7 +354,7 @@ def prepare_function(function: Any, role: str, *, counted: bool = False) -> User
     )
 
 
-def _label(function: object, role: str) -> FunctionLabel | None:
+def function_label(function: object, role: str) -> FunctionLabel | None:
     """Return a label with a name such as "parse (job.py:4)", or None for one of jobrunner's own functions."""
     while isinstance(function, partial):
         function = function.func
@@ -377,11 +378,11 @@ def short_name(function: object) -> str:
 def prepare_callable(function: object, role: str) -> UserFunction:
     """Prepare a function for a task. A class without a `__call__` method, such as `int`, is itself the function."""
     if isinstance(function, type) and not any("__call__" in vars(base) for base in function.__mro__):
-        return UserFunction(function_name(function), function, label=_label(function, role))
+        return UserFunction(function_name(function), function, label=function_label(function, role))
     return prepare_function(function, role)
 
 
-def _call_and_await(method: Callable[[], Any]) -> Any:
+def call_and_await(method: Callable[[], Any]) -> Any:
     result = method()
     if inspect.iscoroutine(result) or inspect.isasyncgen(result):
         return slot_state().call_in_loop(lambda: result)
@@ -434,7 +435,7 @@ def _prepare_routine(function: Any, role: str, counted: bool) -> UserFunction:
         is_async=is_async(function),
         takes=takes_of(function),
         gives=traits_of(function).gives,
-        label=_label(function, role),
+        label=function_label(function, role),
     )
 
 
@@ -450,9 +451,32 @@ def combiner_of(stage: "StageFunctions") -> Any:
     return stage.combine
 
 
-def prepare_map(stage: "StageFunctions") -> UserFunction:
+Isolation = Callable[[object, str, Callable[[Any], UserFunction], float], UserFunction]
+_isolation: Isolation | None = None
+
+
+def isolate_with(isolation: Isolation) -> None:
+    """Let this process run functions in child processes. See runtime/isolated_calls.py."""
+    global _isolation
+    _isolation = isolation
+
+
+def prepare_protected(
+    function: object, role: str, prepare: Callable[[Any], UserFunction], timeout_s: float
+) -> UserFunction:
+    """Return `prepare(function)`, isolated if its `timeout_s` or an earlier crash needs that."""
+    if _isolation is None or function is forward or takes_split(function):
+        return prepare(function)
+    return _isolation(function, role, prepare, timeout_s)
+
+
+def prepare_map(stage: "StageFunctions", timeout_s: float = 0.0) -> UserFunction:
     """Prepare a stage's map function. It may emit bare keys if they are only counted."""
-    function = prepare_function(stage.map, "map", counted=isinstance(combiner_of(stage), Count))
+    prepare = partial(prepare_function, role="map", counted=isinstance(combiner_of(stage), Count))
+    if takes_of(stage.map) == "records":
+        function = prepare_protected(stage.map, "map", prepare, timeout_s)
+    else:
+        function = prepare(stage.map)
     return with_limits(function, stage.limits)
 
 

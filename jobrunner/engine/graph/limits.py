@@ -42,6 +42,13 @@ class StepResources(msgspec.Struct, frozen=True):
         milli_gpus = None if gpus is None else _milli_gpus(gpus)
         return cls(_milli_cpus(cpus) or None, _memory_bytes(memory) or None, milli_gpus)
 
+    def covering(self, other: "StepResources | None") -> "StepResources":
+        """Return the request of a task that runs the functions of both steps."""
+        if other is None or other == self:
+            return self
+        pairs = zip(msgspec.structs.astuple(self), msgspec.structs.astuple(other), strict=True)
+        return StepResources(*(max(own or 0, theirs or 0) or None for own, theirs in pairs))
+
     def with_defaults(self, defaults: ResourceRequest) -> ResourceRequest:
         given = {name: amount for name, amount in msgspec.structs.asdict(self).items() if amount is not None}
         return msgspec.structs.replace(defaults, **given)
@@ -91,6 +98,15 @@ def check_call_limits(concurrency: object, rate_limit: object, functions: Sequen
         _check_concurrency(concurrency, functions)
     if rate_limit is not None:
         _check_rate_limit(rate_limit, functions)
+
+
+def check_timeout(function: object, *, concurrency: int | None) -> None:
+    """Raise SpecError unless a function with `timeout=` makes one call at a time."""
+    if (concurrency or 0) > 1 or (is_async(function) and not concurrency):
+        raise SpecError(
+            "timeout= cannot stop one of several concurrent calls, in threads or async: pass concurrency=1, or set a "
+            "timeout in the library that the function calls"
+        )
 
 
 def read_retry_delay(delay: object, *, retries: int) -> float:

@@ -175,6 +175,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     on_error: BadRecordPolicy = "fail"
     retries: int = 0
+    timeout_s: float = 0.0
     max_error_rate: float | None = None  # The option of a run.
     min_rows: int = 0  # The option of a dataset.
     resources: ResourceRequest = ResourceRequest()
@@ -251,6 +252,11 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     def keeps_bad_records(self) -> bool:
         """True if any function has `on_error="keep"`. The setting `input.bad_records` may keep records too."""
         return any(map(self.keeps_failed_records, self.stages))
+
+    @property
+    def has_timeouts(self) -> bool:
+        policies = [policy for stage in self.stages for policy in traits_of(stage.function).policies]
+        return bool(self.timeout_s) or any(policy.timeout_s for policy in policies)
 
     def user_functions(self) -> Iterator[Any]:
         """Yield the functions of all stages. A fused chain of a dataset yields the functions that it calls."""

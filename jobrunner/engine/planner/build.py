@@ -22,8 +22,8 @@ from jobrunner.engine.planner.balancing import balancing_rules, stages_with_head
 from jobrunner.engine.planner.counts import STAGE_TASKS
 from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.engine.planner.splits import InputDivision, Split
-from jobrunner.engine.planner.workloads import workloads_of
+from jobrunner.engine.planner.splits import InputDivision, Split, model_tasks
+from jobrunner.engine.planner.workloads import shuffles_before_models, workloads_of
 from jobrunner.protocol.client import (
     Edge,
     EdgeKind,
@@ -136,6 +136,7 @@ def build_plan(
         stages=stages,
         sources=tuple(sources),
         has_requirements=bool(graph.requirements),
+        has_timeouts=graph.has_timeouts,
         large_blobs=large_blobs,
         given_reducers=request.options["reducers"],
         seeds=code.seeds,
@@ -155,6 +156,7 @@ def input_plans(graph: JobGraph, section: InputSection) -> list[InputPlan]:
         format=None,
         on_error=graph.on_error,
         retries=graph.retries,
+        timeout_s=graph.timeout_s,
         max_error_rate=graph.max_error_rate,
         **asdict(section),
     )
@@ -263,6 +265,11 @@ class _StagePlanner:
         self._buffer_bytes = _fitting(settings.shuffle.buffer_bytes_max, self._memory_bytes)
         reducers = [stage for stage in self._graph.stages if stage.is_reduce]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
+        self._model_tasks: dict[str, int] = {}
+        if not self._has_given_reducers:
+            slots = min(shuffling.slots, request.options["slots_max"] or shuffling.slots) or 1
+            tasks = min(request.options["mappers"] or model_tasks(slots), settings.limits.tasks_max)
+            self._model_tasks = dict.fromkeys(shuffles_before_models(self._graph), tasks)
         self._tasks = self._count_tasks(split_counts)
         is_small = 0 <= division.data_bytes <= settings.output.regroup_bytes
         self._files_cost_most = is_small and not is_local(request.output) and not request.options["mappers"]
@@ -279,6 +286,8 @@ class _StagePlanner:
             buffer_bytes=self._buffer_bytes,
             slots=self._shuffling.slots,
         )
+        for name in rules.keys() & self._model_tasks.keys():  # Only their empty partitions are coalesced.
+            rules[name] = replace(rules[name], slots=self._model_tasks[name])
         with_headers = stages_with_headers(specs, rules)
         stages = {stage.name: stage for stage in self._graph.stages}
         numbering = _PartNumbering()
@@ -307,7 +316,7 @@ class _StagePlanner:
         counts = dict[str, int]()
         for stage in self._graph.stages:
             if stage.is_reduce:
-                tasks = self._reduce_tasks(stage)
+                tasks = max(self._reduce_tasks(stage), self._model_tasks.get(stage.name, 0))
             elif stage.parents:
                 tasks = counts[stage.parents[0]]
             else:

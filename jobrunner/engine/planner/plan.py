@@ -259,6 +259,7 @@ class JobPlan(CommitPlan, frozen=True):
     attempt: AttemptPlan
     storage: StorageSection = msgspec.field(default_factory=StorageSection)
     has_requirements: bool = False
+    has_timeouts: bool = False  # Some function has `timeout=`.
     input_paths: tuple[InputPath, ...] = ()
     # The large blobs that tasks read, by name. A worker stores them next to the plan.
     large_blobs: dict[str, Hash] = msgspec.field(default_factory=dict)

@@ -117,10 +117,7 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         slots = self.usable_slots()
         if not workload.prefers_small_splits:
             return slots
-        tasks_max = _SMALL_SPLITS_MAX
-        if size is not None:
-            tasks_max = min(tasks_max, size // _SMALL_SPLIT_BYTES_MIN)
-        return slots * max(1, min(_SMALL_SPLITS_PER_SLOT, tasks_max // slots))
+        return model_tasks(slots, size)
 
     def scan_tasks(self, size: int, work: ScanWork, *, calls_python: bool = False) -> int:
         """Return the number of tasks for a dataset's scan of `size` bytes, or 0 if the user has set `split_bytes`."""
@@ -194,6 +191,14 @@ class FileProbe(Protocol):
 
     def compressed_text(self, file: InputFile, codecs: Container[str]) -> tuple[str, int] | None:
         """Return the file's codec and the estimated size of its text, if it has one of `codecs` and can be cut."""
+
+
+def model_tasks(slots: int, size: int | None = None) -> int:
+    """Return the number of tasks for a class with `setup_slot()`, whose input has `size` bytes."""
+    tasks_max = _SMALL_SPLITS_MAX
+    if size is not None:
+        tasks_max = min(tasks_max, size // _SMALL_SPLIT_BYTES_MIN)
+    return slots * max(1, min(_SMALL_SPLITS_PER_SLOT, tasks_max // slots))
 
 
 def plan_splits(listed: Sequence[PlannedInput], request: SplitRequest, probe: FileProbe) -> InputDivision:

@@ -53,6 +53,13 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
     return workloads
 
 
+def shuffles_before_models(graph: JobGraph) -> set[str]:
+    """Return the reduce stages that decide how many tasks a class with `setup_slot()` gets."""
+    feeding = _feeding(graph, _keeps_model)
+    free = [stage for stage in graph.stages if stage.is_reduce and not stage.tasks and not stage.samples_input]
+    return {stage.name for stage in free if stage.name in feeding or _keeps_model(stage.function)}
+
+
 def _reduces_uncombined(functions: StageFunctions) -> bool:
     if functions.reduce is None or isinstance(functions.reduce, BuiltinReducer):
         return False

@@ -101,7 +101,7 @@ def run_of(plan: JobPlan) -> RunRecord:
     values = {parameter(name): digest(resume.lineage, text) for name, text in plan.params.items()}
     values[ALL_PARAMETERS] = digest(values)
     values[BAD_RECORD_POLICY] = digest(
-        [(source.bad_records, source.on_error, source.retries) for source in plan.sources]
+        [(source.bad_records, source.on_error, source.retries, source.timeout_s) for source in plan.sources]
     )
     values |= zip(SEEDS, map(str, plan.seeds), strict=False)
     return RunRecord(

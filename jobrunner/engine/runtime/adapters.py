@@ -15,6 +15,7 @@ from typing import Any, cast
 
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.data.columns.object_reuse import copy_pair_if_mutable
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.functions.decorators import Takes
@@ -183,19 +184,10 @@ def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPoli
     else:
 
         def own_items(result: object) -> Iterable[Any]:
-            return map(_copy_if_table, function.items(result))
+            return map(copy_if_table, function.items(result))
 
         calls = AsyncCalls(function, returned=own_items, yielded=own_items, batches=True)
         arguments = reader.read(function.takes)
     if function.whole:
         arguments = [reader.read(function.takes)]
     return calls.run(arguments)
-
-
-def _copy_if_table(item: object) -> object:
-    """A table may share the memory of a numpy array, which a later call overwrites while the table waits."""
-    if isinstance(item, pa.RecordBatch):
-        return pa.RecordBatch.from_arrays([pa.concat_arrays([column]) for column in item.columns], schema=item.schema)
-    if isinstance(item, pa.Table):
-        return pa.Table.from_batches(map(_copy_if_table, item.to_batches()), item.schema)
-    return item

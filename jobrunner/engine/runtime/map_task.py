@@ -59,7 +59,8 @@ def run_map(
     try:
         records, input_digest = _open_input(run, plan, stage, task, tracker)
         with running(task):
-            mapper = MapRunner(records, prepare_map(code), task, name=_name_of_map(code, stage))
+            function = prepare_map(code, plan.input.timeout_s)
+            mapper = MapRunner(records, function, task, name=_name_of_map(code, stage))
             done = write_results(run, plan, code, mapper, input_digest)
         stopwatch.moved("read", records.bytes)
         return done

@@ -14,11 +14,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.data.columns.object_reuse import own_copy
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.engine.functions.context import PROGRESS_S, AsyncCall, current_call, task
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
-from jobrunner.engine.runtime.user_code import RecordCursor, original_error, summary
+from jobrunner.engine.runtime.user_code import IsolatedError, RecordCursor, original_error, summary
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.spec.error_policy import ErrorPolicy
@@ -46,12 +47,12 @@ class ErrorGuard:
     def original(self, record: object) -> object:
         """Return the record as a later try or the output needs it, whatever the function does to its argument."""
         if self._needs_original:
-            return own_copy(record)
+            return own_copy(copy_if_table(record))  # The pickle of a slice would have all of its parent's data.
         return record
 
     def is_retried(self, error: BaseException, tries: int) -> bool:
         """Return whether another try follows the last of `tries`."""
-        return tries <= self.policy.retries and _may_be_caused_by_record(error)
+        return tries <= self.policy.retries and may_be_caused_by_record(error)
 
     def pauses(self, tries: int) -> Iterator[float]:
         """Yield the seconds to sleep after `tries` have failed, in pieces, and report progress after each."""
@@ -66,10 +67,11 @@ class ErrorGuard:
         self._counts.records += 1
         if error is None:
             return results
-        if not _may_be_caused_by_record(error):
+        if not may_be_caused_by_record(error):
             raise error
         if self.policy.on_error == "fail":
-            original_error(error).add_note(f"(the last of {self.policy.retries + 1} tries)")
+            if self.policy.retries:
+                original_error(error).add_note(f"(the last of {self.policy.retries + 1} tries)")
             raise error
         reason = summary(original_error(error))
         self._bad.failed(self.policy, self._cursor.exact_position(), original, reason)
@@ -126,6 +128,8 @@ def guard_for(policy: ErrorPolicy | None, limits: CallLimits, *, dropped: tuple[
     return ErrorGuard(policy, limits, dropped=dropped)
 
 
-def _may_be_caused_by_record(error: BaseException) -> bool:
+def may_be_caused_by_record(error: BaseException) -> bool:
     """Return False for a fault of the job or the worker, for which skipping would drop every record."""
+    if isinstance(error, IsolatedError):
+        return error.is_of_record
     return isinstance(error, Exception) and not isinstance(error, JobrunnerError | MemoryError | ImportError)

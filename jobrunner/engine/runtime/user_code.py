@@ -75,6 +75,16 @@ class FailureReport(msgspec.Struct, frozen=True):
     traceback: str
     position: RecordPosition | None = None
     record: str = ""
+    is_crash: bool = False  # As in AttemptFailure.
+
+
+class IsolatedError(Exception):
+    """The failure of a function that runs in a child process. `is_of_record` means that `on_error` may apply."""
+
+    def __init__(self, report: FailureReport, *, is_of_record: bool = False) -> None:
+        super().__init__(report.message)
+        self.report = report
+        self.is_of_record = is_of_record
 
 
 # --- progress --------------------------------------------------------------------------------------------------------
@@ -363,6 +373,8 @@ def describe_failure(error: BaseException) -> FailureReport:
             error.add_note(_BAD_RECORD)
     error = original_error(error)
     record = error.__dict__.get(_BLAMED, record)
+    if isinstance(error, IsolatedError):
+        return msgspec.structs.replace(error.report, message=summary(error), position=position, record=record)
     if isinstance(error, ModuleNotFoundError):
         error.add_note(_NO_MODULE)
     return FailureReport(
@@ -372,6 +384,8 @@ def describe_failure(error: BaseException) -> FailureReport:
 
 def summary(error: BaseException) -> str:
     """Return the last line that Python prints for an error."""
+    if isinstance(error, IsolatedError):
+        return "\n".join([error.report.message, *getattr(error, "__notes__", ())])
     try:
         text = "".join(traceback.format_exception_only(error)).strip()
         if type(error).__module__.startswith("jobrunner."):

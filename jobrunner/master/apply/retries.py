@@ -8,7 +8,7 @@ from jobrunner.master.apply import access, lost_output
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import grow_memory
-from jobrunner.master.state.tasks import StageRecord, estimate_start_ms
+from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord, estimate_start_ms
 from jobrunner.protocol.client import AttemptInfo, JobError
 from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, TaskKind
 from jobrunner.protocol.worker import (
@@ -57,6 +57,9 @@ def fail_attempt(
         return Verdict.ACCEPTED
     if item.cause == EndCause.LOST_INPUT and partition in stage.moving:
         lost_output.copy_failed(state, job, stage, partition)
+    if item.is_crash and running.kind not in COMMIT_KINDS and not stage.attempts_of(partition):
+        # If isolation does not help, a plain attempt gets its turn again, since the crash may have been an accident.
+        stage.isolated[partition] = not stage.isolated.get(partition)
     if item.cause not in CHARGED:
         return Verdict.ACCEPTED
     if item.cause == EndCause.MEMORY and grow_memory(stage, running, session, state.assigned.shapes):

@@ -231,6 +231,7 @@ def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> S
         schemas=job.other_schemas(stage),
         earlier=earlier_attempt(state, stage, running.attempt.partition),
         stage_tasks=stage.spec.tasks,
+        is_isolated=stage.isolated.get(running.attempt.partition, False),
     )
 
 

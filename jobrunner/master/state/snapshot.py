@@ -45,7 +45,7 @@ _HEAD = struct.Struct("<8sHH")
 _COLUMNS = ("last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes", "runs")
 _STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "started", "speculative_started", "done",
                  "digest_sum", "recorded", "version", "sizes", "memory", "outputs", "run_times",
-                 "run_ms", "is_balanced", "slices", "moving")  # fmt: skip
+                 "run_ms", "is_balanced", "slices", "moving", "isolated")  # fmt: skip
 
 
 class _Image(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -77,6 +77,7 @@ class _StageImage(_Image, frozen=True):
     is_balanced: bool
     slices: list[Slice]
     moving: dict[int, None]
+    isolated: dict[int, bool]
 
 
 class _JobImage(_Image, frozen=True):

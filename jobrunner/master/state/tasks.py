@@ -150,6 +150,7 @@ class StageRecord(msgspec.Struct):
     run_ms: int = 0  # Sum of their run times.
     # Tasks that were reopened only to copy their output from a draining worker. They need no input.
     moving: dict[int, None] = msgspec.field(default_factory=dict)
+    isolated: dict[int, bool] = msgspec.field(default_factory=dict)  # `Start.is_isolated` of tasks that have crashed.
     index: OutputIndex = msgspec.field(default_factory=OutputIndex)
 
     @property

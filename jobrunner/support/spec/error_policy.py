@@ -1,5 +1,6 @@
 """The handling of an exception that a user's function raises for one record. See `engine/runtime/record_errors.py`."""
 
+import math
 from typing import get_args
 
 import msgspec
@@ -12,22 +13,26 @@ BAD_ROW_FIX = 'on_error="skip" or "keep" makes write_delta and write_iceberg lea
 
 
 class ErrorPolicy(msgspec.Struct, frozen=True):
-    """The arguments `on_error` and `retries` of one function. The job counts its calls under `name`."""
+    """The arguments `on_error`, `retries` and `timeout` of one function. The job counts its calls under `name`."""
 
     on_error: BadRecordPolicy = "fail"
     retries: int = 0
     name: str = ""
+    timeout_s: float = 0.0  # 0: none.
 
 
-def error_policy(on_error: BadRecordPolicy, retries: int) -> ErrorPolicy | None:
+def error_policy(on_error: BadRecordPolicy, retries: int, timeout: float | None = None) -> ErrorPolicy | None:
     """Return the policy for a user's arguments, or None for the defaults. Raises SpecError."""
     if on_error not in get_args(BadRecordPolicy):
         raise SpecError(f"on_error: found {on_error!r}, allowed: 'fail', 'skip' or 'keep'")
     if isinstance(retries, bool) or not isinstance(retries, int) or not 0 <= retries <= RETRIES_MAX:
         raise SpecError(f"retries: found {retries!r}, allowed: an integer from 0 to {RETRIES_MAX}")
-    if on_error == "fail" and not retries:
+    is_number = isinstance(timeout, int | float) and not isinstance(timeout, bool)
+    if timeout is not None and not (is_number and 0 < timeout < math.inf):
+        raise SpecError(f"timeout must be a positive number of seconds, not {timeout!r}")
+    if on_error == "fail" and not retries and not timeout:
         return None
-    return ErrorPolicy(on_error, retries)
+    return ErrorPolicy(on_error, retries, timeout_s=float(timeout or 0))
 
 
 def refuse_policy(policy: ErrorPolicy | None, reason: str) -> None:
@@ -36,4 +41,6 @@ def refuse_policy(policy: ErrorPolicy | None, reason: str) -> None:
         return
     if policy.on_error != "fail":
         raise SpecError(f"on_error: found {policy.on_error!r}, allowed: 'fail' {reason}")
+    if policy.timeout_s:
+        raise SpecError(f"timeout= cannot be used {reason}")
     raise SpecError(f"retries: found {policy.retries}, allowed: 0 {reason}")

@@ -102,6 +102,14 @@ class TaskParams:
         self._read.update(self._given)
         return self._given
 
+    def note_reads(self, names: Collection[str]) -> None:
+        """Record the `asked` of a child process that runs a function of this task."""
+        for name in names:
+            if name == ALL:
+                self.read_all()
+            else:
+                self.read(name, None)
+
     def reads(self) -> dict[str, bool]:
         """Return whether each parameter was read."""
         names = [name for name in self._given if _NAME.fullmatch(name)]

@@ -134,8 +134,9 @@ class InputPlan(InputSection, frozen=True):
     """The job's `input` settings, and the options for reading the files of one input."""
 
     format: PlannedFormat
-    on_error: BadRecordPolicy = "fail"  # This field and the next are the arguments of Job, for its map functions.
+    on_error: BadRecordPolicy = "fail"  # These three fields are the arguments of Job, for its map functions.
     retries: int = 0
+    timeout_s: float = 0.0
     max_error_rate: float | None = None  # The option of the run.
 
     @property

@@ -5,6 +5,9 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+# Those with which an operator or an out-of-memory killer ends a process, as opposed to a crash.
+EXTERNAL_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM})
+
 
 @contextmanager
 def signal_handler(handler: Callable[..., object] | signal.Handlers, *numbers: int) -> Iterator[None]:
@@ -17,3 +20,10 @@ def signal_handler(handler: Callable[..., object] | signal.Handlers, *numbers: i
     finally:
         for number, previous in before.items():
             signal.signal(number, previous or signal.SIG_DFL)  # It is None if native code has set it.
+
+
+def signal_name(number: int) -> str:
+    try:
+        return signal.Signals(number).name
+    except ValueError:
+        return f"signal {number}"

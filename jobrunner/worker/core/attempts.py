@@ -241,7 +241,14 @@ class AttemptTable:
         return actions + self._fill_slots()
 
     def slot_exited(
-        self, number: int, cause: EndCause, message: str, tail: str = "", *, has_begun: bool = True
+        self,
+        number: int,
+        cause: EndCause,
+        message: str,
+        tail: str = "",
+        *,
+        has_begun: bool = True,
+        is_crash: bool = False,
     ) -> list[Action]:
         """Handle the exit of a slot's process. The agent must first deliver all of the slot's pending reports.
 
@@ -257,9 +264,10 @@ class AttemptTable:
             attempt = self._attempts[token]
             if has_begun:
                 ran_ms = int(1000 * ((self._now or 0.0) - attempt.started_at))
-                self._end(
-                    attempt, AttemptFailure(attempt.start.attempt, token, cause, message, tail=tail, ran_ms=ran_ms)
+                failure = AttemptFailure(
+                    attempt.start.attempt, token, cause, message, tail=tail, ran_ms=ran_ms, is_crash=is_crash
                 )
+                self._end(attempt, failure)
             else:
                 self._make_ready(attempt)
         if slot.forget_again is not None and slot.forget_again not in self.jobs():
@@ -281,7 +289,7 @@ class AttemptTable:
                 attempt.progress_at += gap
             if now - attempt.progress_at > attempt.timeout_s and not slot.is_dying:
                 text = f"no record read or written and no progress() for {attempt.timeout_s:g} s"
-                slot.end = (EndCause.TIMEOUT, text)
+                slot.end = (EndCause.TIMEOUT, f"{text}; if a call hangs, timeout= names its record")
                 actions.append(self._kill(number, text))
         return actions + self._fill_slots()
 
@@ -520,7 +528,8 @@ class AttemptTable:
         else:
             owner = None
             slots_max = _COMMIT_SLOTS_MAX
-        choice = choose_slot(self._slots, owner, size, slots_max=slots_max, gpus=self.gpus)
+        reuses = JobId("") if attempt.start.is_isolated else owner  # Only a fresh process can fork safely.
+        choice = choose_slot(self._slots, reuses, size, slots_max=slots_max, gpus=self.gpus)
         actions = [self._kill(idle, "evicted for another job") for idle in choice.to_evict]
         if not choice.has_capacity:
             return actions

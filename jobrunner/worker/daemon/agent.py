@@ -590,7 +590,7 @@ class Agent:
             assert isinstance(response, CallsReserved), response
             self._pool.respond(slot, ipc.CallsGranted(response.delay_s, response.count))
 
-    def on_slot_exited(self, slot: int, cause: EndCause, message: str, *, has_begun: bool) -> None:
+    def on_slot_exited(self, slot: int, cause: EndCause, message: str, *, has_begun: bool, is_crash: bool) -> None:
         start = self._core.running_on(slot)
         if start is not None:
             logger.info("%s: %s", start.attempt, message)
@@ -598,7 +598,8 @@ class Agent:
         scratch = self._scratch.pop(slot, None)
         if scratch is not None:
             self._janitor.delete([scratch])
-        self.perform(self._core.slot_exited(slot, cause, message, self._pool.tail(slot), has_begun=has_begun))
+        tail = self._pool.tail(slot)
+        self.perform(self._core.slot_exited(slot, cause, message, tail, has_begun=has_begun, is_crash=is_crash))
 
     def on_fork_server_lost(self) -> None:
         logger.error("the fork server exited; the worker cannot continue")

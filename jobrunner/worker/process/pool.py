@@ -23,8 +23,8 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.ids import JobId
 from jobrunner.support.system import portability
+from jobrunner.support.system.signals import EXTERNAL_SIGNALS, signal_name
 from jobrunner.worker.logs import AttemptLog
-from jobrunner.worker.process import processes
 from jobrunner.worker.process.child_io import AttemptSocket, ChildLink, ChildOutput, MakeLog
 from jobrunner.worker.process.forkserver import ForkServerHandle
 
@@ -38,7 +38,7 @@ class PoolEvents(Protocol):
 
     def on_attempt_event(self, slot: int, message: ipc.AttemptEvent) -> None: ...
 
-    def on_slot_exited(self, slot: int, cause: EndCause, message: str, *, has_begun: bool) -> None: ...
+    def on_slot_exited(self, slot: int, cause: EndCause, message: str, *, has_begun: bool, is_crash: bool) -> None: ...
 
     def on_fork_server_lost(self) -> None: ...
 
@@ -342,14 +342,15 @@ class Pool:
         if exit_.error:
             self._report_exit(slot, EndCause.PREEMPTED, exit_.error)
         elif exit_.signal:
-            name = processes.signal_name(exit_.signal)
+            name = signal_name(exit_.signal)
             hint = ""
             if exit_.signal == signal.SIGKILL:
                 hint = " (out of memory, or killed externally)"
-            self._report_exit(slot, EndCause.SIGNAL, f"the process was killed by {name}{hint}")
+            is_crash = exit_.signal not in EXTERNAL_SIGNALS
+            self._report_exit(slot, EndCause.SIGNAL, f"the process was killed by {name}{hint}", is_crash=is_crash)
         else:
             text = f"the process exited with status {exit_.status} before the attempt was finished"
-            self._report_exit(slot, EndCause.EXITED, text)
+            self._report_exit(slot, EndCause.EXITED, text, is_crash=True)
 
     def _report_exits_of(self, owner: ChildLink[ipc.FromForkServer], message: str) -> None:
         """Report the exits of all slots of a dead fork server, which can no longer do so itself."""
@@ -358,14 +359,15 @@ class Pool:
                 self._children.pop(slot.child, None)
                 self._report_exit(slot, EndCause.SIGNAL, message)
 
-    def _report_exit(self, slot: _SlotChild, cause: EndCause, message: str) -> None:
+    def _report_exit(self, slot: _SlotChild, cause: EndCause, message: str, *, is_crash: bool = False) -> None:
         """Deliver a slot's pending messages to the agent, then report its exit."""
         if slot.exited:
             return
         slot.exited = True
         slot.link.drain()  # First, because the agent may react to a message with another attempt.
         slot.output.drain()
-        self._events.on_slot_exited(slot.number, cause, message, has_begun=not slot.attempts.discard_unread())
+        has_begun = not slot.attempts.discard_unread()
+        self._events.on_slot_exited(slot.number, cause, message, has_begun=has_begun, is_crash=is_crash)
         del self._slots[slot.number]
         slot.close()
 
@@ -398,7 +400,7 @@ def _import_failure(exit_: ipc.ChildExited, tail: str) -> ImportFailure:
         text = "importing the job's modules took longer than worker.import_timeout_ms"
         return ImportFailure(EndCause.TIMEOUT, text, tail)
     if exit_.signal:
-        name = processes.signal_name(exit_.signal)
+        name = signal_name(exit_.signal)
         return ImportFailure(EndCause.SIGNAL, f"importing the job's modules was killed by {name}", tail)
     text = f"importing the job's modules ended the process with status {exit_.status}"
     return ImportFailure(EndCause.EXITED, text, tail)

@@ -158,10 +158,3 @@ def reap() -> list[ExitStatus]:
             pid, status = dead
             exits.append(ExitStatus(pid, max(status, 0), max(-status, 0)))
     return exits
-
-
-def signal_name(number: int) -> str:
-    try:
-        return signal.Signals(number).name
-    except ValueError:
-        return f"signal {number}"

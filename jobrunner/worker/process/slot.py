@@ -12,8 +12,10 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Callable
 from functools import partial
 from types import FrameType
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -22,6 +24,7 @@ from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.context import PROGRESS_S, task
 from jobrunner.engine.functions.rate_limit import CallLimits, Reservation
 from jobrunner.engine.functions.slot_state import reserve_calls_with
+from jobrunner.engine.functions.user_function import isolate_with
 from jobrunner.engine.planner.plan import JobPlan, with_own_split
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
@@ -52,6 +55,9 @@ from jobrunner.worker.process.processes import flush_stdio, keep_freed_memory, r
 from jobrunner.worker.process.thread_pools import resize_thread_pools
 from jobrunner.worker.resources import GRACE_S, MEMORY_SIGNAL, VISIBLE_GPUS, memory_message, tree_bytes
 
+if TYPE_CHECKING:
+    from jobrunner.engine.runtime.isolated_calls import FunctionProcesses
+
 _CHECK_VALID_S = 0.25
 
 
@@ -79,6 +85,8 @@ class SlotProcess:
         self._memory_bytes = 0  # The attempt's limit. 0 while idle or after MemoryError was raised.
         self._heap_limit = 0  # The limit for which malloc was last tuned.
         self._threads = 1
+        self._resize_pools: Callable[[], None] | None = None
+        self._children: FunctionProcesses | None = None
         self._spent = False  # The attempt may have left state in this process.
         self._returned_memory_at = -GRACE_S
         self._ticker: ProgressTicker | None = None
@@ -198,18 +206,20 @@ class SlotProcess:
                 else:
                     self._plan = load_plan(run.plan)
                 return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
-        if self._code is None:
-            self._code = load_code(self._code_file, run.plan)
-            self._stages = self._code.by_stage()
-        self._plan = self._code.plan
+        if self._children is None:
+            self._prepare_isolation(run)
+        self._plan = self._loaded_code(run.plan).plan
         if refusal := self._check_access(start, self._plan):
             return refusal
         stage = self._stages[start.attempt.stage]
-        self._spent = stage.stateful
+        self._spent = stage.stateful or start.is_isolated
         threads = max(1, self._plan.stage(start.attempt.stage).resources.milli_cpus // 1000)
         if threads != self._threads:
             self._threads = threads
-            resize_thread_pools(run.thread_variables, threads)
+            self._resize_pools = partial(resize_thread_pools, run.thread_variables, threads)
+            self._resize_pools()
+        if self._children is not None:
+            self._children.begin_attempt(has_crashed=start.is_isolated, resize_pools=self._resize_pools)
         if run.split:
             with open(run.split, "rb") as file:
                 self._plan = with_own_split(stage.plan, file.read())
@@ -218,6 +228,22 @@ class SlotProcess:
             wait=partial(self._wait_for_outputs, start.token), moved=partial(self._find_moved, start.token)
         )
         return stage.run_attempt(run, progress, tracker)
+
+    def _loaded_code(self, plan_file: str) -> JobCode:
+        if self._code is None:
+            self._code = load_code(self._code_file, plan_file)
+            self._stages = self._code.by_stage()
+        return self._code
+
+    def _prepare_isolation(self, run: ipc.ExecuteAttempt) -> None:
+        """This precedes the import, since a slot imports the job's modules itself only if that makes a fork unsafe."""
+        plan = load_plan(run.plan) if self._code is None else self._code.plan
+        if run.start.is_isolated or plan.has_timeouts:
+            from jobrunner.engine.runtime.isolated_calls import FunctionProcesses  # Lazy: most jobs need none.
+
+            private = [self._agent.socket, self._attempts]
+            self._children = FunctionProcesses(partial(self._loaded_code, run.plan), private)
+            isolate_with(self._children.prepare)
 
     def _check_access(self, start: Start, plan: JobPlan) -> AttemptFailure | None:
         """Check the requested paths, unless this slot has just done so.
@@ -287,5 +313,6 @@ def _failed(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> Attem
         traceback=failure.traceback,
         position=failure.position,
         record=failure.record,
+        is_crash=failure.is_crash,
         ran_ms=ran_ms,
     )

@@ -28,6 +28,7 @@ def test_only_functions_with_different_requests_are_separated() -> None:
     assert gpus_by_stage(rows.map(same).flat_map(same, gpus=0.5).filter(same)) == [None, 500, None]
     assert gpus_by_stage(on_gpu.groupby("id").map_groups(whole_group, gpus=2)) == [1000, 2000]
     assert gpus_by_stage(on_gpu.groupby(len).map_groups(whole_group)) == [1000, None, None]
+    assert gpus_by_stage(on_gpu.map(same).limit(3)) == [1000, None], "the model must not get all records"
     assert "each task: 1 gpu" in on_gpu.explain()
 
 

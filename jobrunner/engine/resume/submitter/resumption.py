@@ -65,7 +65,7 @@ _FUNCTIONS = {"map function", "reduce function", *_REDUCING}
 _PLAN_IGNORED = {
     "job", "name", "code", "params", "splits", "stages", "sources", "inputs", "input_paths", "seeds", "output",
     "outputs", "output_settings", "attempt", "storage", "large_blobs", "resume", "merge_files",
-    "has_requirements",
+    "has_requirements", "has_timeouts",
     "listing", "own_split", "is_small_query",
 }  # fmt: skip
 _STAGE_IGNORED = {

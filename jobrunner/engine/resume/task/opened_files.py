@@ -192,6 +192,16 @@ class ReadObserver:
             return ReadSet(doubt=doubt)
         return ReadSet(tuple(sorted(files)))
 
+    def arguments(self) -> dict[str, Any]:
+        """Return the arguments of `observing` for a child that runs a function of this task, in a picklable form."""
+        files = frozenset(self._input())
+        return {"directory": self._directory, "input": files.copy, "opens_input": self._opens_input}
+
+    def add(self, reads: ReadSet) -> None:
+        """Make the task depend on what such a child has read."""
+        self._remembered.update(reads.files)
+        self._doubt = self._doubt or reads.doubt
+
     def end_import(self, doubt: str = "") -> None:
         """Make all tasks depend on what has been observed so far, and give them any `doubt` about it."""
         self._doubt = self._doubt or doubt

@@ -1,0 +1,361 @@
+"""Calls of a function in a child process, so that a crash or a hang costs one record instead of the task.
+
+    slot: reads, counts, writes ──one record──► child: has the function's object, and calls it
+                                ◄──its result, and what the call has done to the task's context──
+
+A function is isolated if it has a timeout, and in the attempt after a crash. Its proxy raises an exception for a call
+that takes too long or ends its process twice, so `on_error` and `retries` apply as to any other. Each function has its
+own child, which makes one call at a time and serves the slot's later tasks too.
+"""
+
+import contextlib
+import faulthandler
+import inspect
+import os
+import signal
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Generator, ItemsView, Iterable, Iterator, KeysView, ValuesView
+from functools import partial
+from multiprocessing.connection import Connection
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.data.columns.arrow import copy_if_table
+from jobrunner.engine.functions import pickling, random_numbers
+from jobrunner.engine.functions.context import PROGRESS_S, SharedSplit, SplitInfo, Task, named_output, running, task
+from jobrunner.engine.functions.decorators import user_functions
+from jobrunner.engine.functions.reducers import BadValue
+from jobrunner.engine.functions.timing import FunctionTimer
+from jobrunner.engine.functions.user_function import UserFunction, call_and_await, function_label, until_exhausted
+from jobrunner.engine.resume.task.opened_files import ReadSet, observer
+from jobrunner.engine.runtime.job_code import JobCode
+from jobrunner.engine.runtime.record_errors import may_be_caused_by_record
+from jobrunner.engine.runtime.user_code import FailureReport, IsolatedError, coroutines_awaited, describe_failure
+from jobrunner.protocol.values import EndCause
+from jobrunner.support.ids import AttemptId
+from jobrunner.support.spec import params
+from jobrunner.support.system.forker import Forker
+from jobrunner.support.system.signals import EXTERNAL_SIGNALS, signal_name
+
+_DEATHS_MAX = 2  # The first may be the late effect of an earlier record.
+_EXIT_POLL_S = 0.002
+
+
+class _Begin(msgspec.Struct, frozen=True):
+    """Prepare a function for a task. The value of the response is its UserFunction, with flags for the callables."""
+
+    attempt: AttemptId
+    scratch: str
+    function: int  # Its position in `_functions_of`.
+    prepare: Callable[[Any], UserFunction]
+    class_order: tuple[Any, int]
+    observed: dict[str, Any]  # The arguments of `observing`.
+    resize_pools: Callable[[], None] | None
+    stream: int = 0  # Distinguishes the random numbers of a task's children.
+
+
+class _Request(msgspec.Struct, frozen=True):
+    method: _Begin | str  # "call", "setup" or "close".
+    argument: bytes
+    split: SplitInfo | SharedSplit | None
+
+
+class _Dependencies(msgspec.Struct, frozen=True):
+    """What a child's results depend on, for `resume`."""
+
+    files: ReadSet
+    asked: set[str]
+    drawn: tuple[bool, bool, bool]
+
+
+class _Response(msgspec.Struct):
+    """The outcome of a request. None in its place only reports progress."""
+
+    value: bytes = b""
+    items: list[bytes] | None = None  # Those of a lazy result, which then has returned `value`.
+    failure: FailureReport | None = None
+    is_of_record: bool = False
+    counters: dict[str, int] = {}
+    named_rows: list[bytes] = []
+    dependencies: _Dependencies | None = None  # None if they have not changed.
+
+
+class _ProcessEndedError(Exception):
+    def __init__(self, how: str, *, is_timeout: bool = False) -> None:
+        super().__init__(how)
+        self.is_timeout = is_timeout
+
+
+def _functions_of(code: JobCode) -> list[object]:
+    stages = code.functions.stages.values()
+    return [function for stage in stages for _, fused in stage.by_role() for function in user_functions(fused)]
+
+
+def _dump(pickler: pickling.RowPickler, value: object) -> bytes:
+    try:
+        return pickler.dump(copy_if_table(value))  # The pickle of a slice would have all of its parent's data.
+    except BadValue as error:
+        message = (
+            "after a crash, and with timeout=, a function runs in another process, so its records and results must be "
+            f"picklable; join the functions between which this one passes: {error}"
+        )
+        # As after a crash of an isolated attempt, the next one is not isolated.
+        raise IsolatedError(FailureReport(EndCause.EXCEPTION, message, "", is_crash=True)) from None
+
+
+def _load(data: bytes) -> Any:
+    (value,) = pickling.load_rows(data)
+    return value
+
+
+# --- in the slot -----------------------------------------------------------------------------------------------------
+
+
+class FunctionProcesses:
+    """The children of one slot. Create it before the slot has run any task. `load_code` returns the job's code."""
+
+    def __init__(self, load_code: Callable[[], JobCode], private: Iterable[socket.socket]) -> None:
+        self.forker = Forker(lambda connection: _FunctionServer(connection, load_code()).serve(), private)
+        self.children: dict[tuple[int, int], tuple[int, Connection]] = {}  # By function, and by its use in a task.
+        self.streams = 0  # The children that the current task has begun.
+        self._load_code = load_code
+        self._uses: list[int] = []
+        self._has_crashed = False
+        self._resize_pools: Callable[[], None] | None = None
+
+    def begin_attempt(self, *, has_crashed: bool, resize_pools: Callable[[], None] | None) -> None:
+        self.streams = 0
+        self._uses = []
+        self._has_crashed = has_crashed
+        self._resize_pools = resize_pools
+
+    def prepare(
+        self, function: object, role: str, prepare: Callable[[Any], UserFunction], timeout_s: float
+    ) -> UserFunction:
+        """Return `prepare(function)`, or a proxy for it if the function must be isolated."""
+        if not timeout_s and not self._has_crashed:
+            return prepare(function)
+        position = [id(other) for other in _functions_of(self._load_code())].index(id(function))
+        self._uses.append(position)
+        begin = _Begin(
+            attempt=task().attempt_id,
+            scratch=task().scratch,
+            function=position,
+            prepare=partial(_prepare_filter, prepare) if role == "filter" else prepare,
+            class_order=pickling.class_order(),
+            observed=observer.arguments(),
+            resize_pools=self._resize_pools,
+        )
+        proxy = _FunctionProxy(self, (position, self._uses.count(position)), begin, timeout_s)
+        return FunctionTimer(function_label(function, role), is_setup=True).call(proxy.prepare)
+
+
+class _FunctionProxy:
+    """One function in one task."""
+
+    def __init__(self, processes: FunctionProcesses, key: tuple[int, int], begin: _Begin, timeout_s: float) -> None:
+        self._processes = processes
+        self._key = key
+        self._begin = begin
+        self._timeout_s = timeout_s
+        self._task = task()
+        self._pickler = pickling.RowPickler()
+
+    def prepare(self) -> UserFunction:
+        self._function = self._start(is_repeated=False)
+        hooks = {name: partial(self._call_hook, name) for name in ("setup", "close") if getattr(self._function, name)}
+        return replace(self._function, call=self._call, is_isolated=True, **hooks)
+
+    def _start(self, *, is_repeated: bool) -> UserFunction:
+        processes = self._processes
+        if self._key in processes.children and processes.children[self._key][1].poll():  # It has died between tasks.
+            pid, _ = processes.children.pop(self._key)
+            processes.forker.kill(pid)
+        if self._key not in processes.children:
+            processes.children[self._key] = processes.forker.start()
+        begin = replace(self._begin, stream=processes.streams)
+        processes.streams += 1
+        function: UserFunction = self._call_hook(begin, is_repeated=is_repeated)
+        return function
+
+    def _call_hook(self, method: _Begin | str, *, is_repeated: bool = False) -> Any:
+        try:
+            response = self._exchange(_Request(method, b"", self._task.split), timeout_s=0)
+        except _ProcessEndedError as ended:
+            message = f"the function {ended} while it was being {'closed' if method == 'close' else 'set up'}"
+            raise IsolatedError(FailureReport(EndCause.EXITED, message, "")) from None
+        response.is_of_record = False
+        if is_repeated:  # The task has these from the first time.
+            response.counters = {}
+            response.named_rows = []
+        return self._result_of(response)
+
+    def _call(self, record: object) -> Any:
+        request = _Request("call", _dump(self._pickler, record), self._task.split)
+        deaths = 0
+        while True:
+            if self._key not in self._processes.children:
+                self._start(is_repeated=True)
+                if self._function.setup:
+                    self._call_hook("setup", is_repeated=True)
+            try:
+                return self._result_of(self._exchange(request, self._timeout_s))
+            except _ProcessEndedError as ended:
+                deaths += 1
+                if ended.is_timeout or deaths == _DEATHS_MAX or self._function.close:
+                    raise self._bad_record(ended) from None
+
+    def _bad_record(self, ended: _ProcessEndedError) -> IsolatedError:
+        message = f"{'TimeoutError' if ended.is_timeout else 'ProcessCrash'}: {self._function.name} {ended}"
+        if self._function.close:
+            message += "; the record cannot be skipped or retried, because close() would miss the earlier ones"
+        return IsolatedError(FailureReport(EndCause.EXCEPTION, message, ""), is_of_record=not self._function.close)
+
+    def _exchange(self, request: _Request, timeout_s: float) -> _Response:
+        """Raises _ProcessEndedError, after which the function has no child."""
+        forker = self._processes.forker
+        pid, connection = self._processes.children[self._key]
+        with contextlib.suppress(ConnectionError):
+            connection.send(request)
+        waited_s = 0.0
+        status = None
+        while status is None and (not timeout_s or waited_s < timeout_s):
+            began = time.monotonic()
+            try:
+                if connection.poll(min(PROGRESS_S, timeout_s - waited_s) if timeout_s else PROGRESS_S):
+                    response: _Response | None = connection.recv()
+                    self._task.progress()
+                    if response is not None:
+                        return response
+            except (EOFError, OSError):
+                time.sleep(_EXIT_POLL_S)
+            waited_s += min(time.monotonic() - began, 2 * PROGRESS_S)  # A longer gap means that we were suspended.
+            if timeout_s:
+                self._task.progress()
+            status = forker.poll(pid)  # Its own children may keep the connection open.
+        del self._processes.children[self._key]
+        if status is None:
+            forker.kill(pid)
+            raise _ProcessEndedError(f"took longer than timeout={timeout_s:g} s", is_timeout=True)
+        if -status in EXTERNAL_SIGNALS:  # No record is to blame, so the attempt ends as it would without a child.
+            os.kill(os.getpid(), signal.SIGKILL)
+        how = signal_name(-status) if status < 0 else f"status {status}"
+        raise _ProcessEndedError(f"ended its process with {how}")
+
+    def _result_of(self, response: _Response) -> Any:
+        for name, amount in response.counters.items():
+            self._task.counter(name).add(amount)
+        for name, row in map(_load, response.named_rows):
+            named_output(name).write(row)
+        if response.dependencies is not None:
+            observer.add(response.dependencies.files)
+            self._task.parameters.note_reads(response.dependencies.asked)
+            random_numbers.note_drawn(response.dependencies.drawn)
+        if response.failure is not None:
+            raise IsolatedError(response.failure, is_of_record=response.is_of_record)
+        if response.items is not None:
+            return _replayed(response.items, _load(response.value))
+        return _load(response.value)
+
+
+def _replayed(items: list[bytes], returned: object) -> Generator[object, None, object]:
+    yield from map(_load, items)
+    return returned
+
+
+# --- in the child ----------------------------------------------------------------------------------------------------
+
+
+def _prepare_filter(prepare: Callable[[Any], UserFunction], function: object) -> UserFunction:
+    """Only the truth of a filter's result counts, and a result such as a regular expression's match has no pickle."""
+    prepared = prepare(function)
+    return replace(prepared, call=lambda record: bool(call_and_await(partial(prepared.call, record))))
+
+
+class _FunctionServer:
+    def __init__(self, connection: Connection, code: JobCode) -> None:
+        self._connection = connection
+        self._code = code
+        self._sending = threading.Lock()  # The function's threads may report progress.
+        self._is_calling = False
+        self._task_scope = contextlib.ExitStack()
+        self._named_rows = deque[bytes]()
+
+    def serve(self) -> None:
+        faulthandler.enable(file=2, all_threads=False)  # The attempt's log then shows the line that has crashed.
+        while True:
+            request: _Request = self._connection.recv()
+            if isinstance(request.method, _Begin):
+                self._enter_task(request.method)
+            task().split = request.split
+            self._is_calling = True
+            try:
+                with observer.observing(**self._observed), coroutines_awaited():
+                    response = self._encoded(self._run(request))
+            except BaseException as error:
+                response = _Response(failure=describe_failure(error), is_of_record=may_be_caused_by_record(error))
+            self._add_effects(response)
+            self._send(response)
+
+    def _send(self, response: _Response | None = None) -> None:
+        with self._sending:
+            if self._is_calling:
+                self._is_calling = response is None
+                self._connection.send(response)
+
+    def _enter_task(self, begin: _Begin) -> None:
+        plan = self._code.plan
+        self._task_scope.close()
+        current = Task(begin.attempt, plan.params, begin.scratch, on_progress=self._send, plan=plan)
+        current.write_named = lambda name, row: self._named_rows.append(_dump(pickling.RowPickler(), (name, row)))
+        self._task_scope.enter_context(running(current))
+        seeded = begin.attempt.task
+        if begin.stream:
+            seeded = replace(seeded, stage=f"{seeded.stage} {begin.stream}")
+        random_numbers.seed_task(seeded, plan.seeds)
+        pickling.order_classes(*begin.class_order)
+        self._pickler = pickling.RowPickler()
+        self._observed = begin.observed
+        self._counted: dict[str, int] = {}
+        self._dependencies: _Dependencies | None = None
+
+    def _run(self, request: _Request) -> object:
+        if isinstance(request.method, _Begin):
+            begin = request.method
+            if begin.resize_pools is not None:
+                begin.resize_pools()
+            function = self._function = begin.prepare(_functions_of(self._code)[begin.function])
+            return replace(function, call=None, setup=function.setup and True, close=function.close and True)
+        method = getattr(self._function, request.method)
+        if request.argument:
+            method = partial(method, _load(request.argument))
+        return call_and_await(method) if self._function.is_async else method()
+
+    def _encoded(self, result: object) -> _Response:
+        """A lazy result runs the function's code, so it is exhausted here."""
+        if not isinstance(result, Iterator | ItemsView | KeysView | ValuesView) or hasattr(result, "read"):
+            return _Response(_dump(self._pickler, result))
+        items = result if inspect.isgenerator(result) else until_exhausted(result)
+        dumped: list[bytes] = []
+        while True:
+            try:
+                item = next(items)
+            except StopIteration as end:
+                return _Response(_dump(self._pickler, end.value), dumped)
+            dumped.append(_dump(self._pickler, item))
+            task().progress()
+
+    def _add_effects(self, response: _Response) -> None:
+        counted = {name: counter.value for name, counter in task().counters.items()}
+        response.counters = {name: value - self._counted.get(name, 0) for name, value in counted.items()}
+        self._counted = counted
+        while self._named_rows:
+            response.named_rows.append(self._named_rows.popleft())
+        dependencies = _Dependencies(observer.reads, set(params.asked), random_numbers.peek_drawn())
+        if dependencies != self._dependencies:
+            response.dependencies = self._dependencies = dependencies

@@ -1,0 +1,76 @@
+"""A process that forks children for its parent, which may since have started threads and so cannot fork safely."""
+
+import contextlib
+import os
+import signal
+import socket
+import traceback
+from collections.abc import Callable, Iterable
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+from multiprocessing.reduction import recv_handle, send_handle
+
+from jobrunner.support.system import portability
+
+
+class Forker:
+    """A fork of this process as it is now. Each of its children runs `main`, and all end with this process.
+
+    They do not inherit the `private` sockets.
+    """
+
+    def __init__(self, main: Callable[[Connection], None], private: Iterable[socket.socket]) -> None:
+        self._control, theirs = Pipe()
+        _fork(lambda: _serve(theirs, main), closed=[self._control, *private])
+        theirs.close()
+
+    def start(self) -> tuple[int, Connection]:
+        """Return the pid of a new child, and the other end of its connection."""
+        ours, theirs = Pipe()
+        with theirs:
+            self._control.send(None)
+            send_handle(self._control, theirs.fileno(), 0)
+            return self._control.recv(), ours
+
+    def poll(self, pid: int) -> int | None:
+        """Return a child's exit status once, which is negative for a signal, or None while it runs."""
+        self._control.send((pid, os.WNOHANG))
+        status: int | None = self._control.recv()
+        return status
+
+    def kill(self, pid: int) -> None:
+        """Kill a running child and its descendants."""
+        pids = [pid]
+        for parent in pids:
+            pids += portability.recent_children(parent)
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(parent, signal.SIGKILL)
+        self._control.send((pid, 0))
+        self._control.recv()
+
+
+def _serve(control: Connection, main: Callable[[Connection], None]) -> None:
+    while True:
+        request = control.recv()
+        if request is None:
+            with Connection(recv_handle(control)) as connection:
+                control.send(_fork(lambda: main(connection), closed=[control]))
+        else:
+            pid, status = os.waitpid(*request)
+            control.send(os.waitstatus_to_exitcode(status) if pid else None)
+
+
+def _fork(main: Callable[[], None], closed: Iterable[Connection | socket.socket]) -> int:
+    die_with_parent = portability.parent_death_hook()
+    if pid := os.fork():
+        return pid
+    try:
+        die_with_parent()
+        for connection in closed:
+            connection.close()
+        with contextlib.suppress(EOFError, ConnectionError):  # The other end has exited.
+            main()
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(1)

@@ -1,0 +1,227 @@
+"""Records that end or block their process, on a real cluster."""
+
+import os
+import random
+import re
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+import jobrunner as jr
+from jobrunner.testing import LocalCluster
+from jobrunner.testing.local import wait_until
+from tests.support.clusters.crash_cluster import LONG_LEASES
+
+TIMEOUT_S = 3.0
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(masters=1, workers=1, slots=2, settings=LONG_LEASES) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def options(cluster: LocalCluster) -> dict[str, object]:
+    return {"cluster": cluster.client, "mappers": 1}
+
+
+def block() -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    time.sleep(3600)
+
+
+def parse(number: int) -> dict[str, int]:
+    jr.counter("calls").add()
+    if number % 10 == 3:
+        os.abort()
+    if number % 10 == 7:
+        os._exit(0)
+    return {"id": number}
+
+
+async def parse_async(number: int) -> dict[str, int]:
+    return parse(number)
+
+
+def kept(output: Path) -> dict[object, str]:
+    return {bad["record"]: bad["reason"] for bad in jr.open_output(output, name="bad_records")}
+
+
+def is_first_time(marker: Path) -> bool:
+    existed = marker.exists()
+    marker.touch()
+    return not existed
+
+
+@pytest.mark.parametrize(("function", "concurrency"), [(parse, None), (parse, 4), (parse_async, 4)])
+def test_many_crashes_in_one_task_cost_only_their_records(function, concurrency, options, tmp_path: Path) -> None:
+    numbers = jr.from_items(range(30)).filter(lambda number: re.match(r"\d", str(number)))
+    result = numbers.map(function, on_error="keep", concurrency=concurrency).write_json(tmp_path / "out", **options)
+    assert list(jr.open_output(tmp_path / "out")) == [
+        {"id": number} for number in range(30) if number % 10 not in (3, 7)
+    ]
+    reasons = kept(tmp_path / "out")
+    assert sorted(reasons) == [3, 7, 13, 17, 23, 27]
+    assert "SIGABRT" in reasons[3] and "status 0" in reasons[7]
+    assert result.counters["calls"] == 24
+
+
+class Totals:
+    def __call__(self, number: int) -> None:
+        parse(number)
+
+    def close(self) -> list[int]:
+        return [0]
+
+
+@pytest.mark.parametrize(("function", "on_error", "word"), [(parse, "fail", "SIGABRT"), (Totals, "skip", "close")])
+def test_error_names_the_record(function, on_error: str, word: str, options) -> None:
+    with pytest.raises(jr.TaskError, match=word) as raised:
+        jr.from_items([1, 113, 2]).map(function, on_error=on_error).count(**options)
+    assert "the record was 113" in raised.value.__notes__
+
+
+@dataclass
+class Word:
+    text: str
+
+
+class Tokenizer:
+    def setup_slot(self) -> None:
+        jr.counter("loads").add()
+
+    def setup(self):
+        yield {"word": "first", "drawn": 0.0}
+
+    def __call__(self, word: Word):
+        jr.named_output("seen").write({"word": word.text})
+        row = {"word": word.text + jr.param("suffix"), "drawn": random.random()}
+        yield row
+        row["word"] = "changed"
+        if word.text == "hangs":
+            block()
+        if word.text == "raises":
+            raise KeyError(word.text)
+
+
+def test_job_with_a_timeout_keeps_its_context(options, tmp_path: Path) -> None:
+    job = jr.Job(map=Tokenizer, timeout=TIMEOUT_S, on_error="keep", output_format="jsonl", outputs={"seen": "jsonl"})
+    words = [Word(text) for text in ("a", "hangs", "b", "raises")]
+    result = job.run(items=words, output=tmp_path / "out", params={"suffix": "!"}, **options)
+    rows = list(jr.open_output(tmp_path / "out"))
+    assert [row["word"] for row in rows] == ["first", "a!", "b!"]
+    assert rows[1]["drawn"] != rows[2]["drawn"], "a new process must not repeat the random numbers"
+    assert [row["word"] for row in jr.open_output(tmp_path / "out", name="seen")] == ["a", "b", "raises"]
+    reasons = [bad["reason"] for bad in jr.open_output(tmp_path / "out", name="bad_records")]
+    assert sorted(reason.partition(":")[0] for reason in reasons) == ["KeyError", "TimeoutError"]
+    assert result.status.notes.params_read == {"suffix": True}
+
+
+class Model:
+    def setup_slot(self) -> None:
+        self.pid = os.getpid()
+
+    def __call__(self, batch):
+        if batch["id"][0].as_py() == 0 and is_first_time(Path(jr.param("marker"))):
+            raise OSError("busy")
+        return {"pid": [self.pid] * len(batch)}
+
+
+def test_batches_are_retried_and_their_model_is_loaded_once_per_slot(cluster: LocalCluster, tmp_path: Path) -> None:
+    rows = jr.from_items([{"id": number} for number in range(40)])
+    pids = rows.map_batches(Model, 2, timeout=60, retries=1, retry_delay=0).map(lambda row: row["pid"])
+    found = pids.collect(cluster=cluster.client, mappers=8, params={"marker": tmp_path / "marker"})
+    assert len(found) == 40 and len(set(found)) <= 2
+
+
+def end_twice(directory: Path, number: int) -> int:
+    if is_first_time(directory / "first") or is_first_time(directory / "second"):
+        os.kill(os.getpid(), signal.SIGKILL)
+    return number
+
+
+def test_no_record_is_blamed_for_sigkill(options, tmp_path: Path) -> None:
+    numbers = jr.from_items([1, 2]).map(partial(end_twice, tmp_path), timeout=60, on_error="skip")
+    assert numbers.collect(**options) == [1, 2]
+
+
+def test_records_without_a_pickle_survive_an_accidental_crash_but_cannot_have_a_timeout(options, tmp_path) -> None:
+    def unlock(lock: object) -> int:
+        return os._exit(1) if is_first_time(tmp_path / "marker") else 1
+
+    locks = jr.from_items([1]).map(lambda _: threading.Lock())
+    assert locks.map(unlock).collect(**options) == [1]
+    with pytest.raises(jr.TaskError, match="must be picklable"):
+        locks.map(unlock, timeout=60, on_error="skip").collect(**options)
+
+
+def look_up(number: int) -> dict[str, object]:
+    return parse(number) | {"text": Path(jr.param("directory"), "table").read_text()}
+
+
+def check(key: int, rows):
+    if not os.path.exists(jr.param("directory") + "/fixed"):
+        raise jr.Fatal("not yet")
+    return rows
+
+
+@pytest.mark.parametrize(("text", "timeout", "reused"), [("a", 60, 1), ("b", 60, 0), ("a", 61, 0)])
+def test_resume_knows_the_timeout_and_what_the_child_has_read(text, timeout, reused, options, tmp_path: Path) -> None:
+    def run(timeout: int, **more: bool) -> jr.JobResult:
+        rows = jr.from_items([2, 3]).map(look_up, timeout=timeout, on_error="keep").groupby("id").map_groups(check)
+        return rows.write_json(tmp_path / "out", params={"directory": tmp_path}, **options, **more)
+
+    (tmp_path / "table").write_text("a")
+    with pytest.raises(jr.TaskError, match="not yet"):
+        run(60)
+    (tmp_path / "fixed").touch()
+    (tmp_path / "table").write_text(text)
+    result = run(timeout, resume=True)
+    assert result.status.stages[0].reused == reused
+    assert list(jr.open_output(tmp_path / "out")) == [{"id": 2, "text": text}]
+    assert (list(kept(tmp_path / "out")), result.counters["calls"], result.counters["input.bad_records"]) == ([3], 1, 1)
+
+
+def test_timeout_is_refused_where_a_call_cannot_be_stopped() -> None:
+    numbers = jr.from_items([1])
+    for make in (
+        partial(numbers.map, parse, concurrency=2),
+        partial(numbers.map, parse_async),
+        partial(numbers.filter, jr.col("a") > 0),
+        partial(jr.Job, map=parse, concurrency=2),
+        partial(jr.Job, map=jr.whole_split(lambda records: records)),
+    ):
+        with pytest.raises(jr.SpecError, match="timeout="):
+            make(timeout=1)
+
+
+def extract(number: int) -> dict[str, int]:
+    if number % 1000 == 500:
+        os.abort()
+    if number % 4000 == 3999:
+        block()
+    jr.counter("calls").add()
+    return {"id": number}
+
+
+def test_bad_records_are_kept_once_although_a_worker_and_the_leader_are_lost(tmp_path: Path) -> None:
+    job = jr.from_items(range(20_000)).map(extract, timeout=TIMEOUT_S, on_error="keep").to_job("parquet")
+    with LocalCluster(masters=3, workers=2, slots=2, settings={"session.ttl_ms": 10_000}) as cluster:
+        handle = cluster.client.submit(job, output=tmp_path / "out", mappers=20)
+        wait_until(lambda: handle.status().stages[0].done >= 4, timeout_s=120, what="some finished tasks")
+        info = cluster.client.cluster()
+        leader = next(master for master in info.masters if master.role == "leader")
+        for process in (info.workers[0], leader):
+            os.kill(process.pid, signal.SIGKILL)
+        result = handle.wait(240)
+    bad = [entry["record"] for entry in jr.open_output(tmp_path / "out", name="bad_records")]
+    assert sorted(bad) == sorted([*range(500, 20_000, 1000), *range(3999, 20_000, 4000)])
+    assert sorted([row["id"] for row in jr.open_output(tmp_path / "out")] + bad) == list(range(20_000))
+    assert result.counters["calls"] == 19_975

@@ -1,0 +1,74 @@
+"""The batches and tasks that a model gets, and the calls that a limit saves."""
+
+from functools import partial
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+from msgspec.structs import replace
+
+import jobrunner as jr
+from jobrunner.client.remote import handle
+
+NUMBERS = pa.table({"id": range(1000)})
+
+
+def size_of(batch: pa.RecordBatch) -> dict[str, list[int]]:
+    return {"size": [len(batch)], "first": [batch["id"][0].as_py()]}
+
+
+def with_gaps(batch: pa.RecordBatch) -> dict[str, object]:
+    return {"id": batch["id"], "note": [None if batch["id"][0].as_py() % 2 else "even"] * len(batch)}
+
+
+@pytest.mark.parametrize("function", [with_gaps, lambda batch: batch])
+def test_small_batches_are_joined_in_order(function) -> None:
+    sizes = jr.from_arrow(NUMBERS).map_batches(function, 7).map_batches(size_of, 300).collect(inline=True, mappers=1)
+    assert [(row["first"], row["size"]) for row in sizes] == [(0, 300), (300, 300), (600, 300), (900, 100)]
+
+
+def logged(log: Path, rows):
+    with log.open("a") as file:
+        file.write("." * len(rows))
+    return rows
+
+
+@pytest.mark.parametrize("method", ["map", "map_batches"])
+def test_limit_saves_the_calls_of_a_function_with_a_schema(method: str, tmp_path: Path) -> None:
+    rows = getattr(jr.from_arrow(NUMBERS), method)(partial(logged, tmp_path / "log"), schema=NUMBERS.schema)
+    assert rows.filter(jr.col("id") % 2 == 0).take(3, inline=True, mappers=1) == [{"id": 0}, {"id": 2}, {"id": 4}]
+    assert (tmp_path / "log").stat().st_size == 7
+
+
+class Constructed:
+    def __init__(self) -> None:
+        self.weights = [1, 2]
+
+    def __call__(self, row):
+        return row
+
+
+class Model:
+    def setup_slot(self) -> None:
+        pass
+
+    def __call__(self, row):
+        return row
+
+
+@pytest.mark.parametrize("shuffle", ["distinct", "sort"])
+@pytest.mark.parametrize("rows", [jr.from_arrow(NUMBERS), jr.from_items(NUMBERS.to_pylist())])
+def test_model_after_a_shuffle_gets_ten_tasks_for_each_slot(rows: jr.Dataset, shuffle: str, tmp_path: Path) -> None:
+    result = getattr(rows, shuffle)("id").map(Model).write_json(tmp_path / "out", inline=True, slots=2)
+    assert result.status.stages[-1].tasks == 20
+    ids = [row["id"] for row in jr.open_output(tmp_path / "out")]
+    assert (ids if shuffle == "sort" else sorted(ids)) == list(range(1000))
+
+
+def test_slow_constructor_is_reported(tmp_path: Path) -> None:
+    status = jr.from_arrow(NUMBERS).map(Constructed).write_json(tmp_path / "out", inline=True, mappers=2).status
+    [stage] = status.stages
+    for setup_s, is_reported in [(6.0, True), (2.0, False)]:
+        function = replace(stage.functions[0], seconds=10.0, setup_seconds=setup_s)
+        warnings = handle.job_warnings(replace(status, stages=[replace(stage, functions=(function,))]))
+        assert any("Constructed" in line and "setup_slot()" in line for line in warnings) == is_reported
