@@ -5,7 +5,8 @@ A node says what its records are, and not how they are computed. `planning` choo
 
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -430,6 +431,28 @@ class JoinNode(Node, frozen=True, eq=False):
         return self.spec.left, self.spec.right
 
 
+class KeySetNode(Node, frozen=True, eq=False):
+    """A summary of the keys of one side of a join, converted to `types`. Only a `KeyFilterNode` can read it."""
+
+    key: Key
+    types: tuple["pa.DataType", ...]
+
+    @property
+    def keys(self) -> tuple[Key, ...]:
+        return (self.key,)
+
+
+class KeyFilterNode(Node, frozen=True, eq=False):
+    """The rows of the first input, without some whose `columns` are not in the second, which is a `KeySetNode`."""
+
+    columns: tuple[str, ...]
+    precedes_groups: bool
+
+    @property
+    def keys(self) -> tuple[Key, ...]:
+        return (Key("join", self.columns),)
+
+
 class UnionNode(Node, frozen=True, eq=False):
     """The records of all inputs, one input after the other."""
 
@@ -479,7 +502,7 @@ def sees_order(node: Node, *, is_ordered: bool) -> list[bool]:
             return [False]
         case KeyedNode() | LimitNode() | SampleNode():
             return [True]
-        case JoinNode(spec=JoinSpec(filters=True)):
+        case JoinNode(spec=JoinSpec(filters=True)) | KeyFilterNode():
             return [is_ordered, False]
     return [is_ordered] * len(node.inputs)
 
@@ -518,12 +541,12 @@ def with_reads(root: Node, change: Callable[[ReadNode], ReadNode]) -> Node:
     return copies[root]
 
 
-def topological(root: Node) -> list[Node]:
+def topological(root: Node, inputs_of: Callable[[Node], Sequence[Node]] = attrgetter("inputs")) -> list[Node]:
     """Return each node that `root` depends on once, after its inputs."""
     order: dict[Node, None] = {}
     waiting = [root]
     while waiting:
-        missing = [node for node in waiting[-1].inputs if node not in order]
+        missing = [node for node in inputs_of(waiting[-1]) if node not in order]
         if missing:
             waiting.append(missing[0])
         else:

@@ -27,6 +27,7 @@ from jobrunner.protocol.values import (
     Value,
     WorkerLoad,
 )
+from jobrunner.support.error_text import counted
 from jobrunner.support.ids import JobId, StageName
 from jobrunner.support.spec.job_key import text_of
 from jobrunner.support.spec.notes import FunctionTime, StoreTraffic, add_traffic
@@ -119,7 +120,8 @@ class StageStatus(Value, frozen=True):
     lists. `functions` has the time in each of those functions, the slowest first, and is empty in lists.
 
     `operation` names the operations of a dataset that the stage serves, alone or with others. It is null for a `Job`.
-    `resources` is what each of its tasks requests.
+    `resources` is what each of its tasks requests. `filtered_rows` counts the rows that the key filters of joins have
+    removed after they were read.
     """
 
     name: StageName
@@ -141,10 +143,13 @@ class StageStatus(Value, frozen=True):
     functions: tuple[FunctionSeconds, ...] = ()
     operation: str | None = None
     resources: TaskResources = TaskResources()
+    filtered_rows: int = 0
 
     def describe_totals(self) -> str:
         """Describe what the finished tasks have read of the job's input, and what they have written."""
         written = f"wrote {_describe_size(self.rows, self.bytes)}"
+        if self.filtered_rows:
+            written = f"key filters removed {counted(self.filtered_rows, 'row')}; {written}"
         if self.input_rows:
             return f"read {_describe_size(self.input_rows, self.input_bytes)}; {written}"
         return written
@@ -178,6 +183,7 @@ def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, do
         bytes=totals.bytes,
         input_rows=totals.input_rows,
         input_bytes=totals.input_bytes,
+        filtered_rows=totals.filtered_rows,
         functions=tuple(map(FunctionSeconds.of, slowest_first)),
     )
 

@@ -25,6 +25,7 @@ from jobrunner.support.encoding import big_integers
 from jobrunner.support.error_text import counted
 from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec.file_counts import (
+    FILTERED,
     JOB_FILES_MAX,
     TO_WRITE,
     UNREADABLE,
@@ -79,6 +80,7 @@ class StageTally(msgspec.Struct, array_like=True):
     suspected: dict[str, str] = {}  # As in AttemptNotes.
     refuted: dict[str, None] = {}  # An ordered set.
     functions: dict[str, FunctionTime] = {}  # By role and name.
+    filtered_rows: int = 0
 
     def add_first_run(self, notes: AttemptNotes) -> None:
         """Add the notes that describe an attempt rather than its output."""
@@ -222,6 +224,7 @@ class JobTally(msgspec.Struct, array_like=True):
         stage.bytes += sign * counts.bytes
         stage.input_rows += counters.get("input.records", 0)
         stage.input_bytes += counters.get("input.bytes", 0)
+        stage.filtered_rows += counters.get(FILTERED, 0)
         for number, records in counts.records.items():
             total = self.calls.setdefault(names[number], CallCounts())
             total.records += sign * records

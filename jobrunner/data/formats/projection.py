@@ -43,22 +43,24 @@ _LIST_ROWS = 1 << 10
 
 
 class NarrowedFiles(FileInputFormat):
-    """The columns `schema` of files in another format, including those that directory names hold."""
+    """The columns `schema` of files in another format, including the `path_columns`, which no file stores."""
 
     def __init__(
         self,
         format: FileInputFormat,
         encoded_schema: bytes,
+        path_columns: tuple[str, ...] = (),
         listing: Listing | None = None,
         work: ScanWork | None = None,
     ) -> None:
         self._format = format
         self._encoded_schema = encoded_schema
+        self._path_columns = path_columns
         self._listing = listing
         self._work = work
 
     def __reduce__(self) -> tuple[object, ...]:
-        return NarrowedFiles, (self._format, self._encoded_schema)
+        return NarrowedFiles, (self._format, self._encoded_schema, self._path_columns)
 
     @property
     def underlying(self) -> InputFormat:
@@ -73,9 +75,23 @@ class NarrowedFiles(FileInputFormat):
         return self._listing
 
     def request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
-        self._format.request_ahead(stream, byte_range)
+        if not self._is_excluded(byte_range):
+            self._format.request_ahead(stream, byte_range)
+
+    def _is_excluded(self, byte_range: ByteRange) -> bool:
+        """Return whether a value in the file's path is outside one of the task's key ranges."""
+        format = self.underlying
+        assert isinstance(format, FileInputFormat)
+        for keys in byte_range.context.key_ranges:
+            if keys.column in self._path_columns and keys.column in format.path_texts(byte_range.file):
+                kind = pa.ipc.read_schema(pa.py_buffer(self._encoded_schema)).field(keys.column).type
+                if keys.excludes_constant(path_value(format, byte_range.file, keys.column, kind)):
+                    return True
+        return False
 
     def range_reader(self, byte_range: ByteRange) -> RecordReader:
+        if self._is_excluded(byte_range):
+            return _NoRecords()
         context = msgspec.structs.replace(byte_range.context, batches=True, partitioned=False)
         reader = open_range(self._format, msgspec.structs.replace(byte_range, context=context))
         return _ConformingReader(reader, self._encoded_schema, byte_range.file, self.underlying)
@@ -113,6 +129,11 @@ class NarrowedSplits(InputFormat):
     def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:
         reader = open_split(self._format, split, msgspec.structs.replace(context, batches=True))
         return _ConformingReader(reader, self._encoded_schema, InputFile(split.name, UNSIZED, -1), self)
+
+
+class _NoRecords(RecordReader):
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        return iter(())
 
 
 class _ConformingReader(RecordReader):

@@ -19,6 +19,8 @@ from jobrunner.dataset.plan import (
     CheckedNode,
     JoinNode,
     KeyedNode,
+    KeyFilterNode,
+    KeySetNode,
     LimitNode,
     MapGroupsNode,
     MapNode,
@@ -243,7 +245,12 @@ class Compiler:
             return
         is_ordered = node in self._ordered
         tables = self._input_tables(node)
-        if len(tables) == len(node.inputs) and self._on_tables.can_compile(node):
+        result: TypedBranches | Branches
+        if isinstance(node, KeySetNode):
+            result = [self._on_tables.key_set(node, tables[0])]
+        elif isinstance(node, KeyFilterNode):
+            result = self._on_tables.key_filter(node, tables[0], *self._branches[node.inputs[1]])
+        elif len(tables) == len(node.inputs) and self._on_tables.can_compile(node):
             result = self._on_tables.compile(node, list(tables.values()), is_ordered=is_ordered)
         else:
             inputs = []

@@ -19,6 +19,7 @@ from jobrunner.dataset.plan import (
     AggregateNode,
     JoinNode,
     JoinSpec,
+    KeyFilterNode,
     LimitNode,
     Node,
     ProjectNode,
@@ -81,6 +82,8 @@ class Estimates:
         if isinstance(node, ReadNode):
             return self._plan.pruned_source(node).size
         inputs = [self._sizes[source] for source in node.inputs]
+        if isinstance(node, KeyFilterNode):
+            return inputs[0]
         known = [size for size in inputs if size is not None]
         size = None
         if len(known) == len(inputs):

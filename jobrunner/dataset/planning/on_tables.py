@@ -26,6 +26,8 @@ from jobrunner.dataset.plan import (
     FilterNode,
     JoinNode,
     Key,
+    KeyFilterNode,
+    KeySetNode,
     LimitNode,
     MapGroupsNode,
     MapNode,
@@ -57,6 +59,7 @@ from jobrunner.dataset.tables.columns import (
 )
 from jobrunner.dataset.tables.exchange import AddPositions, ByHash, LoadBatches, StoreBatches
 from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin, ShuffleJoin
+from jobrunner.dataset.tables.key_filters import ApplyKeyFilter, BuildKeyFilter, CollectKeys
 from jobrunner.dataset.tables.keys import SortKey, is_comparable
 from jobrunner.dataset.tables.sorting import ByRange, RowGroups, SampleKeys, Sort, ThinSample, TopRows
 from jobrunner.engine.functions.reducers import Count
@@ -398,6 +401,30 @@ class TablePlanner:
         return [groups.then(MapGroups(node.function), node.call)]
 
     # --- joins -------------------------------------------------------------------------------------------------------
+
+    def key_set(self, node: KeySetNode, table: TypedBranches) -> Branch:
+        """Return a branch that loads the filter of a table's keys."""
+        outputs = {str(position): expression for position, expression in enumerate(_key_expressions(node.key))}
+        keys = self._project(replace(table, order=()), outputs)
+        keys = self._widened(keys, dict(zip(outputs, node.types, strict=True)), node.call)
+        keys = keys.then(RowsWhere(_are_present(list(outputs)))).then(CollectKeys(), _as_step(node.call, "keys"))
+        parents = self._stages.close_all(self._stages.few(keys.branches, tasks=1), StoreBatches())
+        gathered = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
+        return self._stages.stored(gathered.then(BuildKeyFilter(), _as_step(node.call, "filter")))
+
+    def key_filter(self, node: KeyFilterNode, table: TypedBranches, loading: Branch) -> TypedBranches:
+        key_set = node.inputs[1]
+        assert isinstance(key_set, KeySetNode)
+        note = f"key filter: {', '.join(node.columns)} in {loading.parents[0]}"
+        branches = []
+        for branch in table.branches:
+            receiving, (edge,) = self._stages.with_broadcasts(branch, loading.parents)
+            prunes = all(isinstance(operator, ApplyKeyFilter) for operator in receiving.operators)
+            applying = ApplyKeyFilter(
+                node.columns, key_set.types, edge, prunes=prunes, precedes_groups=node.precedes_groups
+            )
+            branches.append(replace(receiving, notes=(*receiving.notes, note)).then(applying))
+        return replace(table, branches=branches)
 
     def _join(self, node: JoinNode, left: TypedBranches, right: TypedBranches, *, is_ordered: bool) -> TypedBranches:
         spec = node.spec

@@ -17,6 +17,7 @@ from jobrunner.dataset.plan import (
     JoinNode,
     JoinStrategy,
     Key,
+    KeySetNode,
     LimitNode,
     Node,
     Projection,
@@ -27,6 +28,7 @@ from jobrunner.dataset.plan import (
     topological,
 )
 from jobrunner.dataset.planning.estimates import Estimates
+from jobrunner.dataset.planning.key_filters import with_key_filters
 from jobrunner.dataset.planning.pushdown import push_down_filters
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 
@@ -111,7 +113,7 @@ def _used_inputs(plan: ResolvedPlan, node: Node, used: _Columns) -> list[_Column
     schemas = plan.input_schemas(node)
     if isinstance(node, CheckedNode):
         return [None] * len(node.inputs)
-    if isinstance(node, AggregateNode):
+    if isinstance(node, AggregateNode | KeySetNode):
         return [reads]
     if isinstance(node, ProjectNode) and not schemas:
         return [_used_fields(node.projection, used)]
@@ -144,6 +146,14 @@ def broadcast_small_sides(plan: ResolvedPlan) -> ResolvedPlan:
     joins = [node for node in topological(plan.root) if isinstance(node, JoinNode) and node.strategy is None]
     estimates = Estimates(plan)
     return replace(plan, strategies={node: _join_strategy(plan, node, estimates.is_small) for node in joins})
+
+
+def filter_by_join_keys(plan: ResolvedPlan) -> ResolvedPlan:
+    """Drop the rows of a join's larger side that cannot match, as near to their source as possible."""
+    filtered = with_key_filters(plan)
+    if filtered is plan or not plan.used:
+        return filtered
+    return prune_columns(filtered)
 
 
 def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
@@ -201,5 +211,5 @@ def _join_strategy(plan: ResolvedPlan, node: JoinNode, is_small: Callable[[Node,
     return "shuffle"
 
 
-# The last two annotate the nodes, so no rule that rewrites the plan may follow them.
-RULES = (repeat_scans, push_down_filters, limit_sorts, prune_columns, broadcast_small_sides)
+# `prune_columns` and `broadcast_small_sides` annotate the nodes, so a later rule must renew that for those it copies.
+RULES = (repeat_scans, push_down_filters, limit_sorts, prune_columns, broadcast_small_sides, filter_by_join_keys)

@@ -107,7 +107,7 @@ def _pass_on(
     if not (conditions and node.inputs) or node.functions or plan.input_schemas(node) is None:
         return conditions, passed
     can_fail = any(expression.can_fail for expression in node.expressions)
-    exact, implied = _sources(plan, node)
+    exact, implied = column_sources(plan, node)
     staying = []
     for condition in conditions:
         is_checked = _move(node, condition, exact, passed)
@@ -168,7 +168,7 @@ def _implied(condition: _Condition, sources: Sources) -> list[_Condition]:
     return [_renamed(condition, reduce(operator.or_, alternatives), sources)]
 
 
-def _sources(plan: ResolvedPlan, node: Node) -> tuple[list[Sources], list[Sources]]:
+def column_sources(plan: ResolvedPlan, node: Node) -> tuple[list[Sources], list[Sources]]:
     """Return, for each input, the columns on which filtering it is the same as filtering the node's result.
 
     Also return those on which it is merely harmless, provided that the result is filtered too.

@@ -216,7 +216,8 @@ class _FileScan(Scan):
         reading = self._format.with_columns(stored)
         assert isinstance(reading, FileInputFormat)
         listing = Listing(tuple(replace(one.file, spans=one.spans) for one in chosen), warnings=self._warnings)
-        format = NarrowedFiles(reading, bytes(schema.serialize()), listing, self._work(chosen, columns))
+        path_columns = tuple(name for name in columns if name in self._partitions)
+        format = NarrowedFiles(reading, bytes(schema.serialize()), path_columns, listing, self._work(chosen, columns))
         return PrunedSource(
             Input(tuple(self._urls), format),
             context=self._context,

@@ -3,6 +3,7 @@
     columns       expressions, explode and filters; conversion from Python values
     aggregation   aggregate and distinct
     joins         shuffle and broadcast joins
+    key_filters   the keys of one side of a join, which thin the other
     merging       upserts into Delta and Iceberg tables
     sorting       sort and top-N; partitioning by range; the groups of map_groups
     exchange      partitioning by hash or by position; reading what another stage has stored

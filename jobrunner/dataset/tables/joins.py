@@ -17,7 +17,17 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import Bytes, Integers, Mask, batch_of, number_column, numbers_of, stored, validity
+from jobrunner.data.columns.arrow import (
+    Bytes,
+    Integers,
+    Mask,
+    array_of,
+    batch_of,
+    number_column,
+    stored,
+    validity,
+)
+from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import derived
 from jobrunner.dataset.plan import How
@@ -38,10 +48,12 @@ from jobrunner.dataset.tables.batches import (
     with_columns,
 )
 from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, broadcast, bucket_count, spill_buckets
-from jobrunner.dataset.tables.keys import Codes, comparable, stable_order
+from jobrunner.dataset.tables.keys import Codes, comparable, fingerprints, scattered, stable_order
 from jobrunner.engine.functions.context import StoredBatches, task
 
 _MISSING = -1
+_PROBE_STEPS = 3
+_PROBES_PER_VALUE = 8  # With so many, it hardly matters that Arrow builds its hash table again for each batch.
 
 
 class HashJoin(msgspec.Struct, frozen=True):
@@ -61,52 +73,96 @@ class HashJoin(msgspec.Struct, frozen=True):
         return self.how in ("left", "outer")
 
 
-class _ValueIndex:
-    """Numbers in [0, size) for the distinct values of a result of `comparable`."""
+class _ArrayIndex:
+    """Numbers in [0, size) for distinct integers, in an array that covers their range."""
 
-    def __init__(self, column: pa.Array) -> None:
-        self._values: pa.Array | None = None
-        self._low = np.uint64(0)
-        self._table: Integers | None = None
-        present = column.drop_null()
-        if column.type == pa.int64() and len(present):
-            self._fill_table(numbers_of(present))
-        if self._table is None:
-            self._values = pc.unique(present)
-            self.size = len(self._values)
-
-    @property
-    def is_direct(self) -> bool:
-        return self._table is not None
-
-    def _fill_table(self, numbers: Integers) -> None:
-        """Index integers in an array instead of a hash table, if their range is small enough."""
-        low = numbers.min()
-        span = int(numbers.max()) - int(low) + 1
-        if span > max(4 * len(numbers), task().buffer_bytes // 8):
-            return
+    def __init__(self, values: Integers, *, low: int, span: int) -> None:
         is_used = np.zeros(span, np.bool_)
-        is_used[numbers - low] = True
+        is_used[values - low] = True
         used = np.flatnonzero(is_used)
-        self._low = low.astype(np.uint64)
+        self._low = low
         self._table = np.full(span + 1, _MISSING, np.int32)  # The last entry is for values outside the range.
         self._table[used] = np.arange(len(used))
         self.size = len(used)
 
+    def find(self, values: Integers) -> Integers:
+        offsets = (values - self._low).view(np.uint64)  # Smaller values wrap around.
+        np.minimum(offsets, np.uint64(len(self._table) - 1), out=offsets)
+        return self._table.take(offsets.view(np.int64)).astype(np.int64)
+
+
+class _HashIndex:
+    """Numbers in [0, size) for distinct integers: the ranks of their hashes, whose high bits say where to search.
+
+    pyarrow has no hash table that outlives a call.
+    """
+
+    def __init__(self, values: Integers) -> None:
+        hashes = np.sort(scattered(values))
+        hashes = np.append(hashes[:1], hashes[1:][hashes[1:] != hashes[:-1]])
+        self.size = len(hashes)
+        bucket_bits = max(1, self.size.bit_length())
+        self._shift = np.uint64(64 - bucket_bits)
+        counts = np.bincount((hashes >> self._shift).view(np.int64), minlength=1 << bucket_bits)
+        self._starts = np.zeros(len(counts), np.uint32)
+        np.cumsum(counts[:-1], dtype=np.uint32, out=self._starts[1:])
+        self._hashes = np.append(hashes, ~np.uint64(0))  # Every search ends here at the latest.
+
+    def find(self, values: Integers) -> Integers:
+        hashes = scattered(values)
+        ranks: Integers = self._starts.take((hashes >> self._shift).view(np.int64)).astype(np.int64)
+        searching = np.flatnonzero(self._hashes.take(ranks) < hashes)
+        for _ in range(_PROBE_STEPS):
+            ranks[searching] += 1
+            searching = searching.compress(self._hashes.take(ranks[searching]) < hashes[searching])
+        ranks[searching] = np.searchsorted(self._hashes, hashes[searching])
+        return np.where((self._hashes.take(ranks) == hashes) & (ranks < self.size), ranks, _MISSING)
+
+
+def _integer_index(values: Integers) -> _ArrayIndex | _HashIndex:
+    if len(values):
+        low = int(values.min())
+        span = int(values.max()) - low + 1
+        if span <= max(4 * len(values), task().buffer_bytes // 8):
+            return _ArrayIndex(values, low=low, span=span)
+    return _HashIndex(values)
+
+
+class _ValueIndex:
+    """Numbers in [0, size) for the distinct values of a result of `comparable`."""
+
+    def __init__(self, column: pa.Array) -> None:
+        present = column.drop_null()
+        keys = fingerprints([present])
+        self._index = _integer_index(keys)
+        self.size = self._index.size
+        self._values: pa.Array | None = None  # By number, unless they are their own fingerprints.
+        if column.type == pa.int64():
+            return
+        numbers = self._index.find(keys)
+        rows = np.empty(self.size, np.int64)
+        rows[numbers] = np.arange(len(present))
+        self._values = present.take(number_column(rows))
+        if self.size < len(present) and not self._values.take(number_column(numbers)).equals(present):
+            self._values = pc.unique(present)
+            self.size = len(self._values)
+
     def find(self, column: pa.Array) -> Integers:
         """Return the number of each value, or _MISSING."""
-        if self._table is None:
+        has_collisions = self.size > self._index.size
+        if self._values is None:
+            numbers = self._index.find(stored(column, np.dtype(np.int64)))
+            is_found = validity(column)
+        elif has_collisions or self.size * _PROBES_PER_VALUE <= len(column):
             found = pc.index_in(column, value_set=self._values, skip_nulls=True)
-            numbers = stored(found, np.dtype(np.int32))
-            valid = validity(found)
+            numbers = stored(found, np.dtype(np.int32)).astype(np.int64)
+            is_found = validity(found)
         else:
-            offsets = stored(column, np.dtype(np.uint64)) - self._low  # Smaller values wrap around.
-            np.minimum(offsets, np.uint64(len(self._table) - 1), out=offsets)
-            numbers = self._table[offsets.view(np.int64)]
-            valid = validity(column)
-        numbers = numbers.astype(np.int64)
-        if valid is not None:
-            numbers[~valid] = _MISSING
+            numbers = self._index.find(fingerprints([column]))
+            candidates = self._values.take(array_of(numbers, pa.int64(), numbers != _MISSING))
+            is_found = is_true(pc.equal(column, candidates))
+        if is_found is not None:
+            numbers[~is_found] = _MISSING
         return numbers
 
 
@@ -118,10 +174,6 @@ class _KeyIndex:
         self._prefixes: list[_ValueIndex] = []  # For the first two columns, the first three, and so on.
         self.numbers = self.find(batch, keys)
         self.size = [*self._columns, *self._prefixes][-1].size
-
-    @property
-    def is_direct(self) -> bool:
-        return all(index.is_direct for index in (*self._columns, *self._prefixes))
 
     def find(self, batch: pa.RecordBatch, keys: Sequence[str]) -> Integers:
         numbers = self._columns[0].find(comparable(batch.column(keys[0])))
@@ -137,7 +189,7 @@ class _KeyIndex:
 
 
 class _HashTable:
-    """Right rows in memory. The rows with key number N are `rows[starts[N]:][:counts[N]]`."""
+    """Right rows in memory. The rows with key number N are `rows[starts[N]:][:counts[N]]`, or else only `rows[N]`."""
 
     def __init__(self, matching: HashJoin, right: pa.RecordBatch) -> None:
         self._matching = matching
@@ -149,21 +201,16 @@ class _HashTable:
             return
         numbers = self._index.numbers
         with_key = np.flatnonzero(numbers != _MISSING)
+        self._is_unique = len(with_key) == self._index.size
+        # Both get one more entry, so that unmatched rows have something to point to.
+        self._rows = np.zeros(len(with_key) + 1, np.int64)
+        self._row_bytes = np.append(row_bytes(self._right), 0)
+        if self._is_unique:
+            self._rows[numbers[with_key]] = with_key
+            return
         self._counts = np.bincount(numbers[with_key], minlength=self._index.size + 1)
         self._starts = np.cumsum(self._counts) - self._counts
-        self._is_unique = len(with_key) == self._index.size
-        # One more entry, so that unmatched rows have something to point to.
-        self._rows = np.append(with_key[stable_order(Codes(numbers[with_key], self._index.size + 1))], 0)
-        self._row_bytes = np.append(row_bytes(self._right), 0)
-
-    def probes(self, left: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """Return the left rows in batches that are worth a lookup: Arrow builds its hash table again for each."""
-        if self._index.is_direct:
-            return filter(len, left)
-        bytes_max = min(64 * len(self._right), task().buffer_bytes // 2)
-        if bytes_max < piece_bytes() // 8:
-            return filter(len, left)
-        return (chunk for chunk, _ in chunks(left, max(bytes_max, piece_bytes())))
+        self._rows[:-1] = with_key[stable_order(Codes(numbers[with_key], self._index.size + 1))]
 
     def find(self, left: pa.RecordBatch) -> Integers:
         numbers = self._index.find(left, self._matching.left_keys)
@@ -213,10 +260,10 @@ class _HashTable:
         else:
             left_rows = np.flatnonzero(numbers != _MISSING)
             numbers = numbers[left_rows]
-        starts = self._starts[numbers]
         if self._is_unique or not len(numbers):
-            yield left_rows, self._rows[starts]
+            yield left_rows, self._rows[numbers]
             return
+        starts = self._starts[numbers]
         counts = np.maximum(self._counts[numbers], 1)
         ends = np.cumsum(counts)
         shifts = starts - (ends - counts)  # From a position in the result to one in `_rows`.
@@ -244,7 +291,7 @@ def _joined(
             yield from _left_only(matching, batch, np.zeros(len(batch), np.bool_))
         return
     table = _HashTable(matching, right)
-    for batch in table.probes(left):
+    for batch in filter(len, left):
         yield from table.join(batch)
     yield from table.unmatched_right()
 
@@ -306,7 +353,7 @@ def _joined_in_passes(matching: HashJoin, left: pa.RecordBatch, right: StoredBat
 class BroadcastHashJoin(OnBatches, frozen=True):
     """A join with rows that every task receives. `edges` are the broadcast edges that carry them.
 
-    They are held in memory unless they exceed `bytes_max`.
+    Unless they exceed `bytes_max`, a slot indexes them once for all its tasks of the stage.
     """
 
     matching: HashJoin
@@ -315,11 +362,15 @@ class BroadcastHashJoin(OnBatches, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         right = broadcast(self.edges)
-        if self.bytes_max is None or right.bytes <= self.bytes_max:
-            yield from _joined(self.matching, items, _whole(right))
-            return
-        for left, _ in chunks(items, task().buffer_bytes // 4):
-            yield from _joined_in_passes(self.matching, left, right)
+        if not right.rows:
+            yield from _joined(self.matching, items, None)
+        elif self.bytes_max is None or right.bytes <= self.bytes_max:
+            table = task().cached(self, lambda: _HashTable(self.matching, concatenated(list(right))))
+            for left in filter(len, items):
+                yield from table.join(left)
+        else:
+            for left, _ in chunks(items, task().buffer_bytes // 4):
+                yield from _joined_in_passes(self.matching, left, right)
 
 
 class ShuffleJoin(Operator, frozen=True):

@@ -40,6 +40,7 @@ _HASHED_ROWS = 1 << 14  # The many intermediate arrays of a hash then stay in th
 _ROWS_PER_CODE = 16
 _SIGN = np.int64(-1 << 63)
 _NULL_HASH = np.uint64(0x9E3779B97F4A7C15)
+_ODD_FACTOR = np.uint64(0xD6E8FEB86659FD93)
 _NAN_NUMBER = 0x7FF8000000000000  # What `comparable` makes of every NaN.
 
 
@@ -383,6 +384,23 @@ def row_hashes(batch: pa.RecordBatch, names: Sequence[str], *, seed: int = 0) ->
     hashes: Words = np.full(len(batch), seed, np.uint64)
     for name in names:
         hashes = mix((hashes + _NULL_HASH) ^ _value_hashes(comparable(batch.column(name))))
+    return hashes
+
+
+def fingerprints(columns: Sequence[pa.Array]) -> Integers:
+    """Return a number for each row, which other keys rarely share. That of a single int64 is its value."""
+    hashes = _value_hashes(comparable(columns[0]))
+    for column in columns[1:]:
+        hashes = scattered(hashes.view(np.int64)) + _value_hashes(comparable(column))
+    return hashes.view(np.int64)
+
+
+def scattered(numbers: Integers) -> Words:
+    """Return a different word for each different number, with evenly distributed high bits. It is faster than `mix`."""
+    words = numbers.view(np.uint64)
+    hashes: Words = words >> np.uint64(32)
+    hashes ^= words
+    hashes *= _ODD_FACTOR
     return hashes
 
 

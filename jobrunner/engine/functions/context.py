@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import InitVar, dataclass, field
 from numbers import Number
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, cast, overload
 
 import msgspec
 
@@ -30,6 +30,8 @@ from jobrunner.support.system.files import make_directories
 if TYPE_CHECKING:
     import pyarrow as pa
 
+    from jobrunner.data.formats.tabular.value_ranges import KeyRange
+
 T = TypeVar("T")
 
 IN_TASK = "JOBRUNNER_IN_TASK"  # An environment variable, which the programs that a task starts inherit.
@@ -39,7 +41,7 @@ NAME_CHARS_MAX = 200
 _DETAILED_TASKS = 4  # Only the first tasks of a stage report the detail of a suspicion, to keep the log small.
 _BUILT_IN = re.compile(  # Names of the built-in counters.
     r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|undecodable_lines|bad_records|bad_records_kept)"
-    r"|input\.unreadable_records|output\.(inserted|updated|deleted|merged|rows_to_write)",
+    r"|input\.unreadable_records|join\.filtered_rows|output\.(inserted|updated|deleted|merged|rows_to_write)",
     re.DOTALL,
 )
 
@@ -194,6 +196,8 @@ class Task:
     # For each broadcast edge of the task's stage, a function that reads its pairs, by source task and then by key.
     broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
     stored_broadcasts: dict[str, StoredBatches] = field(default_factory=dict, init=False)  # Those that carry batches.
+    cache: list[tuple[object, Any]] = field(default_factory=list, init=False)  # The keys and values of `cached`.
+    key_ranges: list["KeyRange"] = field(default_factory=list, init=False)  # For ReadContext, until reading starts.
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
     whole_split: SplitInfo | SharedSplit | None = field(default=None, init=False)  # `split` without a current record.
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
@@ -270,6 +274,15 @@ class Task:
         """A private directory on the worker's disk, deleted when the attempt finishes."""
         make_directories(self.scratch, levels=3)  # <job>/<slot>/user
         return self.scratch
+
+    def cached(self, key: object, build: Callable[[], T]) -> T:
+        """Return what `build` makes of the stage's broadcasts, perhaps in an earlier task. For jobrunner's own use."""
+        for known, value in self.cache:
+            if known == key:
+                return cast(T, value)
+        built = build()
+        self.cache.append((key, built))
+        return built
 
     def file(self, name: str) -> str:
         """Return the path of a file or extracted archive shipped with the job through Job(files=...) or --file.

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import lru_cache, partial
 from types import MemberDescriptorType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -186,6 +186,12 @@ def slot_state() -> JobSlotState:
     return _state
 
 
+@lru_cache(maxsize=1)
+def stage_cache(job: str, stage: str, broadcast_digests: tuple[int, ...]) -> list[tuple[object, Any]]:
+    """Return the same `Task.cache` for consecutive tasks with the same broadcasts. Any other task needs the memory."""
+    return []
+
+
 def reserve_calls_with(reserve: Reserve) -> None:
     """Make all jobs in this process obtain their permits from `reserve`."""
     global _reserve
@@ -199,6 +205,7 @@ def new_slot() -> Iterator[None]:
     try:
         yield
     finally:
+        stage_cache.cache_clear()
         _discard()
 
 

@@ -21,6 +21,7 @@ from jobrunner.data.formats.limit import RecordBudget
 from jobrunner.data.formats.values.batches import BatchConversionError, batches_of
 from jobrunner.data.storage.urls import is_local, local_path, shown_url
 from jobrunner.engine.functions.context import SharedSplit, SplitInfo, StoredBatches, Task
+from jobrunner.engine.functions.slot_state import stage_cache
 from jobrunner.engine.planner.plan import JobPlan, TaskSplit
 from jobrunner.engine.resume.task.checkpoint_blocks import CheckpointBlocks
 from jobrunner.engine.runtime import ipc
@@ -103,7 +104,10 @@ class SplitInput:
         files = self._files
         task = self._task
         budget = self._budget
-        open_range = budget.open_file_range if budget else open_file_range
+        open_range: Callable[..., RecordReader] = partial(open_file_range, key_ranges=task.key_ranges)
+        if budget:
+            open_range = budget.open_file_range
+            task.key_ranges.clear()  # Skipping would change which records are the first.
         with reading_ranges(self._remote_ranges()):
             for file_range in self._ranges:
                 if budget and not budget.left:
@@ -122,7 +126,7 @@ class SplitInput:
             if isinstance(file, InputFile) and not is_local(file.url):
                 yield (
                     self._plan.sources[file.source].format,
-                    ByteRange(file, one.start, one.start + one.length, ReadContext()),
+                    ByteRange(file, one.start, one.start + one.length, ReadContext(key_ranges=self._task.key_ranges)),
                 )
 
 
@@ -255,6 +259,8 @@ def fetch_input(
             stored.append(StoredRuns(fetched.runs, task.progress))
         else:
             runs += fetched.runs
+    broadcast_digests = tuple(digest for edge, digest in zip(edges, digests, strict=True) if edge.is_broadcast)
+    task.cache = stage_cache(task.job, task.stage, broadcast_digests)
     stopwatch.moved("fetch", size)
     return FetchedInput(runs, stored, combine_digests(digests))
 

@@ -19,6 +19,7 @@ from jobrunner.engine.functions.context import Task, running
 from jobrunner.engine.functions.decorators import PAIR_TABLES, is_batch, takes_split
 from jobrunner.engine.functions.keys import UnsupportedKey
 from jobrunner.engine.functions.reducers import BadValue
+from jobrunner.engine.functions.slot_state import stage_cache
 from jobrunner.engine.functions.user_function import BadPair, BadResult, UserFunction, forward, prepare_map, short_name
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
@@ -93,6 +94,7 @@ def _open_input(
     """Return the attempt's records, and the digest of the map output that it reads."""
     bad = BadRecords(plan.input)
     if not run.outputs:
+        stage_cache.cache_clear()
         return _open_split(plan, task, bad), 0
     fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
     stopwatch.switch("map")

@@ -13,6 +13,7 @@ UNDECODABLE = "input.undecodable_lines"
 BAD_RECORDS = "input.bad_records"
 UNREADABLE = "input.unreadable_records"  # The bad records that cannot be parsed, and so are not in "input.records".
 KEPT = "input.bad_records_kept"
+FILTERED = "join.filtered_rows"
 TO_WRITE = "output.rows_to_write"  # Set only for `min_rows`.
 # Only a merge sets these, for the report.
 INSERTED = "output.inserted"

@@ -72,6 +72,35 @@ def test_generated_pipelines_agree_with_duckdb_while_worker_and_leader_are_kille
             pipeline.check_rows(result.result(180))
 
 
+def test_key_filter_is_built_again_after_worker_and_leader_are_killed(tmp_path: Path) -> None:
+    gate, waiting = tmp_path / "gate", tmp_path / "waiting"
+
+    def hold(number: int) -> dict[str, int]:
+        while not gate.exists():
+            waiting.touch()
+            jr.task().progress()
+            time.sleep(0.02)
+        return {"id": number}
+
+    items = jr.from_items(range(400)).map(hold, schema=pa.schema({"id": "int64"}))
+    joined = items.join(jr.from_arrow(pa.table({"id": [7, 399]})), "id", broadcast=False)
+    with cluster_for(tmp_path, masters=3, workers=1, slots=2) as cluster, ThreadPoolExecutor() as pool:
+        writing = pool.submit(joined.write_parquet, tmp_path / "out", cluster=cluster.directory)
+        try:
+            wait_until(lambda: waiting.exists() or writing.done(), what="a task with the filter")
+            cluster.kill_worker(0)
+            (cluster.directory / "worker-0").rename(tmp_path / "lost disk")
+            cluster.kill_leader()
+        finally:
+            gate.touch()
+        cluster.start_missing()
+        result = writing.result(180)
+    assert sorted(pq.read_table(tmp_path / "out")["id"].to_pylist()) == [7, 399]
+    assert result.counters["join.filtered_rows"] == 398
+    (building,) = [stage for stage in result.status.stages if stage.name.endswith("join-filter")]
+    assert building.attempts["started"] > 1
+
+
 def test_status_names_functions_and_masters_find_a_misspelled_field(tmp_path: Path) -> None:
     @dataclass(frozen=True)
     class Sale:

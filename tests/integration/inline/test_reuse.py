@@ -73,6 +73,19 @@ def test_fixed_reducer_keeps_map_output_and_its_counters(project: Project, caplo
     assert project.resume().reused == {"map": 4, "reduce": 2}
 
 
+def test_scan_runs_again_if_its_key_filter_has_changed(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobrunner.dataset.planning.estimates.TABLE_BYTES_MAX", 0)
+    joined = "jr.read_parquet('items.parquet').join(jr.read_csv('wanted.csv'), 'id')"
+    project.write("flow.py", f"import jobrunner as jr\njob = {joined}.to_job('jsonl')")
+    pq.write_table(pa.table({"id": range(1_000)}), "items.parquet", row_group_size=100)
+    project.write("wanted.csv", "id,name\n1,a\n")
+    (scan,) = [stage for stage in project.run().tasks if "read_parquet" in stage]
+    assert project.resume().reused[scan] == 1
+    project.write("wanted.csv", "id,name\n999,b\n")
+    outcome = project.resume()
+    assert (outcome.records, outcome.reused[scan]) == ([{"id": 999, "name": "b"}], 0)
+
+
 def test_only_one_task_waits_for_a_silent_store(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     fail_in_reduce(project)
     asked = []

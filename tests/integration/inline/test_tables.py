@@ -344,7 +344,7 @@ def test_small_side_is_broadcast_without_a_hint(source: Source) -> None:
     unknown = jr.from_items([{"k": 1}]).map(dict, schema=small.schema)
     for how in ("inner", "left", "semi", "anti", "outer"):
         assert ("(broadcast)" in unknown.join(small, "k", how=how).explain()) == (how != "outer")
-        assert ("(broadcast)" in small.join(unknown, "k", how=how).explain()) == (how == "inner")
+        assert ("(shuffle)" not in small.join(unknown, "k", how=how).explain()) == (how == "inner")
     assert "(broadcast)" in as_records(unknown).join(small, "k").explain()
 
 

@@ -16,7 +16,7 @@ from unittest import mock
 import pyarrow as pa
 
 import jobrunner as jr
-from jobrunner.dataset.planning import estimates, optimizer
+from jobrunner.dataset.planning import estimates, key_filters, optimizer
 from tests.support.pipelines.scripts import Difference, Pipeline
 from tests.support.pipelines.steps import generate
 from tests.support.pipelines.tables import Tables
@@ -74,6 +74,7 @@ def _nothing(*arguments: object, **options: object) -> None:
     pass
 
 
+@mock.patch.object(key_filters, "_UNFILTERED_RATIO", 0.5)  # These tables have similar sizes.
 def compare(seed: int, tables: Tables) -> str:
     """Run the pipeline of a seed, and return the outcome that it had to have. Raises Difference."""
     pipeline = generate(seed, tables)

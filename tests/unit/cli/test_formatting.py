@@ -60,6 +60,7 @@ def test_status_json_matches_contract() -> None:
                 "bytes": None,
                 "input_rows": None,
                 "input_bytes": None,
+                "filtered_rows": 0,
                 "functions": [],
                 "operation": None,
                 "resources": {"cpus": None, "memory_bytes": None, "gpus": 0},

@@ -27,8 +27,9 @@ from jobrunner.data.formats.inputs import InputSplit, ReadContext
 from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, encode_schema, field_id, rebuild
 from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar
+from jobrunner.data.formats.tabular.parquet_footers import groups_within
 from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, open_parquet, rows_between
-from jobrunner.data.formats.tabular.value_ranges import Bound, array_of_bounds
+from jobrunner.data.formats.tabular.value_ranges import Bound, KeyRange, array_of_bounds
 from jobrunner.data.storage.filesystem import InputChanged, open_input, reading_ahead
 from jobrunner.data.storage.read_ahead import RemoteFile, borrowed_buffer
 from jobrunner.data.storage.urls import shown_url
@@ -218,22 +219,26 @@ def plan_splits(
 # --- in a task -------------------------------------------------------------------------------------------------------
 
 
-def read_split(data: bytes) -> Iterator[pa.RecordBatch]:
-    return _read(msgspec.msgpack.decode(data, type=_ScanSplit))
+def read_split(data: bytes, key_ranges: Sequence[KeyRange] = ()) -> Iterator[pa.RecordBatch]:
+    return _read(msgspec.msgpack.decode(data, type=_ScanSplit), key_ranges)
 
 
 def read_scan(scan: SnapshotScan) -> Iterator[pa.RecordBatch]:
     """Yield the rows that are not deleted, with the scan's schema. Raises SpecError, BadInput, OSError."""
     scan.check_decodable()
-    return _read(_ScanSplit(scan))
+    return _read(_ScanSplit(scan), key_ranges=())
 
 
-def _read(split: _ScanSplit) -> Iterator[pa.RecordBatch]:
+def _read(split: _ScanSplit, key_ranges: Sequence[KeyRange]) -> Iterator[pa.RecordBatch]:
     fields = list(split.scan.stored_schema)
-    with reading_ahead((file.stored, partial(_prepare, file, fields, split)) for file in split.scan.files):
-        for file in split.scan.files:
+    files = split.scan.files
+    for keys in key_ranges:
+        kind = split.scan.stored_schema.field(keys.column).type
+        files = [file for file in files if not _is_partition_outside(file, keys, kind)]
+    with reading_ahead((file.stored, partial(_prepare, file, fields, split, key_ranges)) for file in files):
+        for file in files:
             try:
-                yield from _read_file(file, fields, split)
+                yield from _read_file(file, fields, split, key_ranges)
             except (FileNotFoundError, InputChanged) as error:
                 error.add_note("(the table lists this file; was its snapshot vacuumed or expired?)")
                 raise
@@ -243,14 +248,23 @@ def _read(split: _ScanSplit) -> Iterator[pa.RecordBatch]:
                 raise BadInput(f"{shown_url(file.url)}: {error}", url=file.url, offset=0) from error
 
 
-def _prepare(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, remote: RemoteFile) -> None:
+def _is_partition_outside(file: ScanFile, keys: KeyRange, kind: pa.DataType) -> bool:
+    return keys.column in file.constants and keys.excludes_constant(_constant(file.constants[keys.column], kind, 1))
+
+
+def _prepare(
+    file: ScanFile, fields: list[pa.Field], split: _ScanSplit, key_ranges: Sequence[KeyRange], remote: RemoteFile
+) -> None:
     with borrowed_buffer(remote) as stream:
         source = open_parquet(stream)
         names = stored_names(file, fields, source.schema_arrow)
-        RowGroupReader(stream, source, list(names.values())).expect(_own_rows(source, file, split))
+        own_rows = _rows_within(source, _own_rows(source, file, split), key_ranges, names)
+        RowGroupReader(stream, source, list(names.values())).expect(own_rows)
 
 
-def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit) -> Iterator[pa.RecordBatch]:
+def _read_file(
+    file: ScanFile, fields: list[pa.Field], split: _ScanSplit, key_ranges: Sequence[KeyRange]
+) -> Iterator[pa.RecordBatch]:
     deleted = _deleted_rows(file)
     schema = pa.schema(map(_plain, fields))
     with _open(file.stored) as stream:
@@ -260,7 +274,8 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit) -> Ite
             raise ValueError(f"it has {footer.num_rows} rows, but the table records {file.records}")
         names = stored_names(file, fields, source.schema_arrow)
         constants = file.defaults | file.constants
-        for row, batch in _batches(stream, source, list(names.values()), file, split):
+        own_rows = _rows_within(source, _own_rows(source, file, split), key_ranges, names)
+        for row, batch in _batches(stream, source, list(names.values()), own_rows):
             columns = []
             for field, kind in zip(fields, schema.types, strict=True):
                 if field.name in names:
@@ -281,13 +296,12 @@ def stored_names(file: ScanFile, fields: Sequence[pa.Field], stored: pa.Schema) 
 
 
 def _batches(
-    stream: BinaryIO, source: pq.ParquetFile, columns: list[str], file: ScanFile, split: _ScanSplit
+    stream: BinaryIO, source: pq.ParquetFile, columns: list[str], own_rows: dict[int, range]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the batches of a file that belong to a split, each with the position of its first row."""
     starts = [0, *accumulate(_row_counts(source))]
     calendar = ParquetCalendar(source)
     reader = RowGroupReader(stream, source, columns)
-    own_rows = _own_rows(source, file, split)
     reader.expect(own_rows)
     for group, own in own_rows.items():
         row = starts[group] + own.start
@@ -316,6 +330,14 @@ def _own_rows(source: pq.ParquetFile, file: ScanFile, split: _ScanSplit) -> dict
         if own := range(max(0, first - start), min(counts[group], end - start)):
             own_rows[group] = own
     return own_rows
+
+
+def _rows_within(
+    source: pq.ParquetFile, rows: dict[int, range], key_ranges: Sequence[KeyRange], names: dict[str, str]
+) -> dict[int, range]:
+    """Omit the row groups that are outside a range. `names` are the `stored_names`."""
+    renamed = [msgspec.structs.replace(keys, column=names[keys.column]) for keys in key_ranges if keys.column in names]
+    return {group: rows[group] for group in groups_within(source, list(rows), renamed)}
 
 
 def _open(source: str | InputFile) -> Any:

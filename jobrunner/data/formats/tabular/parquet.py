@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property, partial
+from itertools import accumulate
 from typing import Any, BinaryIO, Literal, get_args
 
 import msgspec
@@ -277,8 +278,8 @@ class ParquetReader(ColumnarReader):
         types = ParquetTypes(open_parquet(self._stream))
         return types.schema, types.undecoded
 
-    def open_groups(self) -> tuple[pq.ParquetFile, ParquetTypes, RowGroupReader]:
-        """Read the footer, and announce what will be read after it."""
+    def open_groups(self) -> tuple[pq.ParquetFile, ParquetTypes, RowGroupReader, Sequence[int]]:
+        """Read the footer, and announce what will be read after it. The last result has the row groups to read."""
         source = open_parquet(self._stream)
         metadata = source.metadata
         types = types_of(source)
@@ -287,30 +288,36 @@ class ParquetReader(ColumnarReader):
         head_bytes = 0
         if not self._range.start:  # For `_check_single`.
             head_bytes = self.file.bytes - _described_bytes(metadata)
-        own = (
-            number for number in range(metadata.num_row_groups) if self._is_own(first_byte(metadata.row_group(number)))
-        )
+        own = self._own_groups(source)
         groups.expect(own, head_bytes=head_bytes and head_bytes + len(self._options.seam))
-        return source, types, groups
+        return source, types, groups, own
+
+    def _own_groups(self, source: pq.ParquetFile) -> Sequence[int]:
+        groups = map(source.metadata.row_group, range(source.num_row_groups))
+        own = [number for number, group in enumerate(groups) if self._is_own(first_byte(group))]
+        declared = getattr(self._options, "types", {})
+        if key_ranges := [keys for keys in self._range.context.key_ranges if keys.column not in declared]:
+            from jobrunner.data.formats.tabular.parquet_footers import groups_within  # It imports pyarrow.
+
+            return groups_within(source, own, key_ranges)
+        return own
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
-        source, types, groups = self.open_groups()
+        source, types, groups, own = self.open_groups()
         if not self._range.start:
             self._check_single(_described_bytes(source.metadata))
         calendar = ParquetCalendar(source)
-        rows_before = 0
-        for number in range(source.metadata.num_row_groups):
-            group = source.metadata.row_group(number)
-            self._offset = first_byte(group)
-            self._rows_before = rows_before
-            rows_before += group.num_rows
-            if self._is_own(self._offset):
-                self._check_int96(self._stream, source, number, groups.leaves)
-                try:
-                    restored = map(types.restore, map(calendar.restore, groups.read(number, rows)))
-                    yield from self._own_rows(restored)
-                except UncertainTime as error:
-                    raise self._bad(str(error)) from error
+        counts = (source.metadata.row_group(number).num_rows for number in range(source.num_row_groups))
+        rows_before = [0, *accumulate(counts)]
+        for number in own:
+            self._offset = first_byte(source.metadata.row_group(number))
+            self._rows_before = rows_before[number]
+            self._check_int96(self._stream, source, number, groups.leaves)
+            try:
+                restored = map(types.restore, map(calendar.restore, groups.read(number, rows)))
+                yield from self._own_rows(restored)
+            except UncertainTime as error:
+                raise self._bad(str(error)) from error
 
     def _is_own(self, offset: int) -> bool:
         """Return True if the row group at an offset is in the byte range, and no filter has ruled it out."""

@@ -25,6 +25,7 @@ from jobrunner.data.formats.tabular.parquet_types import pandas_columns, types_o
 from jobrunner.data.formats.tabular.value_ranges import (
     UNKNOWN,
     Bound,
+    KeyRange,
     ValueRange,
     fitting_bound,
     has_bounds,
@@ -108,17 +109,37 @@ class Footer:
 
     def value_ranges(self, name: str, kind: pa.DataType) -> list[ValueRange]:
         """Return the range of one of the file's columns in each row group, once it has been widened to `kind`."""
-        if (name,) not in self.paths:  # The statistics of a nested column describe its parts.
-            return [UNKNOWN] * len(self.groups)
-        leaf = self.paths.index((name,))
-        convert = None
-        writer = self.metadata.created_by or ""
-        # fastparquet records the first and the last category, in whatever order they are.
-        is_misordered = writer.startswith("fastparquet") and name in pandas_columns(self.source, "categorical")
-        if has_bounds(kind) and not is_misordered and not ParquetCalendar(self.source).converts(name):
-            is_trusted = bool(_TRUSTED_WRITERS.match(writer))
-            convert = _converter(self.metadata.schema.column(leaf), kind, is_trusted=is_trusted)
-        return [_group_range(group, leaf, convert) for group in self.groups]
+        return _value_ranges(self.source, self.paths, self.groups, name, kind)
+
+
+def groups_within(source: pq.ParquetFile, numbers: Sequence[int], key_ranges: Sequence[KeyRange]) -> Sequence[int]:
+    """Return those of some row groups that may have a row within all ranges."""
+    for key_range in key_ranges:
+        paths = list(leaf_paths(list(source.schema_arrow)))
+        groups = list(map(source.metadata.row_group, numbers))
+        ranges = _value_ranges(source, paths, groups, key_range.column, key_range.type)
+        numbers = [number for number, values in zip(numbers, ranges, strict=True) if not key_range.excludes(values)]
+    return numbers
+
+
+def _value_ranges(
+    source: pq.ParquetFile,
+    paths: list[tuple[str, ...]],
+    groups: list[pq.RowGroupMetaData],
+    name: str,
+    kind: pa.DataType,
+) -> list[ValueRange]:
+    if (name,) not in paths:  # The statistics of a nested column describe its parts.
+        return [UNKNOWN] * len(groups)
+    leaf = paths.index((name,))
+    convert = None
+    writer = source.metadata.created_by or ""
+    # fastparquet records the first and the last category, in whatever order they are.
+    is_misordered = writer.startswith("fastparquet") and name in pandas_columns(source, "categorical")
+    if has_bounds(kind) and not is_misordered and not ParquetCalendar(source).converts(name):
+        is_trusted = bool(_TRUSTED_WRITERS.match(writer))
+        convert = _converter(source.metadata.schema.column(leaf), kind, is_trusted=is_trusted)
+    return [_group_range(group, leaf, convert) for group in groups]
 
 
 def _group_range(group: pq.RowGroupMetaData, leaf: int, convert: Callable[[Any], Bound] | None) -> ValueRange:

@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import binary_column
+from jobrunner.data.columns.conversion import conform
 
 Bound = int | float | bytes | None
 
@@ -36,6 +37,24 @@ class ValueRange(msgspec.Struct, frozen=True, gc=False):
 
 
 UNKNOWN = ValueRange()
+
+
+class KeyRange(msgspec.Struct, frozen=True):
+    """The bounds of the values that a join can match in a column, once that is widened to `type`. Nulls never match."""
+
+    column: str
+    type: pa.DataType
+    low: Any
+    high: Any
+
+    def excludes(self, values: ValueRange) -> bool:
+        are_above = values.low is not None and values.low > self.high
+        are_below = values.high is not None and values.high < self.low
+        return are_above or are_below or not values.may_have_values
+
+    def excludes_constant(self, value: pa.Array) -> bool:
+        (bound,) = bounds_of(conform(value, self.type))
+        return self.excludes(constant_range(bound))
 
 
 def value_range(*, low: Any, high: Any, nulls: int | None, rows: int) -> ValueRange:

@@ -1,0 +1,244 @@
+"""The rule that thins the larger side of a join by the keys of the smaller one. See `tables/key_filters.py`.
+
+    smaller side ─┬──────────────────────────────────────────► join
+                  └─► KeySetNode ─┐                             ▲
+    source ───────────────► KeyFilterNode ─► ... ─► larger side ┘
+
+The filter moves towards the sources as long as its columns are only copied, and stops at a node with another consumer.
+Sizes are guesses here, because a wrong one costs some time, but neither rows nor memory.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from jobrunner.data.formats.lazy_imports import arrow_types, pa
+from jobrunner.dataset.expressions.tree import conjuncts
+from jobrunner.dataset.plan import (
+    AggregateNode,
+    DistinctNode,
+    Field,
+    FilterNode,
+    JoinNode,
+    Key,
+    KeyedNode,
+    KeyFilterNode,
+    KeySetNode,
+    LimitNode,
+    MapNode,
+    Node,
+    ReadNode,
+    SampleNode,
+    UnionNode,
+    is_plain,
+    topological,
+)
+from jobrunner.dataset.planning.estimates import Estimates
+from jobrunner.dataset.planning.pushdown import column_sources
+from jobrunner.dataset.planning.schemas import ResolvedPlan
+
+_CONDITION_SHARE = 0.2  # Of the rows, so many are assumed to pass one condition.
+_STORED_ROW_BYTES = 50  # For a source that does not tell its rows.
+_ROWS_MAX = 1 << 27  # A larger side is unlikely to fit in a filter.
+_UNFILTERED_RATIO = 3  # A whole table often has all keys, so its filter must be cheap beside the other side.
+_THINNED_SIDES = {"inner": (0, 1), "semi": (0, 1), "left": (1,), "anti": (1,), "outer": ()}
+
+
+class _Guess(NamedTuple):
+    source_rows: float  # Infinite if unknown.
+    share: float = 1.0  # Of those rows, so many are left.
+
+    @property
+    def rows(self) -> float:
+        return self.source_rows * self.share
+
+
+class _KeyPair(NamedTuple):
+    column: str  # Of the thinned side.
+    field: Field  # Of the other side.
+    type: pa.DataType
+
+
+class _Place(NamedTuple):
+    """An input of a node, at which a filter can test `columns`."""
+
+    consumer: Node
+    position: int
+    columns: tuple[str, ...]
+    saves_shuffle: bool
+    precedes_groups: bool = False
+
+    @property
+    def source(self) -> Node:
+        return self.consumer.inputs[self.position]
+
+
+def with_key_filters(plan: ResolvedPlan) -> ResolvedPlan:
+    """Return a plan with filters and fixed join strategies, whose `used` is stale, or the same plan if it gets none."""
+    nodes = topological(plan.root)
+    joins = [node for node in nodes if isinstance(node, JoinNode) and plan.joins_tables(node) and not node.functions]
+    if not joins:
+        return plan
+    planner = _FilterPlanner(plan)
+    for join in joins:
+        planner.add(join)
+    return planner.rewritten()
+
+
+class _FilterPlanner:
+    def __init__(self, plan: ResolvedPlan) -> None:
+        self._plan = plan
+        self._estimates = Estimates(plan)
+        self._uses = Counter[Node]()
+        self._guesses: dict[Node, _Guess] = {}
+        self._filters: dict[Node, list[tuple[_Place, KeySetNode]]] = defaultdict(list)  # By consumer.
+        for node in topological(plan.root):
+            self._uses.update(node.inputs)
+            self._guesses[node] = self._guess(node)
+
+    def _guess(self, node: Node) -> _Guess:
+        if isinstance(node, ReadNode):
+            if node not in self._plan.scans:
+                return _Guess(math.inf)
+            source = self._plan.pruned_source(node)
+            if source.size is None:
+                return _Guess(source.stored_bytes / _STORED_ROW_BYTES or math.inf)
+            return _Guess(source.size.rows)
+        inputs = [self._guesses[source] for source in node.inputs]
+        rows, share = inputs[0]
+        match node:
+            case FilterNode(condition=condition):
+                share *= _CONDITION_SHARE ** len(list(conjuncts(condition)))
+            case MapNode(method="filter"):
+                share *= _CONDITION_SHARE
+            case SampleNode(fraction=fraction):
+                share *= fraction
+            case LimitNode(count=count):
+                return _Guess(min(count, rows * share))
+            case AggregateNode(is_total=True):
+                return _Guess(1)
+            case UnionNode():
+                return _Guess(sum(guess.rows for guess in inputs))
+            case JoinNode(spec=spec):  # As if a foreign key met its primary key.
+                if not spec.filters:
+                    rows = max(rows, inputs[1].source_rows)
+                if spec.how in ("inner", "semi"):
+                    share *= inputs[1].share
+        return _Guess(rows, share)
+
+    def add(self, join: JoinNode) -> None:
+        """Plan the filter of a join, if one is allowed and may pay."""
+        thinned = self._thinned_side(join)
+        if thinned is None or not (pairs := list(_key_pairs(self._plan, join, thinned))):
+            return
+        columns, fields, types = zip(*pairs, strict=True)
+        start = _Place(join, thinned, columns, saves_shuffle=self._plan.strategy(join) == "shuffle")
+        places = list(self._earliest(start))
+        if any(map(self._may_pay, places)):
+            key_set = KeySetNode(join.call, (join.inputs[1 - thinned],), Key("join", fields), types)
+            for place in places:
+                self._filters[place.consumer].append((place, key_set))
+
+    def _thinned_side(self, join: JoinNode) -> int | None:
+        for position in _THINNED_SIDES[join.spec.how]:
+            is_broadcast = self._plan.strategy(join) == ("broadcast left", "broadcast right")[position]
+            other = self._guesses[join.inputs[1 - position]]
+            ratio = _UNFILTERED_RATIO if other.share == 1 else 1
+            is_larger = self._guesses[join.inputs[position]].rows > ratio * other.rows
+            if is_larger and not is_broadcast and other.rows <= _ROWS_MAX:
+                return position
+        return None
+
+    def _may_pay(self, place: _Place) -> bool:
+        source = place.source
+        may_prune = isinstance(source, ReadNode) and self._plan.pruned_source(source).files > 0
+        return (place.saves_shuffle or may_prune) and not self._estimates.is_small(source)
+
+    def _earliest(self, start: _Place) -> Iterator[_Place]:
+        waiting = [start]
+        while waiting:
+            place = waiting.pop()
+            earlier = self._before(place)
+            waiting += earlier
+            if not earlier:
+                yield place
+
+    def _before(self, place: _Place) -> list[_Place]:
+        """Return the inputs of the place's source to which its filter can move."""
+        node = place.source
+        if self._uses[node] > 1 or node.functions or not self._plan.input_schemas(node):
+            return []
+        if isinstance(node, FilterNode):
+            return [place._replace(consumer=node, position=0)]
+        sources, implied = column_sources(self._plan, node)
+        if isinstance(node, JoinNode) and node.spec.how in ("inner", "semi"):
+            sources = implied
+        if isinstance(node, KeyedNode) or (isinstance(node, JoinNode) and self._plan.strategy(node) == "shuffle"):
+            place = place._replace(saves_shuffle=True)
+        if isinstance(node, AggregateNode | DistinctNode):
+            place = place._replace(precedes_groups=True)
+        places = []
+        for position, names in enumerate(sources):
+            if names.keys() >= set(place.columns):
+                columns = tuple(names[name] for name in place.columns)
+                places.append(place._replace(consumer=node, position=position, columns=columns))
+            elif isinstance(node, UnionNode):
+                return []
+        return places
+
+    def rewritten(self) -> ResolvedPlan:
+        plan = self._plan
+        if not self._filters:
+            return plan
+
+        def needed(node: Node) -> list[Node]:
+            return [*(key_set for _, key_set in self._filters[node]), *node.inputs]
+
+        copies: dict[Node, Node] = {}
+        for node in topological(plan.root, needed):
+            inputs = [copies[source] for source in node.inputs]
+            for place, key_set in self._filters[node]:
+                both = (inputs[place.position], copies[key_set])
+                filtered = KeyFilterNode(key_set.call, both, place.columns, place.precedes_groups)
+                plan.schemas[filtered] = plan.schemas[place.source]
+                inputs[place.position] = filtered
+            if isinstance(node, ReadNode):  # Its files have been chosen.
+                copies[node] = node
+            elif isinstance(node, KeySetNode):
+                copies[node] = replace(node, inputs=(_own_scan(plan, inputs[0]),))
+            elif isinstance(node, JoinNode):
+                copies[node] = plan.copy(node, inputs=tuple(inputs), strategy=plan.strategy(node))
+            else:
+                copies[node] = plan.copy(node, inputs=tuple(inputs))
+        return replace(plan, root=copies[plan.root])
+
+
+def _own_scan(plan: ResolvedPlan, side: Node) -> Node:
+    """Return a copy of a side whose keys cost less to read again than its rows to store, and otherwise the side."""
+    source, *steps = topological(side)
+    assert isinstance(source, ReadNode)
+    if not (all(map(is_plain, steps)) and plan.pruned_source(source).is_cheap_to_repeat):
+        return side
+    copy = plan.copy(source)
+    for step in steps:
+        copy = plan.copy(step, inputs=(copy,))
+    return copy
+
+
+def _key_pairs(plan: ResolvedPlan, join: JoinNode, thinned: int) -> Iterator[_KeyPair]:
+    """Yield the parts of a key that are columns of the thinned side, unless converting one of them could fail."""
+    from jobrunner.dataset.planning.type_rules import key_types  # Lazy, because it imports pyarrow.
+
+    schemas = [plan.schemas[source] for source in join.inputs]
+    types = key_types(join.spec, *schemas)
+    for column, field, common in zip(join.keys[thinned].fields, join.keys[1 - thinned].fields, types, strict=True):
+        if isinstance(column, str) and common is not None:
+            kind = arrow_types.value_type(common)
+            may_overflow = pa.types.is_temporal(kind) or pa.types.is_decimal256(kind)
+            if not may_overflow or arrow_types.value_type(schemas[thinned].field(column).type) == kind:
+                yield _KeyPair(column, field, kind)

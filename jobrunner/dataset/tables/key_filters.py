@@ -1,0 +1,232 @@
+"""Runtime filters: the keys of one side of a join, in so little memory that each task of the other side can test them.
+
+    smaller side ─► CollectKeys ─► BuildKeyFilter (one task) ─► broadcast ─► ApplyKeyFilter, in the larger side's scan
+
+Each key becomes a *fingerprint* of 64 bits, which for a single integer or time is its value. Fingerprints in a narrow
+range make an exact bitmap, and others a Bloom filter. A filter also has the range of each key column, with which
+readers skip files and row groups. If there are too many keys, it has only those.
+
+Source: Putze, Sanders and Singler, Cache-, Hash- and Space-Efficient Bloom Filters, 2007.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.data.columns.arrow import Integers, Mask, Words, batch_of, number_column, numbers_of
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.formats.tabular.value_ranges import KeyRange, bounds_of
+from jobrunner.dataset.expressions.arrays import is_true
+from jobrunner.dataset.operators import OnBatches, Operator
+from jobrunner.dataset.tables.batches import BYTE_STRINGS, kept_rows
+from jobrunner.dataset.tables.exchange import Edges, broadcast
+from jobrunner.dataset.tables.keys import fingerprints, scattered
+from jobrunner.engine.functions.context import StoredBatches, task
+from jobrunner.engine.shuffle.kernels.partition import mix
+from jobrunner.support.spec.file_counts import FILTERED
+
+KEYS_MAX = 1 << 24
+_FILTER_BYTES_MAX = 32 << 20
+_SKEW = 4  # A task may send this many times its share of KEYS_MAX.
+_BLOOM_BITS_PER_KEY = 16  # Then fewer than 1% of other keys pass.
+_BITMAP_BITS_PER_KEY = 256
+_CACHED_BITS = 1 << 23  # A bitmap of this size is fast however few keys it has.
+_PATTERN_BITS = 12
+_TESTED_ROWS = 1 << 15  # The intermediate arrays then stay in the CPU cache.
+_KEPT_SHARE_MAX = 0.8  # If a batch keeps more, copying its rows costs more than the others would.
+_UNTESTED_BATCHES = 7  # So many pass after such a batch.
+
+# The stages exchange batches of one column. It has one of these names, or else that of the key column that it bounds.
+_FINGERPRINTS = "fingerprints"
+_TOO_MANY = "too many"
+_BITMAP_START = "bitmap start"
+_WORDS = "words"
+
+
+def _bit_patterns() -> Words:
+    """Return words with up to five random bits. A key sets all bits of one pattern in one word of a Bloom filter."""
+    places = mix(np.arange(5 << _PATTERN_BITS, dtype=np.uint64)) % np.uint64(64)
+    patterns: Words = np.bitwise_or.reduce(np.uint64(1) << places.reshape(5, -1))
+    return patterns
+
+
+_PATTERNS = _bit_patterns()
+
+
+class _BitSet(msgspec.Struct, frozen=True):
+    """A bitmap of the fingerprints from `start` on, whose last bit stays clear, or a Bloom filter of 2**N words."""
+
+    words: Words
+    start: int | None = None
+
+    def _locate(self, keys: Integers) -> tuple[Integers, Words]:
+        """Return the word of each fingerprint, and its bits there."""
+        if self.start is None:
+            word_bits = len(self.words).bit_length() - 1
+            hashes = (scattered(keys) >> np.uint64(64 - word_bits - _PATTERN_BITS)).view(np.int64)
+            return hashes >> _PATTERN_BITS, _PATTERNS.take(hashes & (len(_PATTERNS) - 1), mode="wrap")
+        offsets = (keys - self.start).view(np.uint64)  # Smaller values wrap around.
+        np.minimum(offsets, np.uint64(64 * len(self.words) - 1), out=offsets)
+        return offsets.view(np.int64) >> 6, np.uint64(1) << (offsets & np.uint64(63))
+
+    def add(self, keys: Integers) -> None:
+        places, bits = self._locate(keys)
+        np.bitwise_or.at(self.words, places, bits)
+
+    def may_have(self, keys: Integers) -> Mask:
+        found = np.empty(len(keys), np.bool_)
+        for start in range(0, len(keys), _TESTED_ROWS):
+            rows = slice(start, start + _TESTED_ROWS)
+            places, bits = self._locate(keys[rows])
+            found[rows] = self.words.take(places, mode="wrap") & bits == bits
+        return found
+
+
+def _named(name: str, column: pa.Array) -> pa.RecordBatch:
+    return batch_of({name: column}, len(column))
+
+
+def _columns_named(name: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.Array]:
+    return (batch.column(0) for batch in batches if batch.schema.names == [name])
+
+
+def _has_range(kind: pa.DataType) -> bool:
+    """Floats have none, because NaN matches NaN, but statistics ignore it."""
+    is_time = pa.types.is_date(kind) or pa.types.is_timestamp(kind)
+    return bool(is_time or pa.types.is_integer(kind) or pa.types.is_decimal128(kind) or kind in BYTE_STRINGS)
+
+
+def _widen(bounds: dict[str, pa.Array], name: str, column: pa.Array) -> None:
+    """Make `bounds[name]` the least and the greatest of its own values and those of a column."""
+    extremes = pc.min_max(pa.chunked_array([column, bounds.get(name, column[:0])]))
+    bounds[name] = pa.concat_arrays([pa.repeat(extremes[end], 1) for end in ("min", "max")])
+
+
+class CollectKeys(OnBatches, frozen=True):
+    """The fingerprints and bounds of keys without nulls, whose columns are named "0", "1" and so on."""
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        room = min(KEYS_MAX, _SKEW * KEYS_MAX // task().stage_tasks)
+        bounds: dict[str, pa.Array] = {}
+        for batch in filter(len, items):
+            for field in batch.schema:
+                if _has_range(field.type):
+                    _widen(bounds, field.name, batch.column(field.name))
+            if room >= 0:
+                keys = fingerprints(batch.columns)
+                is_new = np.append(True, keys[1:] != keys[:-1])
+                room -= int(np.count_nonzero(is_new))
+                yield _named(_FINGERPRINTS, number_column(keys[is_new]))
+        if room < 0:
+            yield _named(_TOO_MANY, pa.nulls(1))
+        yield from map(_named, bounds, bounds.values())
+
+
+class BuildKeyFilter(Operator, frozen=True):
+    """The filter of all tasks' keys. It does not depend on their order."""
+
+    takes = "stored"
+    gives = "batches"
+
+    def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
+        stored = Edges(list(items))
+        bounds: dict[str, pa.Array] = {}
+        count = 0
+        is_complete = True
+        for batch in stored:
+            (name,) = batch.schema.names
+            if name == _TOO_MANY:
+                is_complete = False
+            else:
+                _widen(bounds, name, batch.column(0))
+            if name == _FINGERPRINTS:
+                count += len(batch)
+        low, high = bounds.pop(_FINGERPRINTS).to_pylist() if count else (0, 0)
+        yield from map(_named, bounds, bounds.values())
+        bits = _empty_set(count, low=low, high=high)
+        if bits is None or not is_complete:
+            return
+        for keys in _columns_named(_FINGERPRINTS, stored):
+            bits.add(numbers_of(keys))
+        if bits.start is not None:
+            yield _named(_BITMAP_START, number_column(np.array([bits.start], np.int64)))
+        yield _named(_WORDS, number_column(bits.words.view(np.int64)))
+
+
+def _empty_set(count: int, *, low: int, high: int) -> _BitSet | None:
+    """Return a set with room for so many fingerprints between two bounds, or None if it would be too large."""
+    bits_max = 8 * min(_FILTER_BYTES_MAX, task().buffer_bytes // 2)
+    span = high - low + 1
+    if span < min(bits_max, max(_CACHED_BITS, _BITMAP_BITS_PER_KEY * count)):
+        return _BitSet(np.zeros(span // 64 + 1, np.uint64), start=low)
+    words = 1 << (count * _BLOOM_BITS_PER_KEY // 64).bit_length()
+    if 64 * words > bits_max:
+        return None
+    return _BitSet(np.zeros(words, np.uint64))
+
+
+class _KeyFilter:
+    """The result of `BuildKeyFilter`, for keys of `width` columns."""
+
+    def __init__(self, stored: StoredBatches, width: int) -> None:
+        batches = list(stored)
+        self.bounds: dict[int, pa.Array] = {}  # By key column.
+        self._bits = None
+        for position in range(width):
+            if parts := list(_columns_named(str(position), batches)):
+                self.bounds[position] = pa.concat_arrays(parts)
+        if parts := list(_columns_named(_WORDS, batches)):
+            starts = (column[0].as_py() for column in _columns_named(_BITMAP_START, batches))
+            self._bits = _BitSet(numbers_of(pa.concat_arrays(parts)).view(np.uint64), next(starts, None))
+        self.is_empty = self._bits is not None and not self._bits.words.any()
+
+    def may_have(self, keys: Sequence[pa.Array], *, checks_bounds: bool) -> Mask:
+        if self._bits is None:
+            found = np.ones(len(keys[0]), np.bool_)
+        else:
+            found = self._bits.may_have(fingerprints(keys))
+        if checks_bounds or self._bits is None:
+            for position, (low, high) in self.bounds.items():
+                found &= is_true(pc.and_(pc.greater_equal(keys[position], low), pc.less_equal(keys[position], high)))
+        return found
+
+
+class ApplyKeyFilter(OnBatches, frozen=True):
+    """Drop most rows whose `columns`, converted to `types`, are not in the filter of a broadcast edge.
+
+    prunes:          The columns are those of the stage's source, which need not read what is out of their range.
+    precedes_groups: All rows of a key are kept or none, because an expression could fail on an incomplete group.
+    """
+
+    columns: tuple[str, ...]
+    types: tuple[pa.DataType, ...]
+    edge: int
+    prunes: bool
+    precedes_groups: bool
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        current = task()
+        key_filter = current.cached(self.edge, lambda: _KeyFilter(broadcast([self.edge]), len(self.columns)))
+        if self.prunes:
+            if key_filter.is_empty:
+                return
+            for position, bounds in key_filter.bounds.items():
+                current.key_ranges.append(KeyRange(self.columns[position], bounds.type, *bounds_of(bounds)))
+        untested = 0
+        for batch in filter(len, items):
+            if untested:
+                untested -= 1
+                yield batch
+                continue
+            keys = list(map(conform, map(batch.column, self.columns), self.types))
+            is_kept = key_filter.may_have(keys, checks_bounds=self.precedes_groups)
+            kept = int(np.count_nonzero(is_kept))
+            if kept > _KEPT_SHARE_MAX * len(batch) and not self.precedes_groups:
+                untested = _UNTESTED_BATCHES
+                yield batch
+            else:
+                current.count(FILTERED, len(batch) - kept)
+                yield from kept_rows(batch, is_kept)

@@ -1,0 +1,176 @@
+"""The runtime filters and the indexes of joins: what they save, and that the rows are those of DuckDB."""
+
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import duckdb
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import jobrunner as jr
+from jobrunner.dataset.planning import estimates
+from jobrunner.dataset.tables import joins, key_filters
+
+c = jr.col
+Rows = jr.Dataset[Any]
+
+ITEMS = pa.table({"id": [n // 2 for n in range(1_000)], "n": range(1_000), "part": [n // 250 for n in range(1_000)]})
+WANTED = jr.from_arrow(pa.table({"id": [130, 140, None]}))
+# The keys of the larger and of the smaller side, as SQL of the number n.
+KEYS = {
+    "widths": (["(n - 9)::int2"], ["(n - 9)::int8"]),
+    "sparse": (["(n - 30) * 300000000000000000"], ["(n - 30) * 300000000000000000"]),
+    "signs": (["n::uint64"], ["(n - 9)::int8"]),
+    "decimals": (["n::int"], ["(n / 2)::decimal(9, 1)"]),
+    "floats": (["if(n = 3, 'nan'::float, -(n::float))"], ["if(n = 3, 'nan'::double, 0 - n)"]),
+    "text": (["repeat('é', n)"], ["repeat('é', n)"]),
+    "times": (["make_timestamp(n * 1000)"], ["make_timestamp(n * 1000)::timestamp_ms"]),
+    "several": (["n::text", "date '2026-01-01' + (n % 5)::int"], ["n::text", "date '2026-01-01' + (n % 2)::int"]),
+}
+
+
+@pytest.fixture(autouse=True)
+def _small_broadcasts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(estimates, "TABLE_BYTES_MAX", 100)
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def items() -> Rows:
+    pq.write_table(ITEMS, "items.parquet", row_group_size=50)
+    return jr.read_parquet("items.parquet")
+
+
+def run(rows: Rows, **options: Any) -> tuple[pa.Table, dict[str, int]]:
+    result = rows.write_parquet("out", inline=True, slots=2, if_exists="replace", **options)
+    return pq.read_table("out"), result.counters
+
+
+def counted_rows(table: pa.Table) -> Counter[str]:
+    return Counter(map(repr, table.to_pylist()))
+
+
+@pytest.mark.ci_cases("*-inner-large", "several-*-small")
+@pytest.mark.parametrize("left", ["large", "small"])
+@pytest.mark.parametrize("how", ["inner", "left", "outer", "semi", "anti"])
+@pytest.mark.parametrize("keys", KEYS)
+def test_joins_agree_with_duckdb(keys: str, how: Any, left: str) -> None:
+    database = duckdb.connect()
+    numbers = {
+        "large": "nullif(range // 4, 7) n from range(240)",
+        "small": "nullif(range // 2 * 3, 6) n from range(14)",
+    }
+    names = {side: [f"{side}{position}" for position in range(len(KEYS[keys][0]))] for side in numbers}
+    for side, terms in zip(numbers, KEYS[keys], strict=True):
+        columns = ", ".join(map("{} as {}".format, terms, names[side]))
+        table = pa.table(database.sql(f"select {columns} from (select {numbers[side]})"))
+        pq.write_table(table, f"{side}.parquet", row_group_size=40)
+        database.from_arrow(table).create(side)
+    (right,) = set(numbers) - {left}
+    sides = {side: jr.read_parquet(f"{side}.parquet") for side in numbers}
+    found, counters = run(sides[left].join(sides[right], names[left], names[right], how=how, broadcast=False))
+    condition = " and ".join(map("{} = {}".format, *names.values()))
+    expected = pa.table(database.sql(f"from {left} {how.replace('outer', 'full')} join {right} on {condition}"))
+    assert counted_rows(found) == counted_rows(expected)
+    discards_large = how in ("inner", "semi") or (how != "outer" and right == "large")
+    assert ("join.filtered_rows" in counters) == discards_large
+
+
+def test_filter_reaches_the_scan_below_an_aggregate(items: Rows) -> None:
+    totals = items.rename({"id": "key"}).groupby("key").aggregate(total=jr.Sum(c("n") * 2))
+    joined = totals.join(WANTED, "key", "id")
+    assert "key filter: id in " in joined.explain()
+    found, _ = run(joined)
+    assert sorted(found["total"].to_pylist()) == [1_042, 1_122]
+    assert "read 50 rows" in joined.explain()
+    assert "key filters removed 46 rows; wrote 2 rows" in joined.explain()
+
+
+@pytest.mark.ci_cases("parquet", "delta")
+@pytest.mark.parametrize("format", ["parquet", "delta", "csv", "iceberg"])
+def test_range_skips_files(format: str) -> None:
+    place = {"catalog": "./lake"} if format == "iceberg" else {}
+    getattr(jr.from_arrow(ITEMS), f"write_{format}")("shop.items", partition_by=["part"], inline=True, **place)
+    items = getattr(jr, f"read_{format}")("shop.items", **place)
+    found, counters = run(items.join(jr.from_arrow(pa.table({"part": pa.array([2], pa.int8())})), "part"))
+    assert sorted(found["n"].to_pylist()) == list(range(500, 750))
+    assert counters["input.records"] < 300
+    found, counters = run(items.join(WANTED, "id"))
+    assert sorted(found["n"].to_pylist()) == [260, 261, 280, 281]
+    assert counters["input.records"] < 300 or format == "csv"
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda rows: rows.limit(270),
+        lambda rows: rows.sample(0.5),
+        lambda rows: rows.distinct("part"),
+        lambda rows: rows.filter(lambda row: True),
+        lambda rows: rows.with_columns(m=jr.apply(abs, "n", type="int64")),
+    ],
+)
+def test_some_steps_see_all_rows(items: Rows, step: Callable[[Rows], Rows]) -> None:
+    alone, all_read = run(step(items))
+    found, counters = run(step(items).join(WANTED, "id", broadcast=False))
+    assert sorted(found["n"].to_pylist()) == [n for n in alone["n"].to_pylist() if n // 2 in (130, 140)]
+    assert counters["input.records"] >= all_read["input.records"]
+
+
+def test_check_sees_unmatched_rows(items: Rows) -> None:
+    totals = items.groupby("id").aggregate(n=jr.Max("n"))
+    with pytest.raises(jr.JobrunnerError, match="too large"):
+        run(totals.join(WANTED, "id", broadcast=False), checks={"too large": totals.filter(c("n") == 999)})
+
+
+def test_skipped_files_count_as_loaded() -> None:
+    pq.write_to_dataset(ITEMS, "landing", partition_cols=["part"])
+    for part, rows_read in ((2, range(250, 300)), (3, range(3))):
+        joined = jr.read_parquet("landing", incremental=True).join(jr.from_arrow(pa.table({"part": [part]})), "part")
+        assert joined.write_delta("table", mode="append", inline=True).counters.get("input.records", 0) in rows_read
+    assert jr.read_delta("table").count() == 250
+
+
+def test_trial_reads_the_same_first_rows(items: Rows) -> None:
+    assert [row["n"] for row in items.join(WANTED, "id").collect(inline=True, limit=270)] == [260, 261]
+
+
+def test_no_group_is_left_incomplete() -> None:
+    pq.write_table(pa.table({"id": [1] * 49 + [2] * 51}), "items.parquet", row_group_size=50)
+    counts = jr.read_parquet("items.parquet").groupby("id").aggregate(rows=jr.Count())
+    unsigned = counts.with_columns(rest=(c("rows") - 2).cast("uint8"))
+    found, _ = run(unsigned.join(jr.from_arrow(pa.table({"id": [1]})), "id"))
+    assert found["rest"].to_pylist() == [47]
+
+
+def test_too_many_keys_leave_their_range(items: Rows, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_filters, "KEYS_MAX", 1)
+    pq.write_table(pa.table({"id": [130, 135, 131, 140]}), "wanted.parquet", row_group_size=1)
+    found, counters = run(items.join(jr.read_parquet("wanted.parquet"), "id"))
+    assert (len(found), counters["join.filtered_rows"]) == (8, 50 - 22)
+
+
+def test_side_without_keys_leaves_nothing_to_read(items: Rows) -> None:
+    found, counters = run(WANTED.filter(c("id").is_null()).join(items, "id", how="left"))
+    assert found.to_pylist() == [{"id": None, "n": None, "part": None}]
+    assert counters["input.records"] < 10
+
+
+def test_slot_indexes_a_broadcast_side_once(items: Rows) -> None:
+    twice = items.join(WANTED, "id", how="left").join(WANTED, "n", "id", how="anti")
+    with mock.patch.object(joins, "_HashTable", wraps=joins._HashTable) as indexing:
+        assert twice.count(inline=True, mappers=5, reuse_processes=True) == 998
+    assert indexing.call_count == 2
+
+
+@pytest.mark.parametrize("mask", [-1, 0xFFF, 3], ids=["distinct", "probes collide", "keys collide"])
+def test_index_tells_texts_with_one_fingerprint_apart(mask: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(joins, "fingerprints", lambda columns: np.array(columns[0].cast("int64")) & mask)
+    left = jr.from_arrow(pa.table({"id": list(map(str, range(5_000)))}))
+    right = pa.table({"id": list(map(str, range(0, 3_000, 3)))})
+    assert left.join(jr.from_arrow(right), "id", broadcast=True).to_arrow() == right
