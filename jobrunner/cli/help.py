@@ -4,8 +4,10 @@ from typing import Any
 
 from typer.core import TyperCommand
 
+from jobrunner.support.spelling import spelled_as_flags
+
 _OPTION_SECTIONS = {
-    "Everyday options": "--output --input --param --if-exists --input-format --output-format --resume --json",
+    "Everyday options": "--output --input --param --mode --input-format --output-format --resume --json",
     "Trying a job out": "--limit --inline",
     "Scheduled runs": "--job-id --incremental --on-changed --max-error-rate",
     "Parallelism and resources": "--mappers --reducers --cpus --memory --gpus --concurrency --rate-limit",
@@ -19,7 +21,12 @@ HelpRow = tuple[str, str]  # A term and its description.
 
 
 class JobCommand(TyperCommand):
-    """A command whose help lists its options in sections."""
+    """A command that runs a job. Its help lists the options in sections, and its errors name them as flags."""
+
+    def invoke(self, ctx: Any) -> Any:
+        options = [parameter for parameter in self.params if parameter.param_type_name == "option"]
+        with spelled_as_flags({str(option.name): max(option.opts, key=len) for option in options}):
+            return super().invoke(ctx)
 
     # Typer does not export the classes of the context and the formatter.
     def format_options(self, ctx: Any, formatter: Any) -> None:

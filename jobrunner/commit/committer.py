@@ -23,7 +23,7 @@ from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import CommitRefused, CorruptData, StorageFailed
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.job_key import is_same_key, text_of
-from jobrunner.support.spec.plan_values import CommitPlan, IfExists, OutputTarget, PlannedFormat
+from jobrunner.support.spec.plan_values import CommitPlan, FileMode, OutputTarget, PlannedFormat
 
 if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
     from jobrunner.commit.reader import VerifyReport
@@ -34,7 +34,7 @@ class OutputRequest(msgspec.Struct, frozen=True):
     """A job's requested output. `url` is the user's original string, and `inputs` are paths, globs and URLs."""
 
     url: str
-    if_exists: IfExists
+    mode: FileMode
     inputs: tuple[str, ...] = ()
     format: PlannedFormat = None
     sources: tuple[tuple[str, PlannedFormat], ...] = ()  # The inputs that are not files, with their formats.

@@ -33,8 +33,8 @@ from jobrunner.support.spec.plan_values import (
     UNSIZED,
     CommitPlan,
     EarlierCode,
+    FileMode,
     FormatEntry,
-    IfExists,
     NewFiles,
     OpaqueSplit,
     PlannedInput,
@@ -55,7 +55,7 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     job: JobId
     output: str
-    if_exists: IfExists
+    mode: FileMode
     winners: list[Winner]
     counters: dict[str, int]
     inputs: list[InputEntry]
@@ -153,7 +153,7 @@ def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
     return CommitRecord(
         job=plan.job,
         output=plan.output.url,
-        if_exists=plan.output.if_exists,
+        mode=plan.output.mode,
         winners=sorted(kept, key=lambda winner: winner.partition),
         counters=winners.counters,
         inputs=list(map(_input_entry, plan.inputs)),
@@ -227,7 +227,7 @@ def partitions_of(files: Iterable[tuple[str, str]]) -> dict[tuple[str, str], str
 
 def refuse_dropped_partitions(record: CommitRecord, old: Iterable[Part]) -> None:
     """Raise CommitRefused if `replace` would drop partitions of the old output. The record must have all its files."""
-    if record.if_exists != "replace":
+    if record.mode != "overwrite":
         return
     before = partitions_of((part.output, part.name) for part in old)
     if not before:
@@ -243,9 +243,9 @@ def describe_dropped(output: str, partitions: Sequence[str]) -> str:
     if len(partitions) > 1:
         more = f" and {len(partitions) - 1} more"
     return (
-        f"--if-exists replace replaces all of {output}, which would drop the partition {min(partitions)[:200]}{more}; "
+        f"--mode overwrite replaces all of {output}, which would drop the partition {min(partitions)[:200]}{more}; "
         'to keep the others, write a Delta or Iceberg table with mode="overwrite_partitions", or one output for each '
-        "day or other partition; to drop them, use --if-exists replace-all"
+        "day or other partition; to drop them, use --mode overwrite_all"
     )
 
 

@@ -81,7 +81,7 @@ class ManifestLocation(OutputLocation, Protocol):
 def refuse_older(record: CommitRecord, current: JobId | None, *, output: str, staging: str) -> RecoveryResult | None:
     """Refuse to replace the output of a more recently submitted job."""
     is_newer = current is not None and current > record.job  # Generated job ids sort by time.
-    if record.if_exists == "error" or not is_newer:
+    if record.mode == "error" or not is_newer:
         return None
     reason = f"{shown_url(output)} is the output of {current}, which is newer"
     detail = f"{reason}: delete {shown_url(staging)}, or move that output away to publish this one"

@@ -258,11 +258,11 @@ class JobOptions(TypedDict, total=False):
         Mapping[str, object] | None,
         Option(_PARAMS, "Job parameters, which functions read as strings with param(NAME).", flag="--param"),
     ]
-    if_exists: Annotated[
-        Literal["error", "replace", "replace-all"],
+    mode: Annotated[
+        Literal["error", "overwrite", "overwrite_all"],
         Option(
-            choice("error", "replace", "replace-all"),
-            "Reject an existing output, or replace that of an earlier job. Only replace-all may drop partitions.",
+            choice("error", "overwrite", "overwrite_all"),
+            "Reject an existing output, or replace that of an earlier job. Only overwrite_all may drop partitions.",
             "error",
         ),
     ]
@@ -447,10 +447,6 @@ def check_names(group: Any, given: Mapping[str, object]) -> None:
     for name in given:
         if name not in declared(group) and name in declared(TaskOptions):
             raise TypeError(f"unknown option {name!r}; it is an argument of the job, as in Job({name}=...)")
-        if name == "mode" and "if_exists" in declared(group):
-            raise TypeError(
-                "unknown option 'mode', which is for tables; to overwrite files, pass if_exists=\"replace\""
-            )
         if name not in declared(group):
             from jobrunner.support.error_text import nearest
 

@@ -144,7 +144,7 @@ def second_job(output: Output, before: str) -> Workers:
         output.path.mkdir()
     else:
         run_job(output.job(1), 3)
-    return output.job(2, "replace")
+    return output.job(2, "overwrite")
 
 
 def collect_garbage(output: Output) -> None:
@@ -404,12 +404,12 @@ def test_repeat_of_job_killed_at_any_request_commits_once(output: FaultyOutput, 
     def kill() -> None:
         raise Killed
 
-    if_exists = "replace" if before == OLD else "error"
+    mode = "overwrite" if before == OLD else "error"
     winners_seen = set()
     for fault in at_each_request(output, kill):
         if before == OLD:
             run_job(output.job(1), 3)
-        first = output.job(2, if_exists, "night")
+        first = output.job(2, mode, "night")
         winners = prepare(first)
         output.before = fault
         with contextlib.suppress(Killed):
@@ -420,7 +420,7 @@ def test_repeat_of_job_killed_at_any_request_commits_once(output: FaultyOutput, 
         winner = 2
         if found is None or found.key is None:
             winner = 3
-            run_job(output.job(3, if_exists, "night"))
+            run_job(output.job(3, mode, "night"))
         winners_seen.add(winner)
         assert output.lines() == whole(winner)
         if not is_lost:
@@ -447,7 +447,7 @@ def test_directory_remembers_only_the_key_of_its_content(output: RegisteredOutpu
     assert (report.rows_inserted, committer.find_commit(request, "monday").report) == (2, report)
     assert committer.find_commit(request, "tuesday") is None
     if output.can_replace:
-        run_job(output.job(2, "replace", "tuesday"))
+        run_job(output.job(2, "overwrite", "tuesday"))
         assert committer.find_commit(request, "monday") is None
 
 
@@ -503,7 +503,7 @@ def test_stale_publisher_changes_nothing(output: FaultyOutput, before: str, unti
         if until != "published":
             job.clean_up()
         if until == "replaced":
-            run_job(output.job(3, "replace"), 1)
+            run_job(output.job(3, "overwrite"), 1)
             allowed = [whole(3, 1)]
         assert output.lines() in allowed
         seen.append(output.lines())

@@ -358,7 +358,7 @@ def test_partition_columns_keep_their_types(tmp_path: Path, format: Any) -> None
     (tmp_path / "out/day=2026-01-02/n=7/stray").write_text("{}")
     assert verify_output(output.url).problems == ["day=2026-01-02/n=7/stray is not in the manifest"]
     with pytest.raises(jr.SpecError, match="n=7/stray"):
-        write(tmp_path, [rows], "jsonl", if_exists="replace-all")
+        write(tmp_path, [rows], "jsonl", mode="overwrite_all")
 
 
 def test_many_partitions_need_few_open_files_and_one_file_each(tmp_path: Path) -> None:
@@ -442,17 +442,19 @@ def test_large_partition_has_several_writers_and_small_parcels() -> None:
 
 
 def test_replace_refuses_to_drop_partitions(tmp_path: Path) -> None:
-    def days(*numbers: int, format: Any = jr.Csv(partition_by="day"), if_exists: str = "replace") -> list[int]:
+    def days(*numbers: int, format: Any = jr.Csv(partition_by="day"), mode: str = "overwrite") -> list[int]:
         rows = [{"day": number, "v": 0} for number in numbers]
-        return [row["day"] for row in write(tmp_path, [rows], format, if_exists=if_exists)]
+        return [row["day"] for row in write(tmp_path, [rows], format, mode=mode)]
 
     assert (days(1), days(1, 2)) == ([1], [1, 2])
-    with pytest.raises(CommitRefused, match=r"drop the partition day=1/.*overwrite_partitions.*each day.*replace-all"):
+    with pytest.raises(
+        CommitRefused, match=r"drop the partition day=1/.*overwrite_partitions.*each day.*overwrite_all"
+    ):
         days(2, 3)
     with pytest.raises(jr.SpecError, match="drop the partition day=1/ and 1 more"):  # Known before any work.
         days(1, 2, format="csv")
     assert [row["day"] for row in jr.open_output(tmp_path / "out")] == [1, 2]
-    assert (days(3, if_exists="replace-all"), days(if_exists="replace-all")) == ([3], [])
+    assert (days(3, mode="overwrite_all"), days(mode="overwrite_all")) == ([3], [])
     assert verify_output(str(tmp_path / "out")).ok
 
 
@@ -487,7 +489,7 @@ def test_named_outputs_from_every_stage(tmp_path: Path) -> None:
     named: dict[str, list[Any]] = {}
     assert run_inline(job, ["a", "b", "a"], outputs=named) == [("a", 1), ("b", 1)]
     assert sorted(map(str, named["seen"])) == sorted(map(str, seen)) and named["unused"] == []
-    run_locally(job, tmp_path, ["c"], reducers=1, if_exists="replace")
+    run_locally(job, tmp_path, ["c"], reducers=1, mode="overwrite")
 
 
 @pytest.mark.parametrize("reduce", [None, jr.Sum()])

@@ -455,8 +455,8 @@ def test_names_take_options() -> None:
 @pytest.mark.parametrize(
     ("fields", "options", "words"),
     [
-        ({}, {"if_exists": "replace"}, "--if-exists.*mode"),
-        ({}, {"if_exists": "error"}, "--if-exists.*mode"),
+        ({}, {"mode": "overwrite"}, "--mode.*mode"),
+        ({}, {"mode": "error"}, "--mode.*mode"),
         ({"outputs": {"rejects": "jsonl"}}, {}, "no named outputs"),
         ({"outputs": {"rejects": "delta"}, "output_format": "jsonl"}, {}, "no named outputs"),
         ({"reduce": jr.Sum()}, {}, "only rows"),

@@ -138,7 +138,7 @@ def restore(
     Stop the old cluster first, or both will run the same jobs. The new cluster has a new id and token. This command
     only creates the cluster directory; start the cluster with `jobrunner cluster up`.
 
-    Unfinished jobs are listed. They resume and rerun their map tasks. Check any that use `--if-exists replace`: they
+    Unfinished jobs are listed. They resume and rerun their map tasks. Check any that use `--mode overwrite`: they
     also replace output written after the backup. Lock holders lose their locks, and ephemeral keys are deleted.
 
     The new cluster keeps the consensus protocol and the commit quorum, unless --set or --config changes them.

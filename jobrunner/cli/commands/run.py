@@ -65,7 +65,7 @@ def run(
     \b
     Examples:
       jobrunner run wordcount.py books/ | head
-      jobrunner run wordcount.py:job 'logs/*.txt' --output counts --reducers 4 --if-exists replace
+      jobrunner run wordcount.py:job 'logs/*.txt' --output counts --reducers 4 --mode overwrite
       jobrunner run wordcount.py books/ --output counts --resume
       jobrunner run loader.py landing/ --output lake/orders --job-id nightly-2026-12-02 --json | jq .report
       jobrunner run grep.py --input logs/ --output hits --param pattern=ERROR --json

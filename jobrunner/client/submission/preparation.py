@@ -85,12 +85,12 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
     refuse_read_outside(options["params"] or ())
     graph = _with_incremental(_with_given_input(job.graph, options), options)
     graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
-    if "if_exists" in given and is_table(graph.output_format):
+    if "mode" in given and is_table(graph.output_format):
         allowed = "none with a table, whose format has a mode, as in Delta(mode='overwrite')"
-        raise SpecError(f"--if-exists: found {options['if_exists']}, allowed: {allowed}")
-    if "if_exists" in given and is_database(graph.output_format):
+        raise SpecError(f"--mode: found {options['mode']}, allowed: {allowed}")
+    if "mode" in given and is_database(graph.output_format):
         allowed = "none with a database, whose format has a mode, as in mode='overwrite'"
-        raise SpecError(f"--if-exists: found {options['if_exists']}, allowed: {allowed}")
+        raise SpecError(f"--mode: found {options['mode']}, allowed: {allowed}")
     _check_reducers(graph, options["reducers"])
     output = os.fspath(options["output"])
     if not output:
@@ -318,7 +318,7 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
             others += [(url, format) for url in urls]
     wanted = OutputRequest(
         url=request.output,
-        if_exists=request.options["if_exists"],
+        mode=request.options["mode"],
         inputs=files,
         format=graph.output_format,
         sources=tuple(others),
@@ -340,7 +340,7 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
     committer, wanted = choose_output(request, settings)
     target = committer.validate(wanted)
     refuse_ray_working_directory("output", target.url)
-    if wanted.if_exists == "replace":
+    if wanted.mode == "overwrite":
         _check_partitioning(graph, target.url)
     return target
 

@@ -16,7 +16,7 @@ from jobrunner.data.storage.urls import is_local, is_text, local_path
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import job_id_from_number
-from jobrunner.support.spec.plan_values import IfExists
+from jobrunner.support.spec.plan_values import FileMode
 
 _ANY_JOB = job_id_from_number(0)  # For checking path lengths; all job ids are equally long.
 
@@ -32,7 +32,7 @@ def canonical_output(url: str) -> str:
     return output
 
 
-def check_output(url: str, if_exists: IfExists, inputs: Iterable[str] = ()) -> str:
+def check_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> str:
     """Return the output's canonical URL. Raises SpecError if a job cannot currently write there.
 
     `inputs` are files, directories, globs and URLs, either as the user gave them or as listed.
@@ -40,7 +40,7 @@ def check_output(url: str, if_exists: IfExists, inputs: Iterable[str] = ()) -> s
     output = canonical_output(url)
     staging_paths(output, _ANY_JOB)
     check_placement(output, inputs)
-    _check_existing(output, if_exists)
+    _check_existing(output, mode)
     return output
 
 
@@ -58,13 +58,13 @@ def _inspect(path: str) -> OutputState:
         raise SpecError(f"output: cannot inspect {path}: {error.strerror}") from error
 
 
-def _check_existing(output: str, if_exists: IfExists) -> None:
+def _check_existing(output: str, mode: FileMode) -> None:
     if os.path.lexists(output) and not os.path.isdir(output):
         raise SpecError(f"output: {output} is a file; expected a directory that is absent or empty")
     if os.path.ismount(output):  # A rename cannot replace a mount point.
         raise SpecError(f"output: {output} is a mount point, which cannot be replaced; use a subdirectory")
     current = _inspect(output)
-    if current.job is not None and if_exists != "error":
+    if current.job is not None and mode != "error":
         if not os.access(output, os.W_OK | os.X_OK):
             raise SpecError(f"output: no permission to write in {output}, which is needed to replace it")
         refuse_foreign_files(find_foreign_files(output, PosixDisk()), output)
@@ -74,13 +74,13 @@ def _check_existing(output: str, if_exists: IfExists) -> None:
     if current.job is not None:
         raise SpecError(describe_existing(output, current))
     hint = ""
-    if if_exists != "error":
-        hint = "; --if-exists replace replaces only jobrunner outputs"
+    if mode != "error":
+        hint = "; --mode overwrite replaces only jobrunner outputs"
     raise SpecError(f"output: {output} exists and is not empty; expected a directory that is absent or empty{hint}")
 
 
 def describe_existing(shown: str, current: OutputState) -> str:
-    fix = "name another, or use --if-exists replace (if_exists='replace' in Python)"
+    fix = "name another, or use --mode overwrite (mode='overwrite' in Python)"
     return f"output: {shown} exists (the output of {current.job}); {fix}"
 
 
@@ -89,7 +89,7 @@ def refuse_foreign_files(names: Sequence[str], output: str) -> None:
     if names:
         found = first_few(names, 1)
         raise SpecError(
-            f"output: {output} holds {found}, which no job wrote there and --if-exists replace would delete; "
+            f"output: {output} holds {found}, which no job wrote there and --mode overwrite would delete; "
             "move it away, or choose another output"
         )
 

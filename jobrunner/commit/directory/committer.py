@@ -75,7 +75,7 @@ class DirectoryCommitter(OutputCommitter):
     def validate(cls, request: OutputRequest) -> OutputTarget:
         from jobrunner.commit.directory.checks import check_output
 
-        return OutputTarget(check_output(request.url, request.if_exists, request.inputs), "directory")
+        return OutputTarget(check_output(request.url, request.mode, request.inputs), "directory")
 
     @classmethod
     def locate(cls, request: OutputRequest) -> str:

@@ -36,7 +36,7 @@ class RenameCommitter(DirectoryCommitter):
         """Fall back to a manifest if the server's renames are unreliable."""
         from jobrunner.commit.object_store.checks import check_tree_output
 
-        target = check_tree_output(request.url, request.if_exists, request.inputs)
+        target = check_tree_output(request.url, request.mode, request.inputs)
         return target or ObjectStoreCommitter.validate(request)
 
     @classmethod

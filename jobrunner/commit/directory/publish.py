@@ -146,7 +146,7 @@ class Publisher:
         # Sync even if another publisher made the rename. It may have died before its own sync, and a power failure
         # would then undo a commit that this process has reported.
         self._disk.sync_directory(self._paths.parent)
-        if self._record.if_exists != "error":
+        if self._record.mode != "error":
             # This must follow the sync. If a power failure undid the rename, a retraction would restore an old output
             # whose files had lost their names.
             hide_replaced_output(self._paths, self._disk)
@@ -174,7 +174,7 @@ class Publisher:
         # needs the list of winners to put the new one in its place.
         self._write_record()
         self._fill_final(instance)
-        if self._record.if_exists != "error" and not self._move_old_output(current, instance):
+        if self._record.mode != "error" and not self._move_old_output(current, instance):
             return False
         failpoint("commit.publish.before")
         # This rename is the commit. It consumes the only `final`, so a publisher that wakes up late cannot repeat it.
@@ -201,7 +201,7 @@ class Publisher:
         if current.job is None:
             raise CommitRefused(f"{output} exists and is not a jobrunner output", url=output)
         refuse_same_key(self._record, current.manifest)
-        if self._record.if_exists == "error":
+        if self._record.mode == "error":
             raise CommitRefused(f"{output} exists (the output of {current.job})", url=output)
 
     def _read_listings(self, instance: InstanceDirectory) -> None:

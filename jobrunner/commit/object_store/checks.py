@@ -33,7 +33,7 @@ from jobrunner.data.storage.planning_cache import shared_result
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import job_id_from_number
-from jobrunner.support.spec.plan_values import IfExists, OutputTarget
+from jobrunner.support.spec.plan_values import FileMode, OutputTarget
 
 T = TypeVar("T")
 
@@ -42,7 +42,7 @@ _NO_REPLACE = "an existing output cannot be replaced"
 
 
 def check_store_output(
-    url: str, if_exists: IfExists, inputs: Iterable[str] = (), *, as_manifest: bool = False
+    url: str, mode: FileMode, inputs: Iterable[str] = (), *, as_manifest: bool = False
 ) -> OutputTarget:
     """Validate an output on an object store, and probe the store. Raises SpecError if a job cannot write there.
 
@@ -53,12 +53,12 @@ def check_store_output(
         found, _, _ = concurrently(
             output,
             lambda: probe_location(capabilities_of, url, inputs),
-            lambda: _check_existing(StorePaths(output, path, _NO_JOB), store, if_exists),
+            lambda: _check_existing(StorePaths(output, path, _NO_JOB), store, mode),
             lambda: refuse_nested(output),
         )
-    if if_exists != "error" and not found.swap:
+    if mode != "error" and not found.swap:
         raise SpecError(
-            f"output: {shown_url(output)}: this store has no conditional overwrite or delete, so --if-exists replace "
+            f"output: {shown_url(output)}: this store has no conditional overwrite or delete, so --mode overwrite "
             "could destroy another job's output; choose another output"
         )
     if as_manifest:
@@ -93,7 +93,7 @@ def caveats(store: StoreCapabilities) -> list[str]:
     return texts
 
 
-def check_tree_output(url: str, if_exists: IfExists, inputs: Iterable[str] = ()) -> OutputTarget | None:
+def check_tree_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> OutputTarget | None:
     """Validate an output on HDFS. Return None if the server's renames are unreliable. Raises SpecError."""
     with _checking(url, inputs) as output:
         tree, path = open_tree(output)
@@ -101,7 +101,7 @@ def check_tree_output(url: str, if_exists: IfExists, inputs: Iterable[str] = ())
         if result not in (RenameResult.OCCUPIED, RenameResult.INSIDE):
             return None
         refuses = result is RenameResult.OCCUPIED
-        _check_tree(tree, path, shown_url(output), if_exists, refuses=refuses)
+        _check_tree(tree, path, shown_url(output), mode, refuses=refuses)
         refuse_nested(output)
     if refuses:
         return OutputTarget(output, "rename")
@@ -139,16 +139,16 @@ def _try_renames(tree: FileTree, path: str) -> RenameResult:
     return probe_renames(tree, above.rstrip("/"))
 
 
-def _check_tree(tree: FileTree, path: str, shown: str, if_exists: IfExists, *, refuses: bool) -> None:
+def _check_tree(tree: FileTree, path: str, shown: str, mode: FileMode, *, refuses: bool) -> None:
     staging_paths_at(path, _NO_JOB)
-    if if_exists != "error" and not refuses:
+    if mode != "error" and not refuses:
         raise SpecError(
-            f"output: {shown}: a rename there moves into an existing directory, so --if-exists replace could "
+            f"output: {shown}: a rename there moves into an existing directory, so --mode overwrite could "
             "remove another job's output; choose another output"
         )
     disk = RenameDisk(tree, refuses=refuses)
     current = inspect_output(path, disk)
-    if current.job is not None and if_exists == "error":
+    if current.job is not None and mode == "error":
         raise SpecError(describe_existing(shown, current))
     if current.job is None and not current.is_free:
         raise SpecError(f"output: {shown} exists and is not empty; expected a directory that is absent or empty")
@@ -158,7 +158,7 @@ def _check_tree(tree: FileTree, path: str, shown: str, if_exists: IfExists, *, r
         raise SpecError(f"output: {shown} exists; it must not exist, since this store cannot replace it")
 
 
-def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists) -> None:
+def _check_existing(paths: StorePaths, store: ObjectStore, mode: FileMode) -> None:
     shown = shown_url(paths.url)
     holder, current, objects = concurrently(
         paths.url,
@@ -173,7 +173,7 @@ def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists) 
         if foreign is not None:
             name = foreign.removeprefix(f"{paths.output}/")
             raise SpecError(f"output: {shown} is not empty ({name}); expected a directory that is absent or empty")
-    elif if_exists == "error":
+    elif mode == "error":
         raise SpecError(describe_existing(shown, current))
     if current.job is not None:
         files = [path.removeprefix(f"{paths.output}/") for path in objects]

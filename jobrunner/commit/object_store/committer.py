@@ -64,7 +64,7 @@ class ObjectStoreCommitter(OutputCommitter):
     def validate(cls, request: OutputRequest) -> OutputTarget:
         from jobrunner.commit.object_store.checks import check_store_output
 
-        return check_store_output(request.url, request.if_exists, request.inputs)
+        return check_store_output(request.url, request.mode, request.inputs)
 
     @classmethod
     def locate(cls, request: OutputRequest) -> str:
@@ -148,4 +148,4 @@ class ManifestCommitter(ObjectStoreCommitter):
     def validate(cls, request: OutputRequest) -> OutputTarget:
         from jobrunner.commit.object_store.checks import check_store_output
 
-        return check_store_output(request.url, request.if_exists, request.inputs, as_manifest=True)
+        return check_store_output(request.url, request.mode, request.inputs, as_manifest=True)

@@ -245,7 +245,7 @@ class StorePublisher:
             failpoint("commit.replace.moved")
         self._release_winners(files, present)
         failpoint("commit.move.all")
-        if not self._is_manifest and self._record.if_exists != "error":
+        if not self._is_manifest and self._record.mode != "error":
             # This cannot wait for cleanup. A reader that lists the directory once _SUCCESS is there would take the old
             # parts for results.
             self._delete_replaced()
@@ -282,7 +282,7 @@ class StorePublisher:
         if current.job is None:
             raise CommitRefused(f"{url}/_SUCCESS was not written by jobrunner", url=self._paths.url)
         refuse_same_key(self._record, current.manifest)
-        if self._record.if_exists == "error":
+        if self._record.mode == "error":
             raise CommitRefused(f"{url} exists (the output of {current.job})", url=self._paths.url)
 
     def _confirm_published(self) -> bool:
@@ -403,7 +403,7 @@ class StorePublisher:
 
     def _refuse_foreign(self, head: ObjectStatus | None, target: str) -> None:
         """Refuse to overwrite an existing file, unless it belongs to a job output that may be replaced."""
-        if head is None or (head.metadata.get(JOB) and self._record.if_exists != "error"):
+        if head is None or (head.metadata.get(JOB) and self._record.mode != "error"):
             return
         raise CommitRefused(f"{shown_url(target)} exists and does not belong to this job", url=self._paths.url)
 

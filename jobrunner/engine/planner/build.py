@@ -222,7 +222,7 @@ def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget
         extension += _COMPRESSED[compression]
     return OutputPlan(
         target.url,
-        request.options["if_exists"],
+        request.options["mode"],
         format,
         extension,
         commit=target.commit,

@@ -12,7 +12,7 @@ from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import InputSection, OutputSection, ShuffleSection
 from jobrunner.support.spec.job_key import JobKey
 
-IfExists = Literal["error", "replace", "replace-all"]  # Only "replace-all" may drop partitions.
+FileMode = Literal["error", "overwrite", "overwrite_all"]  # Only "overwrite_all" may drop partitions.
 BadRecordPolicy = Literal["fail", "skip", "keep"]
 OnChanged = Literal["fail", "skip"]  # For a file or table that has changed since an incremental source loaded it.
 # An input or output format (see `jobrunner.data.formats.registry`). A plan is encoded with each format's description,
@@ -199,7 +199,7 @@ class OutputPlan(PlanValue, frozen=True):
     """The output's location and format. Its parts are named `part-00000` + extension."""
 
     url: str  # The canonical URL of a directory.
-    if_exists: IfExists
+    mode: FileMode
     format: PlannedFormat
     extension: str
     commit: str = "directory"  # This field and the next four come from the OutputTarget.

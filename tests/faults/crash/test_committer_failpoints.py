@@ -158,10 +158,10 @@ def test_crashed_publication_is_resumed_and_atomic_for_readers(
     if replace:
         run_job(make_commit(output, 1), 3)
     before = contents(output) if replace else None
-    winners = prepare(make_commit(output, 2, if_exists="replace" if replace else "error"))
+    winners = prepare(make_commit(output, 2, mode="overwrite" if replace else "error"))
 
     def steps() -> None:
-        commit = make_commit(output, 2, if_exists="replace" if replace else "error")
+        commit = make_commit(output, 2, mode="overwrite" if replace else "error")
         commit.publish(winners)
         commit.clean_up()
 
@@ -179,7 +179,7 @@ def test_output_is_recovered_from_commit_record_without_masters(output: Path, na
     if name == "commit.replace.moved":
         run_job(make_commit(output, 1), 3)
     expected = complete_output(output.parent / "elsewhere", True)
-    commit = make_commit(output, 2, if_exists="replace")
+    commit = make_commit(output, 2, mode="overwrite")
     winners = prepare(commit)
 
     def steps() -> None:
@@ -216,7 +216,7 @@ def test_crashed_retraction_is_resumed(output: Path, name: str, crash: Crash) ->
 def complete_output(directory: Path, replace: bool) -> dict[str, str]:
     """Return the output of job 2 in a fault-free run."""
     directory.mkdir()
-    run_job(make_commit(directory / "out", 2, if_exists="replace" if replace else "error"))
+    run_job(make_commit(directory / "out", 2, mode="overwrite" if replace else "error"))
     return contents(directory / "out")
 
 
@@ -225,8 +225,8 @@ def refuse_after_move(output: Path) -> DirectoryCommitter:
     refusing = FaultyDisk(
         lambda name, path: OSError(errno.EROFS, "") if (name, path) == ("rename", str(output)) else None
     )
-    commit = make_commit(output, 2, if_exists="replace", disk=refusing)
+    commit = make_commit(output, 2, mode="overwrite", disk=refusing)
     with pytest.raises(CommitRefused):
         commit.publish(prepare(commit))
     assert not output.exists()
-    return make_commit(output, 2, if_exists="replace")
+    return make_commit(output, 2, mode="overwrite")

@@ -26,7 +26,7 @@ class Cluster:
 
     @property
     def commit(self) -> DirectoryCommitter:
-        return make_commit(OUTPUT, self.job, disk=self.disk, if_exists="replace" if self.job > 1 else "error")
+        return make_commit(OUTPUT, self.job, disk=self.disk, mode="overwrite" if self.job > 1 else "error")
 
     def run_to_end(self) -> None:
         """Run the job to completion from its last reported step."""

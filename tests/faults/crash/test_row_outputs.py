@@ -69,7 +69,7 @@ def test_commit_step_is_retried_after_kill(
     shared: tuple[LocalCluster, Faults, Path], tmp_path: Path, point: str
 ) -> None:
     cluster, faults, source = shared
-    options: dict[str, Any] = {"input": source, "output": tmp_path / "out", "reducers": 2, "if_exists": "replace-all"}
+    options: dict[str, Any] = {"input": source, "output": tmp_path / "out", "reducers": 2, "mode": "overwrite_all"}
     faults.clear()
     make_ready(cluster, workers=2)
     if point == "commit.replace.moved":

@@ -235,7 +235,7 @@ def test_zombie_worker_does_not_modify_replaced_output(
         text = make_text(tmp_path / "in2", files=3, lines=20)
         params = first.gate.params
         second = client.submit(
-            held, input=text.directory, output=first.output, reducers=2, params=params, if_exists="replace"
+            held, input=text.directory, output=first.output, reducers=2, params=params, mode="overwrite"
         )
         check_output(impatient, second.ended(120, cleanup=True), text)
     before = hashes(first.output)

@@ -19,6 +19,6 @@ if __name__ == "__main__":
     with Client.from_dir("/etc/jobrunner", settings={"input.split_bytes": 4}) as client:
         for line in sys.stdin:
             job = Job(map=stamp, reduce=Max())
-            options = {"params": {"round": int(line)}, "reducers": 3, "if_exists": "replace"}
+            options = {"params": {"round": int(line)}, "reducers": 3, "mode": "overwrite"}
             status = client.submit(job, input=source, output=output, **options).ended(150, cleanup=True)
             print(json.dumps([status.state, status.error and status.error.message]), flush=True)

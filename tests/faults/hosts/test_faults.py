@@ -173,7 +173,7 @@ def test_replacements_never_lose_the_output_or_report_a_false_status(cluster: De
 def test_interrupted_replacement_waits_until_a_worker_has_the_mount_again(deploy: Deploy) -> None:
     cluster = deploy(masters="a", workers="b", restart=True, env={"JOBRUNNER_FAILPOINTS_DIR": POINTS})
     worker, point = cluster["b"], cluster["b"].disk / POINTS.lstrip("/") / "commit.replace.moved"
-    command = ("examples/wordcount.py", f"{SHARED}/in.txt", "--output", f"{SHARED}/out", "--if-exists", "replace")
+    command = ("examples/wordcount.py", f"{SHARED}/in.txt", "--output", f"{SHARED}/out", "--mode", "overwrite")
     (cluster.shared / "in.txt").write_text("old\n")
     cluster.jobrunner("run", *command)
     (cluster.shared / "in.txt").write_text("new\n")

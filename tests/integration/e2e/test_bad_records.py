@@ -44,8 +44,8 @@ def test_bad_records_are_kept_with_output(cluster: LocalCluster, tmp_path: Path,
     source, output = tmp_path / "in.csv", tmp_path / "out"
     source.write_text("id,price\n" + "\n".join(ROWS) + "\n")
     job = Job(map=prices, reduce=reduce, input_format=Csv(), on_error="keep")
-    for if_exists in ("error", "replace"):
-        result = cluster.client.submit(job, input=source, output=output, if_exists=if_exists).wait()
+    for mode in ("error", "overwrite"):
+        result = cluster.client.submit(job, input=source, output=output, mode=mode).wait()
     good = [number for number, row in enumerate(ROWS) if row != "60" and "n/a" not in row]
     found: dict[str, int] = {}
     for key, value in open_output(str(output)):
@@ -154,7 +154,7 @@ def checked(row: dict[str, int]) -> dict[str, int]:
 def test_masters_judge_calls_over_all_tasks(cluster: LocalCluster, tmp_path: Path) -> None:
     """Each task has one record, so its own share is 0 or 1. The rate lifts the cluster's limit of 5 records."""
     output = tmp_path / "out"
-    options: dict[str, Any] = {"output": output, "if_exists": "replace", "mappers": 8}
+    options: dict[str, Any] = {"output": output, "mode": "overwrite", "mappers": 8}
     job = from_items({"n": n} for n in [3] * 6 + [1, 2]).map(checked, on_error="keep").to_job("jsonl")
     result = cluster.client.submit(job, max_error_rate=0.75, **options).wait()
     assert "rejected   checked failed for 6 of 8 records (75%)" in status_text(result.status)

@@ -399,10 +399,10 @@ def test_cluster_reuses_work_from_any_worker_until_gc_or_commit(home: Home, clus
     cluster.client.drain_worker(holder)  # The other worker must fetch its work.
     home.edit("sun(number", "sum(number")
     home.run(*words, "--limit", 1)  # A trial of the fix must not discard the work.
-    assert f"{FILES} of {FILES} in map" in home.run(*words, "--resume", "--if-exists", "replace")[1]
+    assert f"{FILES} of {FILES} in map" in home.run(*words, "--resume", "--mode", "overwrite")[1]
     assert (home.calls, home.totals) == (sorted([0, *range(FILES), *range(FILES)]), TOTALS)
     wait_until(lambda: not any(cluster.directory.glob(f"worker-{1 - holder}/finished/*")), what="the deletion")
-    assert "nothing to reuse" in home.run(*words, "--resume", "--if-exists", "replace")[1]
+    assert "nothing to reuse" in home.run(*words, "--resume", "--mode", "overwrite")[1]
 
 
 def test_replacing_every_worker_reruns_no_task_in_the_checkpoint(home: Home, cluster: LocalCluster) -> None:

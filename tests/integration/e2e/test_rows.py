@@ -60,8 +60,8 @@ def test_masters_rerun_tasks_until_each_output_has_one_schema(cluster: LocalClus
         schemas = [pq.read_schema(part) for part in (tmp_path / "out" / name).rglob("*.parquet")]
         assert (len(schemas), len(set(schemas))) == (files, 1)
     assert list(jr.open_output(tmp_path / "out")) == [{"k": 1, "a": 1, "b": None}, tasks[2][0]]
-    with pytest.raises(jr.TaskError, match=r"drop the partition main/k=2/.*replace-all"):
-        submit(cluster, tmp_path, [[], *tasks[1:2] * 2], jr.Parquet(partition_by="k"), if_exists="replace").wait()
+    with pytest.raises(jr.TaskError, match=r"drop the partition main/k=2/.*overwrite_all"):
+        submit(cluster, tmp_path, [[], *tasks[1:2] * 2], jr.Parquet(partition_by="k"), mode="overwrite").wait()
     assert len(list(jr.open_output(tmp_path / "out"))) == 2 and verify_output(str(tmp_path / "out")).ok
 
 

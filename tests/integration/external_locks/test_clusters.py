@@ -139,8 +139,8 @@ def test_local_run_releases_lock_and_reports_lock_service_errors(tmp_path: Path)
     (tmp_path / "job.py").write_text("from jobrunner import Job\njob = Job(map=lambda line: [(line, 1)])\n")
 
     def run(url: str) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-m", "jobrunner", "run", "job.py", "job.py", "--output", "out", "--if-exists",
-                   "replace", "--set", f"output.external_lock={url}"]  # fmt: skip
+        command = [sys.executable, "-m", "jobrunner", "run", "job.py", "job.py", "--output", "out", "--mode",
+                   "overwrite", "--set", f"output.external_lock={url}"]  # fmt: skip
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
 
     try:

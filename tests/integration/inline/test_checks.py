@@ -45,7 +45,7 @@ def test_check_sees_old_destination_and_failure_leaves_nothing(tmp_path: Path, k
     options = MERGE if mode == "merge" else APPEND | {"mode": mode}
     catalog = Lake("iceberg", tmp_path).catalog
     write = {
-        "parquet": partial(jr.Dataset.write_parquet, url="out", if_exists="replace", inline=True),
+        "parquet": partial(jr.Dataset.write_parquet, url="out", mode="overwrite", inline=True),
         "delta": partial(jr.Dataset.write_delta, url="out", **options),
         "iceberg": partial(jr.Dataset.write_iceberg, table="shop.out", catalog=catalog, **options),
         "sqlite": partial(jr.Dataset.write_database, url="sqlite:///app.db", table="out", **options),

@@ -258,7 +258,7 @@ def test_kept_record_has_its_own_line_or_none(build: Any, lines: list[int | None
 def test_job_whose_calls_all_fail_leaves_the_old_output() -> None:
     jr.from_items(ROWS).write_json("out", **HERE)
     assert kept() == []
-    options = {"if_exists": "replace", "max_error_rate": 1, **HERE}
+    options = {"mode": "overwrite", "max_error_rate": 1, **HERE}
     rows = jr.from_items(ROWS).map(lambda row: row, on_error="skip").map(lambda row: row["m"], on_error="skip")
     with pytest.raises(jr.TaskError, match=r"no call succeeded: lambda #2 failed for 12 of 12 .*KeyError: 'm'"):
         rows.union(jr.from_items(ROWS)).write_json("out", **options)

@@ -47,7 +47,7 @@ def items() -> Rows:
 
 
 def run(rows: Rows, **options: Any) -> tuple[pa.Table, dict[str, int]]:
-    result = rows.write_parquet("out", inline=True, slots=2, if_exists="replace", **options)
+    result = rows.write_parquet("out", inline=True, slots=2, mode="overwrite", **options)
     return pq.read_table("out"), result.counters
 
 

@@ -342,7 +342,7 @@ def test_input_that_a_task_opens_counts_for_the_later_tasks_of_its_process(tmp_p
 
 def test_output_of_another_job_that_a_function_opens_is_compared(project: Project) -> None:
     def write_rates(rate: int) -> None:
-        Job(map=lambda item: [("rate", item)]).run(items=[rate], output="rates", if_exists="replace", inline=True)
+        Job(map=lambda item: [("rate", item)]).run(items=[rate], output="rates", mode="overwrite", inline=True)
 
     write_rates(1)
     fail_in_reduce(project, "int(number)", "int(dict(jr.open_output('rates'))['rate'])")

@@ -328,7 +328,7 @@ def test_no_filter_moves_across_a_function(source: Source, tmp_path: Path) -> No
 
     rows = source(n=[1, 2, 3])
     for earlier in (rows.filter(counted), rows.with_columns(b=jr.apply(counted, "n", type="bool")), rows.sort(counted)):
-        result = earlier.filter(c("n") > 2).write_json(tmp_path / "out", inline=True, slots=1, if_exists="replace")
+        result = earlier.filter(c("n") > 2).write_json(tmp_path / "out", inline=True, slots=1, mode="overwrite")
         assert result.counters["calls"] == 3
 
 

@@ -75,7 +75,7 @@ def test_exactly_one_of_two_concurrent_clusters_publishes(store: ObjectStore, se
     other = store_at(seaweed_server.endpoint)
     for number in range(ROUNDS):
         path = f"test/at-once/{number}/out"
-        commits = [make_commit(each, 1 + n, path=path, if_exists="error") for n, each in enumerate((store, other))]
+        commits = [make_commit(each, 1 + n, path=path, mode="error") for n, each in enumerate((store, other))]
         winners = [prepare(commit, 1) for commit in commits]
         publishers = [Publisher(*each) for each in zip(commits, winners, strict=True)]
         won = [commit for commit, publisher in zip(commits, publishers, strict=True) if publisher.end() is None]
@@ -93,11 +93,11 @@ def test_delayed_completion_from_other_cluster_overwrites_no_committed_part(
 ) -> None:
     """Parts are completed unconditionally, so a committed output could otherwise contain another job's part."""
     path = "test/late-part/out"
-    late = make_commit(slow[0], 1, path=path, if_exists="error")
+    late = make_commit(slow[0], 1, path=path, mode="error")
     held = slow[1].hold(completes("part-00000.txt"))
     publisher = Publisher(late, prepare(late, 1))
     held.wait()
-    second = make_commit(store, 2, path=path, if_exists="error")
+    second = make_commit(store, 2, path=path, mode="error")
     with pytest.raises(CommitRefused, match="is publishing there"):
         second.publish(prepare(second, 1))
     assert second.retract() == "withdrawn"
@@ -114,15 +114,15 @@ def test_delayed_request_of_failed_job_has_no_effect(
 ) -> None:
     """The request arrives after the job was aborted, when the output is absent or belongs to another job."""
     path = f"test/failed/{name}/out"
-    failed = make_commit(slow[0], 1, path=path, if_exists="error")
+    failed = make_commit(slow[0], 1, path=path, mode="error")
     held = slow[1].hold(completes(name))
     publisher = Publisher(failed, prepare(failed))
     held.wait()
-    again = make_commit(store, 1, path=path, if_exists="error")
+    again = make_commit(store, 1, path=path, mode="error")
     assert again.retract() == "withdrawn"
     again.clean_up()
     assert files(store, path) == []
-    second = make_commit(store, 2, path=path, if_exists="error")
+    second = make_commit(store, 2, path=path, mode="error")
     if name != "_SUCCESS":
         run_job(second)
     held.let_go.set()
@@ -154,17 +154,17 @@ def test_unfinished_publication_of_lost_cluster_must_be_recovered_first(
     for variable, value in seaweed_server.env.items():
         monkeypatch.setenv(variable, value)
     path = "test/lost/out"
-    lost = make_commit(slow[0], 1, path=path, if_exists="error")
+    lost = make_commit(slow[0], 1, path=path, mode="error")
     held: Held = slow[1].hold(completes("part-00001.txt"))
     publisher = Publisher(lost, prepare(lost))
     held.wait()
     with pytest.raises(SpecError, match=f"{lost.paths.job} is publishing there.*`jobrunner recover s3://{path}`"):
-        check_store_output(f"s3://{path}", "replace")
+        check_store_output(f"s3://{path}", "overwrite")
     assert [one.outcome for one in open_location(f"s3://{path}").recover()] == [RecoveryOutcome.PUBLISHED]
     held.let_go.set()
     publisher.end()
     assert seen_by_readers(store, path) == expected(lost) and len(files(store, path)) == 3
-    assert check_store_output(f"s3://{path}", "replace").can_swap
+    assert check_store_output(f"s3://{path}", "overwrite").can_swap
 
 
 def refuses_conditions(request: object) -> bool:
@@ -179,7 +179,7 @@ def test_server_that_rejects_conditions_is_detected_and_usable(slow: tuple[Objec
     promises = probe(store, "test/refusing/probe")
     assert (promises.kind, promises.create, promises.swap, promises.withdraw) == ("multipart", False, False, True)
     assert any("conditional" in text for text in caveats(promises))
-    commit = make_commit(store, 1, path="test/refusing/out", if_exists="error", conditions=False)
+    commit = make_commit(store, 1, path="test/refusing/out", mode="error", conditions=False)
     run_job(commit)
     assert seen_by_readers(store, "test/refusing/out") == expected(commit)
 

@@ -151,7 +151,7 @@ def test_named_outputs_are_committed_verified_and_replaced(store: ObjectStore, s
     store.put("test/commands/named/totals/stray", b"x")
     assert verify_output(url).problems == ["totals/stray is not in the manifest"]
     with pytest.raises(SpecError, match="totals/stray"):
-        check_store_output(url, "replace", ())
+        check_store_output(url, "overwrite", ())
     store.delete("test/commands/named/totals/stray")
     run_job(make_commit(store, 2, path="test/commands/named"), 1)
     assert [name for name in files(store, "test/commands/named") if not name.startswith("_")] == ["part-00000.txt"]

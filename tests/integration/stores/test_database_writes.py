@@ -354,7 +354,7 @@ def test_bad_requests_are_refused_before_any_work(db: Db) -> None:
         "is a view": lambda: rows.write_database(db.url, "v", mode="append", inline=True),
         "does not start with": lambda: rows.write_database(db.url, "_jobrunner_jobs", inline=True),
         "only with write_database": lambda: rows.write_parquet(db.url, inline=True),
-        "--if-exists": lambda: write(db, [{"n": 1}], if_exists="replace"),
+        "--mode": lambda: write(db, [{"n": 1}], mode="overwrite"),
         "found keep": lambda: run(on_error="keep"),
         "keep, allowed": lambda: rows.map(dict, on_error="keep").write_database(db.url, "new", inline=True),
         "incremental": lambda: jr.read_text(__file__, incremental=True).write_database(db.url, "t", inline=True),

@@ -156,7 +156,7 @@ def replacement(root: str) -> tuple[Run, Run]:
     put(f"{root}/in/a.txt", "one\ntwo\n".encode("utf-16"))
     jr.from_items(["old"]).write_text(f"{root}/out", **OPTIONS)
     lines = jr.read_text(f"{root}/in/**/*.txt")
-    return lambda: lines.write_text(f"{root}/out", if_exists="replace", job_id="key", **OPTIONS), reader(f"{root}/out")
+    return lambda: lines.write_text(f"{root}/out", mode="overwrite", job_id="key", **OPTIONS), reader(f"{root}/out")
 
 
 def incremental_load(root: str) -> tuple[Run, Run]:

@@ -89,7 +89,7 @@ def test_globs_find_no_unfinished_or_replaced_part(
             (points / name).write_text("pause")
         (tmp_path / key).write_text(key)
         with Client.from_dir(cluster.directory, settings=settings) as client:
-            submitted = client.submit(job, input=tmp_path / key, output=f"{lake}/day=2", if_exists="replace").id
+            submitted = client.submit(job, input=tmp_path / key, output=f"{lake}/day=2", mode="overwrite").id
         seen = {}
         for name in BEFORE + AFTER:
             pid = paused_at(points, name)

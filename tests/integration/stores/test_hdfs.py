@@ -31,7 +31,7 @@ from jobrunner.protocol.status import JobStatus
 from jobrunner.support.errors import CommitRefused, Refused, SpecError, StageGone
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.loader import resolve_settings
-from jobrunner.support.spec.plan_values import IfExists, OutputTarget
+from jobrunner.support.spec.plan_values import FileMode, OutputTarget
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES
 from tests.support.clusters.crash_faults import process_state, worker_of
@@ -48,8 +48,8 @@ KINDS = [*SCHEMES, "fake", "fake inside", "httpfs"]
 REFUSES = {*SCHEMES, "fake"}
 
 
-def validate(url: str, if_exists: IfExists, preferred: str = "auto") -> OutputTarget:
-    return choose_committer(url, preferred).validate(OutputRequest(url, if_exists))
+def validate(url: str, mode: FileMode, preferred: str = "auto") -> OutputTarget:
+    return choose_committer(url, preferred).validate(OutputRequest(url, mode))
 
 
 @pytest.fixture(params=KINDS)
@@ -153,7 +153,7 @@ def test_webhdfs_output_is_checked_committed_read_verified_and_recovered() -> No
         assert len(list_inputs([url]).files) == 2
         with pytest.raises(SpecError, match=r"exists .the output of"):
             validate(url, "error")
-        second = committer_for(make_plan(2, url, "replace", "rename"))
+        second = committer_for(make_plan(2, url, "overwrite", "rename"))
         winners = prepare(second, 3)  # type: ignore[arg-type]
         assert [(one.job, one.is_decided) for one in open_location(url).leftovers()] == [(job_id_from_number(2), False)]
         tree.gate = lambda request, path: stop_at(request, path, f"{url.partition('//')[2].partition('/')[2]}")
@@ -194,14 +194,14 @@ def test_invalid_output_gives_one_line_error() -> None:
             file.write(b"x")
         target = validate(f"{host}/r/out", "error")
         assert target.commit == "rename" and not target.can_swap and len(target.not_promised) == 1
-        for name, if_exists, words in (
-            ("out", "replace", "moves into an existing directory"),
+        for name, mode, words in (
+            ("out", "overwrite", "moves into an existing directory"),
             ("empty", "error", "it must not exist"),
             ("full", "error", "is not empty"),
             ("full/mine.csv/out", "error", "cannot write"),
         ):
             with pytest.raises(SpecError, match=words) as caught:
-                validate(f"{host}/r/{name}", if_exists)  # type: ignore[arg-type]
+                validate(f"{host}/r/{name}", mode)  # type: ignore[arg-type]
             assert "\n" not in str(caught.value)
         assert tree.names("/r") == ["empty", "full"]
         assert validate(f"{host}/r/out", "error", "manifest").commit == "manifest"
@@ -282,7 +282,7 @@ class HdfsTestbed(Testbed):
     def submit_to(self, scheme: str, path: str, *, replace: bool = False) -> JobHandle:
         root = self.hdfs.urls[scheme]
         settings = resolve_settings(SETTINGS | ({"output.publish_attempts_max": 300} if scheme == "webhdfs" else {}))
-        options: Any = {"output": f"{root}{path}", "reducers": 3, "if_exists": "replace" if replace else "error"}
+        options: Any = {"output": f"{root}{path}", "reducers": 3, "mode": "overwrite" if replace else "error"}
         request = make_request(wordcount, input=f"{root}/words", **options)
         return send(self.cluster.client, prepare_job(request, settings, slots=lambda: 2))
 

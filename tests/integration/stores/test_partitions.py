@@ -56,11 +56,11 @@ def test_partitions_and_named_outputs(root: str, tmp_path: Path) -> None:
     if any("cannot be replaced" in text for text in output.manifest.not_promised):
         return
     with pytest.raises(CommitRefused, match="would drop the partition"):
-        run_locally(job, tmp_path, ["0"], url, if_exists="replace")
+        run_locally(job, tmp_path, ["0"], url, mode="overwrite")
     assert numbered(jr.open_output(url)) == ROWS
-    assert list(run_locally(job, tmp_path, ["0"], url, if_exists="replace-all")) == ROWS[:1]
+    assert list(run_locally(job, tmp_path, ["0"], url, mode="overwrite_all")) == ROWS[:1]
     # SeaweedFS keeps the empty directories of the dropped partitions.
-    assert list(run_locally(job, tmp_path, ["0"], url, if_exists="replace")) == ROWS[:1]
+    assert list(run_locally(job, tmp_path, ["0"], url, mode="overwrite")) == ROWS[:1]
     assert list(run_locally(copy, tmp_path, url, "second-copy")) == ROWS[:1]
     assert committer_at(url).verify(url).problems == []
 

@@ -282,5 +282,5 @@ def test_invalid_output_gives_one_line_error(seaweed_server: StoreServer, monkey
         assert "hunter2" not in str(caught.value) and "\n" not in str(caught.value)
     with pytest.raises(SpecError, match="inside the input"):
         check_store_output("s3://test/in/out", "error", ["s3a://test/in"])
-    target = check_store_output("s3a://test/right/", "replace")
+    target = check_store_output("s3a://test/right/", "overwrite")
     assert (target.url, target.commit, target.can_swap) == ("s3://test/right", "multipart", True)

@@ -132,7 +132,7 @@ class DiskOutputs(Outputs):
 
     def _committer(self, id: JobId, disk: Any = None, *, stop_before: str = "") -> DirectoryCommitter:
         job = self._world.job(id)
-        output = OutputPlan(job.output, "replace" if job.replace else "error", Text(), "")
+        output = OutputPlan(job.output, "overwrite" if job.replace else "error", Text(), "")
         disk = disk or _HostDisk(self._disk, stop_before)
         return DirectoryCommitter(
             CommitPlan(id, output, [], OutputSection(publish_attempts_max=3, retry_ms=1)),

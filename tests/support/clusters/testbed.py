@@ -72,7 +72,7 @@ class Testbed:
 
     def submit(self, output: Any = None, *, replace: bool = False, job: Job = wordcount, **options: Any) -> JobHandle:
         input_url, output_url = self.urls(output or self.new_output())
-        options = {"reducers": 3, "if_exists": "replace" if replace else "error"} | options
+        options = {"reducers": 3, "mode": "overwrite" if replace else "error"} | options
         return self.cluster.client.submit(job, input=[input_url], output=output_url, **options)
 
     def submit_armed(self, point: str, action: str) -> JobHandle:

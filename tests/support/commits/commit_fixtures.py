@@ -19,7 +19,7 @@ from jobrunner.support.errors import StorageFailed
 from jobrunner.support.ids import Token, job_id_from_number
 from jobrunner.support.settings.structs import OutputSection
 from jobrunner.support.spec.job_key import JobKey
-from jobrunner.support.spec.plan_values import CommitPlan, IfExists, InputFile, OutputPlan
+from jobrunner.support.spec.plan_values import CommitPlan, FileMode, InputFile, OutputPlan
 
 AnyCommit = DirectoryCommitter | ObjectStoreCommitter
 
@@ -35,7 +35,7 @@ def key_named(text: str) -> JobKey | None:
 def make_plan(
     number: int,
     url: str,
-    if_exists: IfExists = "error",
+    mode: FileMode = "error",
     commit: str = "directory",
     *,
     format: OutputFormat = _TEXT,
@@ -45,7 +45,7 @@ def make_plan(
     """Return the plan of a job with one input file. `capabilities` are OutputPlan fields such as `can_swap`."""
     formats = (manifest_entry(MAIN_OUTPUT, format),)
     output = OutputPlan(
-        url, if_exists, format, format.extension, commit, formats=formats, key=key_named(key), **capabilities
+        url, mode, format, format.extension, commit, formats=formats, key=key_named(key), **capabilities
     )
     return CommitPlan(
         job_id_from_number(number), output, [InputFile("/data/a.txt", 10, 5)], OutputSection(publish_attempts_max=3)
@@ -64,12 +64,12 @@ def make_commit(
     output: Path | str,
     number: int = 1,
     *,
-    if_exists: IfExists = "error",
+    mode: FileMode = "error",
     format: OutputFormat = _TEXT,
     disk: Disk | None = None,
     sleep: Callable[[float], None] = no_sleep,
 ) -> DirectoryCommitter:
-    return DirectoryCommitter(make_plan(number, str(output), if_exists, format=format), disk=disk, sleep=sleep)
+    return DirectoryCommitter(make_plan(number, str(output), mode, format=format), disk=disk, sleep=sleep)
 
 
 def run_attempt(

@@ -18,7 +18,7 @@ from jobrunner.commit.object_store.maintenance import StoreLocation
 from jobrunner.commit.recovery import OutputLocation
 from jobrunner.commit.registry import committer_at, committer_for, committer_named
 from jobrunner.support.errors import SpecError
-from jobrunner.support.spec.plan_values import IfExists
+from jobrunner.support.spec.plan_values import FileMode
 from tests.support.commits.actors import SteppedDisk
 from tests.support.commits.commit_fixtures import beside, make_plan, no_sleep, open_location
 from tests.support.stores import jobs
@@ -49,7 +49,7 @@ class Output(ABC):
     can_replace = True
 
     @abstractmethod
-    def job(self, number: int = 1, if_exists: IfExists = "error", key: str = "") -> Workers: ...
+    def job(self, number: int = 1, mode: FileMode = "error", key: str = "") -> Workers: ...
 
     @abstractmethod
     def manifest(self) -> Manifest | None: ...
@@ -74,11 +74,11 @@ class RegisteredOutput(Output):
         self.url = url
         self.can_replace = committer_named(commit).validate(OutputRequest(url, "error")).can_swap
 
-    def job(self, number: int = 1, if_exists: IfExists = "error", key: str = "") -> Workers:
-        target = committer_named(self.commit).validate(OutputRequest(self.url, if_exists))
+    def job(self, number: int = 1, mode: FileMode = "error", key: str = "") -> Workers:
+        target = committer_named(self.commit).validate(OutputRequest(self.url, mode))
         assert target.commit == self.commit
         flags = {name: getattr(target, name) for name in ("can_create", "can_swap", "can_withdraw")}
-        plan = make_plan(number, target.url, if_exists, target.commit, key=key, **flags)
+        plan = make_plan(number, target.url, mode, target.commit, key=key, **flags)
         return Workers(lambda: committer_for(plan))
 
     def manifest(self) -> Manifest:
@@ -178,8 +178,8 @@ class LocalOutput(FaultyOutput):
         super().__init__()
         self.path = parent / "out"
 
-    def job(self, number: int = 1, if_exists: IfExists = "error", key: str = "") -> Workers:
-        plan = make_plan(number, str(self.path), if_exists, key=key)
+    def job(self, number: int = 1, mode: FileMode = "error", key: str = "") -> Workers:
+        plan = make_plan(number, str(self.path), mode, key=key)
         return Workers(lambda: DirectoryCommitter(plan, disk=_HookedDisk(self), sleep=no_sleep))
 
     def files(self) -> dict[str, bytes]:
@@ -222,8 +222,8 @@ class TreeOutput(FaultyOutput):
             return
         self.before()
 
-    def job(self, number: int = 1, if_exists: IfExists = "error", key: str = "") -> Workers:
-        plan = make_plan(number, f"hdfs://host{self._PATH}", if_exists, "rename", key=key)
+    def job(self, number: int = 1, mode: FileMode = "error", key: str = "") -> Workers:
+        plan = make_plan(number, f"hdfs://host{self._PATH}", mode, "rename", key=key)
         return Workers(lambda: DirectoryCommitter(plan, disk=self._disk, path=self._PATH, sleep=no_sleep))
 
     def files(self) -> dict[str, bytes]:
@@ -267,8 +267,8 @@ class BucketOutput(FaultyOutput):
         store.gate = lambda request, path: self.before()
         store.after = lambda request, path: self.after()
 
-    def job(self, number: int = 1, if_exists: IfExists = "error", key: str = "") -> Workers:
-        return Workers(lambda: jobs.make_commit(self._store, number, if_exists=if_exists, commit=self.commit, key=key))
+    def job(self, number: int = 1, mode: FileMode = "error", key: str = "") -> Workers:
+        return Workers(lambda: jobs.make_commit(self._store, number, mode=mode, commit=self.commit, key=key))
 
     def files(self) -> dict[str, bytes]:
         objects = dict(self._store.objects)  # A publisher's other threads may be running.

@@ -20,7 +20,7 @@ from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.outputs import writing_rows
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.settings.structs import OutputSection
-from jobrunner.support.spec.plan_values import CommitPlan, IfExists
+from jobrunner.support.spec.plan_values import CommitPlan, FileMode
 from tests.support.commits.commit_fixtures import make_plan, open_location, run_attempt
 from tests.support.commits.outputs import Output, Workers
 from tests.support.stores.postgres import Postgres
@@ -103,8 +103,8 @@ class DatabaseOutput(Output):
     def __init__(self, db: Db) -> None:
         self._db = db
 
-    def job(self, number: int = 1, if_exists: IfExists = "error", key: str = "") -> Workers:
-        plan = self._db.plan(number, "error" if if_exists == "error" else "overwrite", key=key)
+    def job(self, number: int = 1, mode: FileMode = "error", key: str = "") -> Workers:
+        plan = self._db.plan(number, "error" if mode == "error" else "overwrite", key=key)
         return Workers(lambda: LineCommitter(plan))
 
     def manifest(self) -> None:

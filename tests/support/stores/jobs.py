@@ -4,7 +4,7 @@ from jobrunner.commit.manifest import decode_manifest
 from jobrunner.commit.object_store.committer import ObjectStoreCommitter
 from jobrunner.data.storage.object_store import ObjectStore
 from jobrunner.support.ids import JobId
-from jobrunner.support.spec.plan_values import IfExists
+from jobrunner.support.spec.plan_values import FileMode
 from tests.support.commits.commit_fixtures import make_plan, no_sleep, text_of
 
 OUTPUT = "test/results/out"
@@ -14,7 +14,7 @@ def make_commit(
     store: ObjectStore,
     number: int = 1,
     *,
-    if_exists: IfExists = "replace",
+    mode: FileMode = "overwrite",
     path: str = OUTPUT,
     commit: str | None = None,
     conditions: bool = True,
@@ -22,7 +22,7 @@ def make_commit(
     key: str = "",
 ) -> ObjectStoreCommitter:
     capabilities = {"can_create": conditions, "can_swap": conditions, "can_withdraw": can_withdraw}
-    plan = make_plan(number, f"s3://{path}", if_exists, commit or store.kind, key=key, **capabilities)
+    plan = make_plan(number, f"s3://{path}", mode, commit or store.kind, key=key, **capabilities)
     return ObjectStoreCommitter(plan, store=store, sleep=no_sleep)
 
 

@@ -176,7 +176,7 @@ def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMaster
     good = ["submit", "wordcount.py", "in.txt", "--output", "out"]
     for words, line in (
         ([*good, "--reducers", "0"], "reducers: found 0, allowed: at least 1"),
-        ([*good, "--if-exists", "append"], "if_exists: found 'append', allowed: error, replace"),
+        ([*good, "--mode", "append"], "mode: found 'append', allowed: error, replace"),
         ([*good, "--param", "x"], "--param: found 'x', allowed: NAME=VALUE"),
         ([*good, "--job-id", ""], "job_id: found '', allowed: text of 1 to 200"),
         (["submit", "wordcount.py", "--output", "out"], "input: found none"),

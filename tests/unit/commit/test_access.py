@@ -33,11 +33,11 @@ from tests.support.stores.jobs import OUTPUT, expected, files, seen_by_readers
 
 
 def committer(output: Path | str, number: int, disk: Disk | None = None) -> DirectoryCommitter:
-    return DirectoryCommitter(make_plan(number, str(output), "replace"), disk=disk, sleep=no_sleep)
+    return DirectoryCommitter(make_plan(number, str(output), "overwrite"), disk=disk, sleep=no_sleep)
 
 
 def store_committer(store: FakeStore, number: int, kind: str | None = None) -> ObjectStoreCommitter:
-    plan = make_plan(number, f"s3://{OUTPUT}", "replace", kind or store.kind)
+    plan = make_plan(number, f"s3://{OUTPUT}", "overwrite", kind or store.kind)
     return ObjectStoreCommitter(plan, store=store, sleep=no_sleep)
 
 

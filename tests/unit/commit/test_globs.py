@@ -84,7 +84,7 @@ def test_only_renames_and_syncs_happen_while_staged_parts_match_globs(tmp_path: 
     first.clean_up()
     exposed: list[str] = []
     disk = FaultyDisk(lambda call, path: exposed.append(call) if strays(tmp_path) else None)
-    commit = make_commit(tmp_path / "out", 2, if_exists="replace", disk=disk)
+    commit = make_commit(tmp_path / "out", 2, mode="overwrite", disk=disk)
     winners = with_bad_records(commit)
     assert exposed == [] and strays(tmp_path) == []
     commit.publish(winners)
@@ -98,7 +98,7 @@ def test_old_output_keeps_its_names_until_new_output_is_durable(tmp_path: Path) 
     """A power failure may undo the publishing rename, so the old output must remain restorable."""
     run_job(make_commit(tmp_path / "out"))
     disk = FaultyDisk(lambda call, path: None)
-    commit = make_commit(tmp_path / "out", 2, if_exists="replace", disk=disk)
+    commit = make_commit(tmp_path / "out", 2, mode="overwrite", disk=disk)
     winners = prepare(commit)
     disk.fault = lambda call, path: OSError(errno.EIO, "") if path == str(tmp_path) else None
     with pytest.raises(CommitRefused):
@@ -112,14 +112,14 @@ def test_old_output_keeps_its_names_until_new_output_is_durable(tmp_path: Path) 
 def test_failure_to_hide_old_output_does_not_fail_job(tmp_path: Path) -> None:
     run_job(make_commit(tmp_path / "out"), 3)
     disk = FaultyDisk(lambda call, path: OSError(errno.EACCES, "") if "/old/output/" in path else None)
-    run_job(make_commit(tmp_path / "out", 2, if_exists="replace", disk=disk), 1)
+    run_job(make_commit(tmp_path / "out", 2, mode="overwrite", disk=disk), 1)
     assert list(contents(tmp_path / "out")) == ["_SUCCESS", "part-00000.txt"] and beside(tmp_path / "out") == []
 
 
 def test_retraction_restores_old_parts_and_hides_new_ones(tmp_path: Path) -> None:
     run_job(make_commit(tmp_path / "out"))
     before = contents(tmp_path / "out")
-    commit = make_commit(tmp_path / "out", 2, if_exists="replace")
+    commit = make_commit(tmp_path / "out", 2, mode="overwrite")
     arm("commit.publish.before=error")
     with pytest.raises(StorageFailed):
         commit.publish(with_bad_records(commit))
@@ -130,7 +130,7 @@ def test_retraction_restores_old_parts_and_hides_new_ones(tmp_path: Path) -> Non
 @pytest.mark.parametrize("point", ["commit.record.after", "commit.move.one", "commit.publish.after"])
 def test_files_with_hidden_names_are_recovered(tmp_path: Path, point: str) -> None:
     run_job(make_commit(tmp_path / "out"), 3)
-    commit = DirectoryCommitter(make_plan(2, str(tmp_path / "out"), "replace"))
+    commit = DirectoryCommitter(make_plan(2, str(tmp_path / "out"), "overwrite"))
     winners = prepare(commit)
     assert os.listdir(commit.paths.attempt(partition=1, attempt=0, token=101)) == [hidden_name("part-00001.txt")]
     arm(f"{point}=error")
@@ -157,7 +157,7 @@ def test_staged_objects_never_match_a_glob(kind: Kind) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_objects_with_hidden_names_are_recovered(kind: Kind) -> None:
     store, url = FakeStore(kind), f"s3://{jobs.OUTPUT}"
-    plan = make_plan(1, url, "replace", kind)
+    plan = make_plan(1, url, "overwrite", kind)
     commit = ObjectStoreCommitter(plan, store=store)
     arm("commit.record.after=error")
     with pytest.raises(StorageFailed):

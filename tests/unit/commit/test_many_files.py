@@ -89,7 +89,7 @@ def test_two_publishers_replace_an_output_together_and_hide_its_files(tmp_path: 
     old = make_commit(tmp_path / "out")
     old.publish(write_partitions(old))
     old.clean_up()
-    commits = [make_commit(tmp_path / "out", 2, if_exists="replace", disk=PosixDisk()) for _ in range(2)]
+    commits = [make_commit(tmp_path / "out", 2, mode="overwrite", disk=PosixDisk()) for _ in range(2)]
     winners = write_partitions(commits[0])
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda commit: commit.publish(winners), commits))

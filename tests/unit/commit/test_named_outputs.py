@@ -39,7 +39,7 @@ def stage_files(commit: OutputCommitter, names: tuple[str, ...] = FILES) -> Winn
 
 
 def publish(output: Path, number: int = 1, names: tuple[str, ...] = FILES) -> OutputCommitter:
-    commit = commit_fixtures.make_commit(output, number, if_exists="replace")
+    commit = commit_fixtures.make_commit(output, number, mode="overwrite")
     commit.publish(stage_files(commit, names))
     return commit
 
@@ -55,7 +55,7 @@ def test_open_output_reads_one_output_and_verify_checks_all(tmp_path: Path) -> N
     (output / FILES[1]).rename(output / "a" / "stray")
     assert verify_output(str(output)).problems == [f"{FILES[1]} is missing", "a/stray is not in the manifest"]
     with pytest.raises(SpecError, match="a/stray"):
-        check_output(str(output), "replace", ())
+        check_output(str(output), "overwrite", ())
 
 
 def test_replaced_outputs_are_hidden_from_globs_at_publication(tmp_path: Path) -> None:
@@ -128,7 +128,7 @@ def test_gc_deletes_the_partitions_of_an_undecided_job(kind: Kind) -> None:
 def test_partitions_are_hidden_until_published_and_once_replaced(tmp_path: Path) -> None:
     old = publish(tmp_path / "out", names=PARTITIONS)
     old.clean_up()
-    commit = commit_fixtures.make_commit(tmp_path / "out", 2, if_exists="replace-all")
+    commit = commit_fixtures.make_commit(tmp_path / "out", 2, mode="overwrite_all")
     winners = stage_files(commit, PARTITIONS[1:])
     assert len(list(tmp_path.rglob("*.txt"))) == len(PARTITIONS)
     commit.publish(winners)

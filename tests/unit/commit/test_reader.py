@@ -72,7 +72,7 @@ def test_replacement_during_read_never_mixes_outputs(tmp_path: Path) -> None:
     run_job(make_directory_commit(tmp_path / "out", 1), 2)
     records = iter(open_output(str(tmp_path / "out")))
     next(records)
-    run_job(make_directory_commit(tmp_path / "out", 2, if_exists="replace"), 2)
+    run_job(make_directory_commit(tmp_path / "out", 2, mode="overwrite"), 2)
     with pytest.raises(CorruptData, match="has checksum"):
         list(records)
 

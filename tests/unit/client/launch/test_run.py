@@ -225,7 +225,7 @@ def test_invalid_run_leaves_nothing_behind(masters: FakeMasters, preforked: Fake
         {"input": tmp_path / "logs.zip"},
         {"params": {"name": "\udcff"}},
         {"settings": {"raft.nothing": 1}},
-        {"if_exists": "append"},
+        {"mode": "append"},
     ):
         preforked.discarded, preforked.started, preforked.cluster.stopped = False, None, 0
         with pytest.raises(SpecError):

@@ -44,7 +44,7 @@ def run(tmp_path: Path, output: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def stop_replacement_at(point: str, output: Path) -> dict[str, str]:
     """Commit an output, then stop job KILLED at `point` while it replaces it. Return the old output's files."""
     run_job(make_commit(output, 1))
-    old, commit = contents(output), make_commit(output, 2, if_exists="replace")
+    old, commit = contents(output), make_commit(output, 2, mode="overwrite")
     winners = prepare(commit)
     arm(f"{point}=error")
     try:
@@ -117,7 +117,7 @@ def test_job_that_died_in_its_cleanup_needs_no_record(
     output: Path, point: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     run_job(make_commit(output, 1))
-    commit = make_commit(output, 2, if_exists="replace")
+    commit = make_commit(output, 2, mode="overwrite")
     commit.publish(prepare(commit))
     new = contents(output)
     arm(f"{point}=error")
@@ -200,7 +200,7 @@ def test_commit_decided_during_deletion_is_kept(output: Path) -> None:
             super().rename(source, target)
 
     run_job(make_commit(output, 1))
-    commit = make_commit(output, 2, if_exists="replace")
+    commit = make_commit(output, 2, mode="overwrite")
     winners = prepare(commit)
     DirectoryLocation(str(output), LatePublisher()).discard(KILLED)
     assert [(one.job, one.outcome) for one in recover(str(output))] == [(KILLED, "published")]

@@ -67,7 +67,7 @@ def test_repeat_has_the_original_report_even_without_its_input(caplog: pytest.Lo
 def test_other_work_with_a_committed_key_is_refused(options: dict[str, Any], reason: str) -> None:
     first = run()
     with pytest.raises(jr.SpecError, match=f"job_id: 'night 1' was committed .* {reason}"):
-        run(if_exists="replace", **options)
+        run(mode="overwrite", **options)
     assert jr.open_output("out").job == first.id
 
 
@@ -82,15 +82,15 @@ def test_unreadable_records_count_as_read_and_rejected(read: Any, text: str) -> 
 
 def test_other_code_only_warns(caplog: pytest.LogCaptureFixture) -> None:
     run()
-    assert list(run(jr.Job(map=doubled), if_exists="replace").results()) == ["1\t1", "3\t3"]
+    assert list(run(jr.Job(map=doubled), mode="overwrite").results()) == ["1\t1", "3\t3"]
     assert "committed with other code" in caplog.text
 
 
 def test_key_belongs_to_one_output_and_its_current_content() -> None:
     run()
     assert run(output="other").report.outcome == "committed"
-    assert run(job_id="night 2", if_exists="replace").report.outcome == "committed"
-    assert run(if_exists="replace").report.outcome == "committed"
+    assert run(job_id="night 2", mode="overwrite").report.outcome == "committed"
+    assert run(mode="overwrite").report.outcome == "committed"
 
 
 def test_failed_job_runs_again() -> None:
@@ -99,10 +99,10 @@ def test_failed_job_runs_again() -> None:
     assert run(params={"fixed": True}).report.outcome == "committed"
 
 
-@pytest.mark.parametrize("if_exists", ["error", "replace"])
+@pytest.mark.parametrize("mode", ["error", "overwrite"])
 @pytest.mark.parametrize("params", [{}, {"day": 2}], ids=["same job", "other job"])
 def test_loser_of_a_race_succeeds_only_if_it_is_the_same_job(
-    monkeypatch: pytest.MonkeyPatch, if_exists: str, params: dict[str, int]
+    monkeypatch: pytest.MonkeyPatch, mode: str, params: dict[str, int]
 ) -> None:
     publish = DirectoryCommitter.publish
     winners = []
@@ -115,9 +115,9 @@ def test_loser_of_a_race_succeeds_only_if_it_is_the_same_job(
     monkeypatch.setattr(DirectoryCommitter, "publish", overtaken)
     if params:
         with pytest.raises(jr.TaskError, match="has committed the same job_id"):
-            run(if_exists=if_exists)
+            run(mode=mode)
     else:
-        assert run(if_exists=if_exists).report == winners[0].report.repeated()
+        assert run(mode=mode).report == winners[0].report.repeated()
     assert jr.open_output("out").job == winners[0].id
     assert sorted(path.name for path in Path().iterdir()) == ["in.txt", "out"]
 

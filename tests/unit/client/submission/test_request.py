@@ -16,7 +16,7 @@ def test_valid_request_keeps_its_values() -> None:
     """The plan is built from these values alone."""
     request = make_request(JOB, **GOOD, params={"min-length": 3})
     assert (request.input, request.output, request.params) == ((("a.txt",),), "out", {"min-length": "3"})
-    assert (request.name, request.options["reducers"], request.options["if_exists"]) == ("split", 2, "error")
+    assert (request.name, request.options["reducers"], request.options["mode"]) == ("split", 2, "error")
 
 
 def test_each_run_of_a_key_has_its_own_id() -> None:
@@ -35,7 +35,7 @@ def test_each_run_of_a_key_has_its_own_id() -> None:
         ("input", (), "input: found none"),
         ("input", ("",), "inputs.0: found ''"),
         ("output", "", "output: found ''"),
-        ("if_exists", "append", "if_exists: found 'append', allowed: error, replace"),
+        ("mode", "append", "mode: found 'append', allowed: error, replace"),
         ("job_id", "", "job_id: found '', allowed: text of 1 to 200 characters"),
         ("job_id", "x" * 201, "allowed: text of 1 to 200 characters"),
         ("name", "a\nb", "name: found 'a\\nb'"),

@@ -66,7 +66,7 @@ def test_bad_record_matters_only_within_the_limit(tmp_path: Path) -> None:
 
 
 def test_trial_replaces_only_another_trial(books: Path) -> None:
-    options: Any = {"input": books, "output": books.parent / "out", "if_exists": "replace", "inline": True}
+    options: Any = {"input": books, "output": books.parent / "out", "mode": "overwrite", "inline": True}
     for limit in (2, 3, None):
         jr.Job(map=echo).run(limit=limit, **options)
     with pytest.raises(jr.SpecError, match="result of a full run"):

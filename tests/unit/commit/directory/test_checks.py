@@ -17,7 +17,7 @@ from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.protocol.worker import Winners
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import job_id_from_number
-from jobrunner.support.spec.plan_values import IfExists
+from jobrunner.support.spec.plan_values import FileMode
 from tests.support.commits.commit_fixtures import (
     beside,
     contents,
@@ -30,9 +30,9 @@ from tests.support.commits.commit_fixtures import (
 )
 
 
-def refused(url: Path | str, *inputs: Path | str, if_exists: str = "error") -> str:
+def refused(url: Path | str, *inputs: Path | str, mode: str = "error") -> str:
     with pytest.raises(SpecError) as caught:
-        check_output(str(url), if_exists, [str(path) for path in inputs])  # type: ignore[arg-type]
+        check_output(str(url), mode, [str(path) for path in inputs])  # type: ignore[arg-type]
     message = str(caught.value)
     assert message.startswith("output:") and "\n" not in message
     return message
@@ -60,15 +60,15 @@ def test_absent_or_empty_output_is_accepted(tmp_path: Path) -> None:
 def test_existing_output_is_replaced_only_on_request(tmp_path: Path) -> None:
     """The default must never destroy results, and the error explains how to opt in."""
     run_job(make_commit(tmp_path / "out"))
-    assert "use --if-exists replace" in refused(tmp_path / "out")
-    check_output(str(tmp_path / "out"), "replace")
+    assert "use --mode overwrite" in refused(tmp_path / "out")
+    check_output(str(tmp_path / "out"), "overwrite")
 
 
 def test_output_with_foreign_files_is_not_replaced(tmp_path: Path) -> None:
     """Files that a user added next to the parts would be deleted with them."""
     run_job(make_commit(tmp_path / "out"))
     (tmp_path / "out" / "notes.txt").write_text("mine")
-    assert "holds notes.txt, which no job wrote there" in refused(tmp_path / "out", if_exists="replace")
+    assert "holds notes.txt, which no job wrote there" in refused(tmp_path / "out", mode="overwrite")
 
 
 def test_output_with_user_files_in_bad_records_is_not_replaced(tmp_path: Path) -> None:
@@ -77,22 +77,22 @@ def test_output_with_user_files_in_bad_records_is_not_replaced(tmp_path: Path) -
     set_up(commit)
     commit.publish(Winners([run_attempt(commit, 0, bad="{}\n")], {}))
     commit.clean_up()
-    check_output(str(tmp_path / "out"), "replace")
+    check_output(str(tmp_path / "out"), "overwrite")
     (tmp_path / "out" / "_bad_records" / "mended.csv").write_text("mine")
-    assert "holds _bad_records/mended.csv, which no job" in refused(tmp_path / "out", if_exists="replace")
+    assert "holds _bad_records/mended.csv, which no job" in refused(tmp_path / "out", mode="overwrite")
 
 
 def test_foreign_output_is_rejected_with_or_without_replace(tmp_path: Path) -> None:
-    """Accidentally using `--if-exists replace` on a home directory must be harmless."""
+    """Accidentally using `--mode overwrite` on a home directory must be harmless."""
     (tmp_path / "file").write_text("")
     (tmp_path / "dir").mkdir()
     (tmp_path / "dir" / "x").write_text("")
     (tmp_path / "dangling").symlink_to(tmp_path / "dir" / "x")
-    for if_exists in ("error", "replace"):
-        assert "is a file" in refused(tmp_path / "file", if_exists=if_exists)
-        assert "is a file" in refused(tmp_path / "dangling", if_exists=if_exists)
-        assert "exists and is not empty" in refused(tmp_path / "dir", if_exists=if_exists)
-    assert "replaces only jobrunner outputs" in refused(tmp_path / "dir", if_exists="replace")
+    for mode in ("error", "overwrite"):
+        assert "is a file" in refused(tmp_path / "file", mode=mode)
+        assert "is a file" in refused(tmp_path / "dangling", mode=mode)
+        assert "exists and is not empty" in refused(tmp_path / "dir", mode=mode)
+    assert "replaces only jobrunner outputs" in refused(tmp_path / "dir", mode="overwrite")
     assert "is a file" in refused(tmp_path / "file" / "out")
 
 
@@ -105,8 +105,8 @@ def test_nested_input_and_output_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "out" / "in").mkdir()
     assert "is inside the input" in refused(data / "out", data)
     assert "is also an input" in refused(data / "new", data / "new")
-    assert "is inside" in refused(tmp_path / "out", tmp_path / "out" / "in", if_exists="replace")
-    assert "is inside" in refused(tmp_path / "out", f"file://{tmp_path}/out/in/*.txt", if_exists="replace")
+    assert "is inside" in refused(tmp_path / "out", tmp_path / "out" / "in", mode="overwrite")
+    assert "is inside" in refused(tmp_path / "out", f"file://{tmp_path}/out/in/*.txt", mode="overwrite")
     assert "matches the input" in refused(data / "out", data / "*")
     assert "matches the input" in refused(data / "x" / "out", data / "**" / "*.txt")
     check_output(str(data / "out"), "error", [str(data / "a.txt"), str(data / "*.txt"), "s3://bucket/data"])
@@ -124,7 +124,7 @@ def test_write_protected_output_is_not_replaced(tmp_path: Path, monkeypatch: pyt
     output = tmp_path.resolve() / "out"
     run_job(make_commit(output))
     monkeypatch.setattr(checks.os, "access", lambda path, mode: path != str(output))
-    assert f"no permission to write in {output}" in refused(output, if_exists="replace")
+    assert f"no permission to write in {output}" in refused(output, mode="overwrite")
 
 
 def test_output_inside_another_output_is_rejected(tmp_path: Path) -> None:
@@ -165,10 +165,10 @@ def test_recover_keeps_undecided_staging_directory(tmp_path: Path) -> None:
     assert recover(commit.paths.trash, retry=RETRY)[0].outcome is RecoveryOutcome.UNDECIDED
 
 
-def decided(output: Path, number: int, winners: Winners, if_exists: IfExists = "error") -> str:
+def decided(output: Path, number: int, winners: Winners, mode: FileMode = "error") -> str:
     """Run job `number` until its COMMIT.json is written, and return its staging directory."""
     commit = make_commit(output, number)
-    record = CommitRecord(commit.paths.job, str(output), if_exists, winners.winners, counters={}, inputs=[])
+    record = CommitRecord(commit.paths.job, str(output), mode, winners.winners, counters={}, inputs=[])
     PosixDisk().write_new(commit.paths.record, encode_record(record))
     return commit.paths.staging
 
@@ -198,7 +198,7 @@ def test_recover_handles_different_mount_point(tmp_path: Path) -> None:
 def test_recover_does_not_replace_output_of_newer_job(tmp_path: Path) -> None:
     """The job may have been rerun elsewhere after its masters were lost, while `gc` still suggests recovering it."""
     output = tmp_path / "out"
-    stage = decided(output, 1, prepare(make_commit(output, 1)), if_exists="replace")
+    stage = decided(output, 1, prepare(make_commit(output, 1)), mode="overwrite")
     run_job(make_commit(output, 2))
     found = recover(str(output), retry=RETRY)[0]
     assert found.outcome is RecoveryOutcome.REFUSED and f"delete {stage}" in found.detail
@@ -213,7 +213,7 @@ def test_recover_cleans_up_after_published_output_is_gone(tmp_path: Path, since:
     winners = prepare(commit)
     commit.publish(winners)
     if since == "replaced":
-        run_job(make_commit(output, 2, if_exists="replace"))
+        run_job(make_commit(output, 2, mode="overwrite"))
     else:
         os.rename(output, tmp_path / "out-of-the-way")
     before = [name for name in os.listdir(tmp_path) if not name.startswith(".")]
@@ -225,7 +225,7 @@ def test_recover_does_not_restore_replaced_output(tmp_path: Path) -> None:
     """An interrupted cleanup may hold part of the old output, and the new output may have been moved since."""
     output = tmp_path / "out"
     run_job(make_commit(output, 1))
-    commit = make_commit(output, 2, if_exists="replace")
+    commit = make_commit(output, 2, mode="overwrite")
     commit.publish(prepare(commit))
     os.rename(commit.paths.staging, commit.paths.trash)
     os.rename(output, tmp_path / "kept")

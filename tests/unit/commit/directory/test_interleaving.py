@@ -27,7 +27,7 @@ from jobrunner.master.state.job_lifecycle import (
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import Winners
 from jobrunner.support.errors import CommitRefused, CorruptData
-from jobrunner.support.spec.plan_values import IfExists
+from jobrunner.support.spec.plan_values import FileMode
 from tests.support.commits.actors import Actor, SteppedDisk
 from tests.support.commits.commit_fixtures import contents, make_commit, prepare, run_job
 
@@ -64,16 +64,16 @@ class Disk(SteppedDisk):
 class Job:
     """The masters' view of one job, and the actors working on it."""
 
-    def __init__(self, world: "World", number: int, if_exists: IfExists) -> None:
+    def __init__(self, world: "World", number: int, mode: FileMode) -> None:
         self.world = world
         self.number = number
-        self.if_exists = if_exists
+        self.mode = mode
         self.state = JobPhase.QUEUED
         self.actors: list[tuple[TaskKind, Actor]] = []
         self.winners = Winners([], {})
 
     def commit(self, disk: SteppedDisk | None = None) -> DirectoryCommitter:
-        return make_commit(self.world.output, self.number, if_exists=self.if_exists, disk=disk)
+        return make_commit(self.world.output, self.number, mode=self.mode, disk=disk)
 
     def run_attempts(self) -> None:
         self.winners = prepare(self.commit())
@@ -116,7 +116,7 @@ class Job:
 class World:
     """One output, the successive jobs that write it, and a reader."""
 
-    def __init__(self, directory: str, before: str, if_exists: IfExists) -> None:
+    def __init__(self, directory: str, before: str, mode: FileMode) -> None:
         self.output = Path(directory) / "out"
         self.is_broken = False
         self.is_disturbed = False  # A third party created something at the output path.
@@ -125,7 +125,7 @@ class World:
         elif before == "empty":
             self.output.mkdir()
         self.before = self.look()
-        self.job = Job(self, 2, if_exists)
+        self.job = Job(self, 2, mode)
         self.jobs = [self.job]
         self.newest = 1  # The newest job whose output has been observed.
         self.job.commit().write_sentinel()
@@ -165,7 +165,7 @@ class World:
         if self.job.state is JobPhase.QUEUED:
             self.job.run_attempts()
         if is_cleaned_up(self.job.state) and len(self.jobs) < 2:
-            self.job = Job(self, 3, "replace")
+            self.job = Job(self, 3, "overwrite")
             self.jobs.append(self.job)
         self.judge()
 
@@ -240,9 +240,9 @@ DISTURBED = st.tuples(
 )
 
 
-def play(before: str, if_exists: IfExists, actions: list[tuple[str, int, int]]) -> None:
+def play(before: str, mode: FileMode, actions: list[tuple[str, int, int]]) -> None:
     directory = tempfile.mkdtemp(dir=MEMORY)
-    world = World(directory, before, if_exists)
+    world = World(directory, before, mode)
     try:
         world.go_on()
         for action, choice, times in actions:
@@ -255,19 +255,21 @@ def play(before: str, if_exists: IfExists, actions: list[tuple[str, int, int]]) 
 
 
 @settings(max_examples=EXAMPLES, suppress_health_check=list(HealthCheck))
-@example("old", "replace", [("start", 0, 1)] * 2 + [("step", 2, 25), ("step", 3, 25), ("break", 0, 1)])
+@example("old", "overwrite", [("start", 0, 1)] * 2 + [("step", 2, 25), ("step", 3, 25), ("break", 0, 1)])
 @given(
-    st.sampled_from(["old", "nothing", "empty"]), st.sampled_from(["error", "replace"]), st.lists(ACTIONS, max_size=60)
+    st.sampled_from(["old", "nothing", "empty"]),
+    st.sampled_from(["error", "overwrite"]),
+    st.lists(ACTIONS, max_size=60),
 )
 def test_reader_sees_old_then_nothing_then_new_under_pauses_and_crashes(
-    before: str, if_exists: IfExists, actions: list[tuple[str, int, int]]
+    before: str, mode: FileMode, actions: list[tuple[str, int, int]]
 ) -> None:
     """This core guarantee requires every operation to be harmless when delayed, repeated or interrupted."""
-    play(before, if_exists, actions)
+    play(before, mode, actions)
 
 
 @settings(max_examples=EXAMPLES, suppress_health_check=list(HealthCheck))
 @given(st.sampled_from(["old", "nothing"]), st.lists(DISTURBED, max_size=60))
 def test_foreign_files_at_output_are_never_modified(before: str, actions: list[tuple[str, int, int]]) -> None:
     """Other programs and clusters do not honor this cluster's path lock."""
-    play(before, "replace", actions)
+    play(before, "overwrite", actions)

@@ -38,7 +38,7 @@ def test_empty_directory_is_replaced_without_replace_option(output: Path) -> Non
 def test_replacement_also_removes_files_added_by_hand(output: Path) -> None:
     run_job(make_commit(output), 3)
     (output / "notes.txt").write_text("by hand")
-    run_job(make_commit(output, 2, if_exists="replace"), 2)
+    run_job(make_commit(output, 2, mode="overwrite"), 2)
     assert set(contents(output)) == {"_SUCCESS", "part-00000.txt", "part-00001.txt"}
     assert job_of(output).endswith("2") and beside(output) == []
 
@@ -49,11 +49,11 @@ def state_of(path: Path) -> tuple[int, ...]:
     return found.st_ino, found.st_mode, found.st_size, found.st_mtime_ns, found.st_ctime_ns
 
 
-@pytest.mark.parametrize("if_exists", ["error", "replace"])
+@pytest.mark.parametrize("mode", ["error", "overwrite"])
 @pytest.mark.parametrize("foreign", ["file", "directory", "spark", "dangling link", "link"])
-def test_foreign_output_is_refused_and_untouched(output: Path, foreign: str, if_exists: str) -> None:
+def test_foreign_output_is_refused_and_untouched(output: Path, foreign: str, mode: str) -> None:
     """Files that a third party created during the job must be preserved."""
-    commit = make_commit(output, if_exists=if_exists)  # type: ignore[arg-type]
+    commit = make_commit(output, mode=mode)  # type: ignore[arg-type]
     winners = prepare(commit)
     elsewhere = output.parent / "elsewhere"
     if foreign == "file":
@@ -80,12 +80,12 @@ def test_retraction_restores_replaced_output(output: Path) -> None:
     run_job(make_commit(output, 1))
     before = contents(output)
     full = FaultyDisk(lambda name, path: OSError(errno.EROFS, "") if (name, path) == ("rename", str(output)) else None)
-    commit = make_commit(output, 2, if_exists="replace", disk=full)
+    commit = make_commit(output, 2, mode="overwrite", disk=full)
     winners = prepare(commit)
     with pytest.raises(CommitRefused, match="Read-only file system"):
         commit.publish(winners)
     assert not output.exists()
-    commit = make_commit(output, 2, if_exists="replace")
+    commit = make_commit(output, 2, mode="overwrite")
     assert commit.retract() == "withdrawn"
     assert commit.retract() == "withdrawn"
     commit.clean_up()
@@ -97,12 +97,12 @@ def test_replaced_output_is_set_aside_if_its_path_is_occupied(output: Path) -> N
     run_job(make_commit(output, 1))
     before = contents(output)
     full = FaultyDisk(lambda name, path: OSError(errno.EROFS, "") if (name, path) == ("rename", str(output)) else None)
-    commit = make_commit(output, 2, if_exists="replace", disk=full)
+    commit = make_commit(output, 2, mode="overwrite", disk=full)
     with pytest.raises(CommitRefused):
         commit.publish(prepare(commit))
     output.mkdir()
     (output / "foreign").write_text("")
-    commit = make_commit(output, 2, if_exists="replace")
+    commit = make_commit(output, 2, mode="overwrite")
     assert commit.retract() == "withdrawn"
     commit.clean_up()
     assert contents(output) == {"foreign": ""}

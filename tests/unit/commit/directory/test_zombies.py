@@ -26,7 +26,7 @@ def output() -> Iterator[Path]:
 
 
 def replacing(output: Path, number: int, disk: SteppedDisk | None = None) -> DirectoryCommitter:
-    return make_commit(output, number, if_exists="replace", disk=disk)
+    return make_commit(output, number, mode="overwrite", disk=disk)
 
 
 def publisher(output: Path, winners: Winners) -> Actor:

@@ -175,7 +175,7 @@ def test_refusal_includes_store_error_message(store: FakeStore) -> None:
 def test_job_runs_on_store_without_conditional_requests(kind: Kind) -> None:
     """The limitation is reported in advance, and the commit is still all-or-nothing."""
     store = WithoutConditions(kind)
-    commit = make_commit(store, if_exists="error", conditions=False)
+    commit = make_commit(store, mode="error", conditions=False)
     run_job(commit)
     assert seen_by_readers(store) == expected(commit)
 

@@ -1,0 +1,36 @@
+"""How messages spell an option: as a keyword argument for Python callers, and as a flag on the command line."""
+
+import shlex
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+_flags: ContextVar[Mapping[str, str]] = ContextVar("flags")
+
+
+@contextmanager
+def spelled_as_flags(flags: Mapping[str, str]) -> Iterator[None]:
+    """Within the block, spell these keywords as their flags. `flags` are those of the running command."""
+    token = _flags.set(flags)
+    try:
+        yield
+    finally:
+        _flags.reset(token)
+
+
+def option(keyword: str, value: object = None) -> str:
+    """Return an option as the caller would write it, such as `mode="overwrite"` or `--mode overwrite`.
+
+    Without a value, the result is `mode=` or `--mode`. Masters and workers do not know their caller, so their messages
+    give both spellings instead.
+    """
+    flag = _flags.get({}).get(keyword)
+    if flag is not None:
+        if value is None or value is True:
+            return flag
+        return f"{flag} {shlex.quote(str(value))}"
+    if value is None:
+        return f"{keyword}="
+    if isinstance(value, str):
+        return f'{keyword}="{value}"'
+    return f"{keyword}={value!r}"
