@@ -1,4 +1,4 @@
-"""The rules that explain why a job is slow. They are the one source of advice for the terminal, Python and the web UI.
+"""The rules that explain why a job is slow. They are the only source of advice for the terminal, Python and the web UI.
 
     JobStatus, Timeline ──► each rule ──► the heaviest findings ──► JobStatus.advice
 
@@ -51,7 +51,7 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True):
     is_sample: bool = False  # Some attempts are not in `runs`.
     busy_ms: Mapping[str, int] = {}  # For each stage, the time of its finished and running attempts.
     losses: Sequence[TimelineLoss] = ()
-    slots: int = 0  # Of the cluster.
+    slots: int = 0  # The cluster's total.
     is_split_by_size: bool = False  # `--mappers` would give the job more map tasks.
 
 
@@ -63,9 +63,9 @@ def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice,
     findings = []
     if timeline is not None:
         rules = (_skewed_partition, _slow_worker, _idle_slots, _tiny_tasks, _repeated_work, _pause, _slow_fetch)
-        findings = [found for rule in rules if (found := rule(status, timeline)) and found[0] >= _WEIGHT_MIN]
-        findings.sort(key=lambda found: -found[0])
-    advice = [one for _, one in findings]
+        findings = [finding for rule in rules if (finding := rule(status, timeline)) and finding[0] >= _WEIGHT_MIN]
+        findings.sort(key=lambda finding: -finding[0])
+    advice = [advice for _, advice in findings]
     if slowest := _installation(status) or _slowest_function(status):
         advice.insert(0, slowest)
     return tuple(advice[:_SHOWN_MAX])
@@ -75,9 +75,9 @@ def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice,
 
 
 def _installation(status: JobStatus) -> Advice | None:
-    """Return advice unless a function took longer than the installation can explain."""
+    """Return advice about installing requirements, unless a function took longer than that can explain."""
     install = status.phases.get(TaskKind.MAP, {}).get(INSTALL_PHASE)
-    functions_s = [one.seconds + one.setup_seconds for stage in status.stages for one in stage.functions]
+    functions_s = [function.seconds + function.setup_seconds for stage in status.stages for function in stage.functions]
     if install is None or install.seconds + _COMPILE_S < max(functions_s, default=0):
         return None
     finding = f"Installing the requirements took {install.seconds:.1f} s, and their first import is slow."
@@ -122,10 +122,10 @@ def _less_shuffling(stages: Sequence[StageStatus], reducing: Sequence[StageStatu
     roles = set[str]()
     for stage in reducing:
         parents = {edge.source for edge in stage.edges}
-        own = {function.role for function in stage.functions}
-        before = {function.role for one in stages if one.name in parents for function in one.functions}
-        if "combine" not in before:
-            roles |= own
+        own_roles = {function.role for function in stage.functions}
+        parent_roles = {function.role for parent in stages if parent.name in parents for function in parent.functions}
+        if "combine" not in parent_roles:
+            roles |= own_roles
     if "reduce" in roles:
         return "A combiner would make the map output smaller. "
     if "map_groups" in roles:
@@ -144,11 +144,11 @@ def _skewed_partition(status: JobStatus, timeline: Timeline) -> _Finding | None:
     time_share = timeline.busy_ms.get(skew.stage, 0) / max(1, sum(timeline.busy_ms.values()))
     if largest.bytes < SKEW_FACTOR * max(1, skew.median_bytes) or time_share < 0.2:
         return None
-    (stage,) = (one for one in status.stages if one.name == skew.stage)
-    if stage.tasks == 1 or largest.parts:  # It was too small to divide, or a join has divided it.
+    (stage,) = (stage for stage in status.stages if stage.name == skew.stage)
+    if stage.tasks == 1 or largest.parts:  # The stage is too small to divide, or a join has divided the partition.
         return None
     others_bytes = skew.median_bytes * max(0, stage.tasks - len(skew.partitions))
-    share = largest.bytes / (others_bytes + sum(one.bytes for one in skew.partitions))
+    share = largest.bytes / (others_bytes + sum(partition.bytes for partition in skew.partitions))
     finding = (
         f"Partition {largest.partition} of {stage.name} has {share:.0%} of the bytes: {_size(largest.bytes)}, "
         f"while the median has {_size(skew.median_bytes)}."
@@ -197,7 +197,7 @@ def _idle_slots(status: JobStatus, timeline: Timeline) -> _Finding | None:
         return None
     noun = "map task" if tasks == 1 else "map tasks"
     finding = f"This job has {tasks} {noun} for {slots} slots."
-    remedy = f"To use all slots, run it with --mappers {slots}."
+    remedy = f"To use all slots, run it with mappers={slots} (--mappers {slots})."
     return 0.5 * (1 - tasks / slots), Advice(kind="idle_slots", finding=finding, remedy=remedy)
 
 
@@ -205,13 +205,14 @@ def _tiny_tasks(status: JobStatus, timeline: Timeline) -> _Finding | None:
     times_ms = [run.ran_ms for run in timeline.runs if run.is_done]
     if _is_resumed(status) or sum(stage.done for stage in status.stages) <= _MANY_TASKS or not times_ms:
         return None
-    usual_ms = median(times_ms)
-    if usual_ms >= _TINY_TASK_MS:
+    median_ms = median(times_ms)
+    if median_ms >= _TINY_TASK_MS:
         return None
     largest = max(status.stages, key=lambda stage: stage.done)
-    option = "--mappers" if largest.kind is TaskKind.MAP else "--reducers"
-    finding = f"Half of all tasks take at most {max(1, usual_ms):.0f} ms, so scheduling them dominates."
-    remedy = f"For fewer and larger tasks, run it with {option} {max(1, timeline.slots, largest.tasks // 10)}."
+    option = "mappers" if largest.kind is TaskKind.MAP else "reducers"
+    tasks = max(1, timeline.slots, largest.tasks // 10)
+    finding = f"Half of all tasks take at most {max(1, median_ms):.0f} ms, so scheduling them dominates."
+    remedy = f"For fewer and larger tasks, run it with {option}={tasks} (--{option} {tasks})."
     return 0.4, Advice(kind="tiny_tasks", finding=finding, remedy=remedy)
 
 
@@ -219,7 +220,7 @@ def _tiny_tasks(status: JobStatus, timeline: Timeline) -> _Finding | None:
 
 
 def _is_resumed(status: JobStatus) -> bool:
-    """Return whether some tasks were only copied, so that their run times say nothing."""
+    """Return whether some tasks were only copied, so that their run times are meaningless."""
     return any(stage.reused for stage in status.stages)
 
 
@@ -232,11 +233,15 @@ def _slow_worker(status: JobStatus, timeline: Timeline) -> _Finding | None:
             paces.setdefault(run.stage, {}).setdefault(run.worker, []).append(run.ran_ms / max(1, run.read_kib))
     candidates = []
     for by_worker in paces.values():
-        usual = sorted((median(own), worker) for worker, own in by_worker.items() if len(own) >= _PACED_TASKS_MIN)
-        if len(usual) < 2:
+        medians = sorted(
+            (median(worker_paces), worker)
+            for worker, worker_paces in by_worker.items()
+            if len(worker_paces) >= _PACED_TASKS_MIN
+        )
+        if len(medians) < 2:
             continue
-        slowest_pace, worker = usual.pop()
-        others_pace = median(pace for pace, _ in usual)
+        slowest_pace, worker = medians.pop()
+        others_pace = median(pace for pace, _ in medians)
         if others_pace and slowest_pace >= 2 * others_pace:
             share = len(by_worker[worker]) / sum(map(len, by_worker.values()))
             candidates.append((slowest_pace / others_pace, worker, share))

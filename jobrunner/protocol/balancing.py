@@ -13,7 +13,7 @@ range of maps.
 A key is divided only if its function allows that. In a join, the tasks divide one side, and each reads all of the
 other.
 
-Any slices give the same rows, so the sizes may be estimates. The masters and inline runs use the same functions.
+The result does not depend on the slices, so the sizes may be estimates. Masters and inline runs share these functions.
 
 Source: the adaptive query execution of Apache Spark 3 (coalesced partitions and skew joins).
 """
@@ -31,17 +31,17 @@ from jobrunner.protocol.values import PARTITIONS_MAX, ROW_WORK, SHOWN_MAX, Balan
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.ids import StageName
 
-# Per stage. `add` prunes the smallest at twice these counts. Until it does, the order of the reports has no effect.
+# Limits per stage. At twice these counts, `add` drops the smallest entries. Until then, report order has no effect.
 _PARTITIONS_SUMMED = 16_384
 _KEYS_KEPT = 64
-_PARTITIONS_KEPT = 256  # Once the slices are chosen, to start the largest tasks first.
+_PARTITIONS_KEPT = 256  # Kept after the slices are chosen, so that the largest tasks can start first.
 
 
 class Slice(Value, frozen=True, array_like=True):
-    """The partitions `first` to `end - 1`.
+    """The input of one reduce task: the partitions `first` to `end - 1`.
 
-    The maps of the stage's `edges` at these positions are divided into `pieces` ranges, of which the slice has number
-    `piece`. It has all maps of any other edge.
+    `edges` holds indexes into the stage's edges. The maps of those edges are divided into `pieces` ranges, and the
+    slice reads only range number `piece`. It reads all maps of the other edges.
     """
 
     first: int
@@ -69,13 +69,13 @@ class PartitionSizes(msgspec.Struct):
         sizes = self.bytes
         rows = self.rows
         listed_bytes = 0
-        for one in weights.partitions:
-            sizes[one.partition] = sizes.get(one.partition, 0) + one.bytes
-            rows[one.partition] = rows.get(one.partition, 0) + one.rows
-            listed_bytes += one.bytes
-        if len(weights.partitions) < PARTITIONS_MAX:  # It lists all that have rows, so the rest is the file's index.
+        for weight in weights.partitions:
+            sizes[weight.partition] = sizes.get(weight.partition, 0) + weight.bytes
+            rows[weight.partition] = rows.get(weight.partition, 0) + weight.rows
+            listed_bytes += weight.bytes
+        if len(weights.partitions) < PARTITIONS_MAX:  # The list is complete, so any other bytes are the file's index.
             self.total_bytes += listed_bytes
-            self.total_rows += sum(one.rows for one in weights.partitions)
+            self.total_rows += sum(weight.rows for weight in weights.partitions)
         else:
             self.total_bytes += file_bytes
             self.total_rows += file_rows
@@ -90,15 +90,15 @@ class PartitionSizes(msgspec.Struct):
     def combine(cls, parents: Sequence["PartitionSizes"]) -> "PartitionSizes":
         """Return the sums over the stages that shuffle into one reduce stage."""
         total = cls()
-        for one in parents:
-            total.total_bytes += one.total_bytes
-            total.total_rows += one.total_rows
-            for partition, size in one.bytes.items():
+        for parent in parents:
+            total.total_bytes += parent.total_bytes
+            total.total_rows += parent.total_rows
+            for partition, size in parent.bytes.items():
                 total.bytes[partition] = total.bytes.get(partition, 0) + size
-                total.rows[partition] = total.rows.get(partition, 0) + one.rows[partition]
-            for key, rows in one.keys.items():
+                total.rows[partition] = total.rows.get(partition, 0) + parent.rows[partition]
+            for key, rows in parent.keys.items():
                 total.keys[key] = total.keys.get(key, 0) + rows
-        usual = [one.usual for one in parents if one.usual is not None]
+        usual = [parent.usual for parent in parents if parent.usual is not None]
         if usual:
             total.usual = sum(usual)
         return total
@@ -114,7 +114,7 @@ class PartitionSizes(msgspec.Struct):
         self.rows = {partition: self.rows[partition] for partition in self.bytes}
 
     def keep_largest(self, partitions: int) -> None:
-        """Discard the small ones of so many partitions, once all readers have their slices."""
+        """Discard the sizes of small partitions, once all readers have their slices. `partitions` is the total."""
         self.usual = self.usual_bytes(partitions)
         self._prune(_PARTITIONS_KEPT)
 
@@ -125,7 +125,7 @@ class PartitionSizes(msgspec.Struct):
         self.keys = dict(self.largest_keys(SHOWN_MAX))
 
     def usual_bytes(self, partitions: int) -> int:
-        """Estimate the size of the median partition. What the maps have not attributed to one is spread evenly."""
+        """Estimate the size of the median partition. Bytes that no map attributed to a partition are spread evenly."""
         if self.usual is not None:
             return self.usual
         known = sorted(self.bytes.values())
@@ -153,14 +153,14 @@ def choose_slices(
 ) -> list[Slice]:
     """Return the slice of each task, in the order of the partitions, or none if task N is to read partition N.
 
-    `sizes` and `maps`, the number of parent tasks, are by edge. There are never more slices than partitions.
+    `sizes` and `maps`, the number of parent tasks, have an entry per edge. There are never more slices than partitions.
     """
     tasks = _task_count(rule, partitions, sum(_estimates(sizes, partitions)))
-    work = [one.as_work() for one in sizes]
+    work = [edge_sizes.as_work() for edge_sizes in sizes]
     estimates = _estimates(work, partitions)
     mean_bytes = max(1, divide_up(sum(estimates), tasks))
     hot = _hot_partitions(rule, partitions, work, maps, mean_bytes=mean_bytes)
-    ranges = max(1, tasks - sum(one.pieces - 1 for one in hot))
+    ranges = max(1, tasks - sum(piece.pieces - 1 for piece in hot))
 
     used = [partition for partition, size in enumerate(estimates) if size]
     if rule.coalesces:
@@ -176,12 +176,12 @@ def choose_slices(
     slices = []
     waiting = hot[::-1]
     for first, end in pairwise(bounds):
-        own = []
+        hot_in_range = []
         while waiting and waiting[-1].first < end:
-            own.append(waiting.pop())
-        if own:
-            pieces = 1 + sum(one.pieces - 1 for one in own)
-            slices += divided(first, end, max(own, key=attrgetter("pieces")).edges, pieces)
+            hot_in_range.append(waiting.pop())
+        if hot_in_range:
+            pieces = 1 + sum(piece.pieces - 1 for piece in hot_in_range)
+            slices += divided(first, end, max(hot_in_range, key=attrgetter("pieces")).edges, pieces)
         else:
             slices.append(Slice(first, end))
     return slices
@@ -193,13 +193,13 @@ def divided(first: int, end: int, edges: tuple[int, ...], pieces: int) -> list[S
 
 
 def _estimates(sizes: Sequence[PartitionSizes], partitions: int) -> list[int]:
-    """Return the size of each partition. What the maps have not attributed to one is spread evenly."""
+    """Estimate the size of each partition. Bytes that no map attributed to a partition are spread evenly."""
     estimates = [0] * partitions
-    for of_edge in sizes:
-        for partition, size in of_edge.bytes.items():
+    for edge_sizes in sizes:
+        for partition, size in edge_sizes.bytes.items():
             if 0 <= partition < partitions and size > 0:
                 estimates[partition] += size
-    unreported_bytes = sum(one.total_bytes for one in sizes) - sum(estimates)
+    unreported_bytes = sum(edge_sizes.total_bytes for edge_sizes in sizes) - sum(estimates)
     if partitions <= PARTITIONS_MAX or unreported_bytes <= 0:
         return estimates
     rest = divide_up(unreported_bytes, partitions)
@@ -234,16 +234,16 @@ def _hot_partitions(
 
 
 def _even_starts(sizes: Sequence[int], ranges: int) -> list[int]:
-    """Divide items into so many ranges of similar size, none empty. Return the start of each range but the first."""
+    """Divide items into `ranges` non-empty ranges of similar size. Return the start of each range but the first."""
     before = [0, *accumulate(sizes)]
     starts = []
     start = 0
-    for left in range(ranges, 1, -1):
-        wanted = before[start] + (before[-1] - before[start]) // left
+    for remaining in range(ranges, 1, -1):
+        wanted = before[start] + (before[-1] - before[start]) // remaining
         end = bisect_left(before, wanted, start + 1)
         if end > start + 1 and wanted - before[end - 1] < before[end] - wanted:
             end -= 1
-        start = min(end, len(sizes) - (left - 1))
+        start = min(end, len(sizes) - (remaining - 1))
         starts.append(start)
     return starts
 
@@ -265,8 +265,8 @@ def shares_of(
 ) -> list[tuple[Edge, PartitionShare | None]]:
     """Return what a task reads, in order. None stands for its own partition of every output.
 
-    `tasks_of` returns the number of tasks of a parent. There is one share for each edge. Before them, a piece of a
-    stage with headers reads those of all maps of the divided edges, from the partition that follows the last.
+    `tasks_of` returns the number of tasks of a parent. There is one share for each edge. If the stage has header rows,
+    a task with a divided edge first reads the headers of all maps of that edge, which are in an extra last partition.
     """
     headers = list[tuple[Edge, PartitionShare | None]]()
     shares = list[tuple[Edge, PartitionShare | None]]()
@@ -288,14 +288,14 @@ def shares_of(
     return headers + shares
 
 
-def _share(own: Slice, first: int, last: int) -> PartitionShare:
-    return PartitionShare(own.first, first, last, partitions=own.end - own.first)
+def _share(task_slice: Slice, first: int, last: int) -> PartitionShare:
+    return PartitionShare(task_slice.first, first, last, partitions=task_slice.end - task_slice.first)
 
 
-def _piece(own: Slice, position: int, maps: Mapping[int, int]) -> PartitionShare:
+def _piece(task_slice: Slice, position: int, maps: Mapping[int, int]) -> PartitionShare:
     """Return a piece's share of one edge. `maps` has the number of maps of each divided edge, by position."""
     total = sum(maps.values())
     earlier = sum(count for other, count in maps.items() if other < position)
-    first = total * own.piece // own.pieces - earlier
-    last = total * (own.piece + 1) // own.pieces - earlier
-    return _share(own, min(max(first, 0), maps[position]), min(max(last, 0), maps[position]))
+    first = total * task_slice.piece // task_slice.pieces - earlier
+    last = total * (task_slice.piece + 1) // task_slice.pieces - earlier
+    return _share(task_slice, min(max(first, 0), maps[position]), min(max(last, 0), maps[position]))

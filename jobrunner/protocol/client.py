@@ -82,13 +82,13 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     kind: TaskKind  # MAP or REDUCE.
     tasks: Positive
     final: bool
-    edges: tuple[Edge, ...] = ()  # The incoming ones.
+    edges: tuple[Edge, ...] = ()  # The incoming edges.
     locations: Hash = Hash("")  # The blob with the hosts of the stage's input splits.
     first_split: Natural = 0  # Task N reads split `first_split + N` of the job, if the stage reads splits.
     output: str = MAIN_OUTPUT  # The output that a final stage writes.
-    is_side: bool = False  # It runs no function, and writes the rows that its parent has stored for it.
+    is_side: bool = False  # The stage runs no function, and writes the rows that its parent has stored for it.
     balancing: BalancingRule | None = None  # None: task N of a reduce stage reads partition N.
-    resources: ResourceRequest = ResourceRequest()  # Of each task.
+    resources: ResourceRequest = ResourceRequest()  # What each task requests.
 
     @property
     def reads_splits(self) -> bool:
@@ -107,19 +107,21 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
     splits = 0
     for stage in stages:
         if stage.name in earlier:
-            raise SpecError(f"stage {stage.name}: found the name twice, allowed: once")
+            raise SpecError(f"two stages have the name {stage.name}")
         _check_node(stage, splits)
         for edge in stage.edges:
             _check_edge(stage, edge, earlier)
             consumed.add(edge.source)
-            if stage.is_side:  # It reads partitions of its own.
+            if stage.is_side:  # A side stage reads separate partitions.
                 continue
             expected = 1
             if edge.kind == EdgeKind.SHUFFLE:
                 expected = stage.tasks
             if partitions.setdefault(edge.source, expected) != expected:
-                found = f"consumers that expect {partitions[edge.source]} and {expected} partitions"
-                raise SpecError(f"stage {edge.source}: found {found}, allowed: one partitioning")
+                counts = f"{partitions[edge.source]} and {expected} partitions"
+                raise SpecError(
+                    f"stage {edge.source} can have only one partitioning, but its consumers expect {counts}"
+                )
         if stage.reads_splits:
             splits += stage.tasks
         earlier[stage.name] = stage
@@ -127,9 +129,9 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
         if stage.balancing is not None:
             _check_balancing(stage, stage.balancing, stages)
         if not stage.final and stage.name not in consumed:
-            raise SpecError(f"stage {stage.name}: found no consumer and no output, allowed: one of them")
+            raise SpecError(f"stage {stage.name} has no consumer and no output")
     if not any(stage.final and stage.output == MAIN_OUTPUT for stage in stages):
-        raise SpecError(f"stages: found none that writes the output {MAIN_OUTPUT!r}, allowed: at least one")
+        raise SpecError(f"no stage writes the output {MAIN_OUTPUT!r}")
 
 
 def with_followers(stages: Iterable[StageSpec], name: StageName) -> list[StageName]:
@@ -142,9 +144,9 @@ def with_followers(stages: Iterable[StageSpec], name: StageName) -> list[StageNa
 
 
 def may_have_fewer_tasks(stages: Sequence[StageSpec], name: StageName) -> bool:
-    """Return whether a reduce stage and its followers can do with fewer tasks than planned.
+    """Return whether a reduce stage and its followers may run fewer tasks than planned.
 
-    Parts are numbered consecutively across the final stages, so only the last of those can.
+    Parts are numbered consecutively across the final stages, so only the last final stage may shrink.
     """
     names = with_followers(stages, name)
     finals = [stage.name for stage in stages if stage.final]
@@ -159,9 +161,9 @@ def _check_balancing(stage: StageSpec, rule: BalancingRule, stages: Sequence[Sta
     positions = [position for side in rule.sides for position in side]
     are_sides_valid = all(rule.sides) and shuffled.issuperset(positions) and len(set(positions)) == len(positions)
     if not shuffled or stage.is_side or not are_sides_valid:
-        raise SpecError(f"stage {stage.name}: found a rule for balancing that does not fit its edges")
+        raise SpecError(f"stage {stage.name} has a rule for balancing that does not fit its edges")
     if rule.coalesces and not may_have_fewer_tasks(stages, stage.name):
-        raise SpecError(f"stage {stage.name}: found coalescing, but other stages depend on its number of tasks")
+        raise SpecError(f"stage {stage.name} cannot be coalesced, because other stages depend on its number of tasks")
 
 
 def _check_node(stage: StageSpec, splits_before: int) -> None:
@@ -169,25 +171,26 @@ def _check_node(stage: StageSpec, splits_before: int) -> None:
     allowed = {TaskKind.MAP: (set(), {EdgeKind.ONE_TO_ONE}), TaskKind.REDUCE: ({EdgeKind.SHUFFLE},)}
     if kinds not in allowed.get(stage.kind, ()):
         raise SpecError(
-            f"stage {stage.name}: found kind {stage.kind} with edges [{', '.join(sorted(kinds))}], allowed: a map with "
+            f"stage {stage.name} has kind {stage.kind} with edges [{', '.join(sorted(kinds))}], but must be a map with "
             "input splits or one-to-one edges, or a reduce with shuffle edges"
         )
     if len(stage.edges) > EDGES_MAX or len(set(stage.edges)) < len(stage.edges):
-        raise SpecError(f"stage {stage.name}: found {len(stage.edges)} edges, allowed: up to {EDGES_MAX} distinct ones")
+        raise SpecError(
+            f"stage {stage.name} has {len(stage.edges)} edges, but may have up to {EDGES_MAX}, all distinct"
+        )
     first_split = splits_before if stage.reads_splits else 0
     if stage.first_split != first_split or (kinds and stage.locations):
         raise SpecError(f"stage {stage.name}: its splits must follow those of the previous stage that reads splits")
     if not OUTPUT_NAME.fullmatch(stage.output):
-        raise SpecError(f"stage {stage.name}: found output {stage.output[:100]!r}, allowed: {OUTPUT_NAMES}")
+        raise SpecError(f"stage {stage.name} writes the output {stage.output[:100]!r}, but names have {OUTPUT_NAMES}")
 
 
 def _check_edge(stage: StageSpec, edge: Edge, earlier: Mapping[StageName, StageSpec]) -> None:
     source = earlier.get(edge.source)
     if source is None or source.final:
-        allowed = "an earlier stage that is not final"
-        raise SpecError(f"stage {stage.name}: found an edge from {edge.source[:100]}, allowed: {allowed}")
+        raise SpecError(f"stage {stage.name} has an edge from {edge.source[:100]}, not from an earlier non-final stage")
     if edge.kind == EdgeKind.ONE_TO_ONE and source.tasks != stage.tasks:
-        raise SpecError(f"stage {stage.name}: found {stage.tasks} tasks, allowed: {source.tasks}, as in {source.name}")
+        raise SpecError(f"stage {stage.name} must have {source.tasks} tasks like {source.name}, not {stage.tasks}")
 
 
 class HostRules(Value, frozen=True):
@@ -227,7 +230,7 @@ class SubmitJob(Message, frozen=True):
     queue: str = DEFAULT_QUEUE
     priority: Priority = Priority.NORMAL
     slots_max: Natural = 0  # Limit on concurrent slots. 0: unlimited.
-    resources: ResourceRequest = ResourceRequest()  # That of the stages without a request of their own.
+    resources: ResourceRequest = ResourceRequest()  # The default for stages without a request of their own.
     speculative_max: Natural = 10  # Limit on speculative attempts.
     sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as given, with secrets masked. For display only.
     lock_service: str = ""  # Lock service for the output's external lock. "": use the masters' setting.
@@ -241,7 +244,7 @@ class SubmitJob(Message, frozen=True):
     report: RunReport | None = None  # Set for a run with nothing to do. It has no stages, and is only recorded.
     max_error_rate: float | None = None  # The job fails if a larger share of a function's records have failed.
     is_split_by_size: bool = False  # The size of an input has decided its number of tasks. For advice only.
-    traffic: StoreTraffic | None = None  # That of planning. For display only.
+    traffic: StoreTraffic | None = None  # The store requests made during planning. For display only.
     min_rows: Natural = 0  # The job fails if it has fewer rows to write.
 
     @property

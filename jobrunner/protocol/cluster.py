@@ -12,7 +12,7 @@ class GetSlots(Message, frozen=True):
 
 
 class SlotCount(Message, frozen=True):
-    """Total slots of all live workers that are not draining, or those that an elastic cluster may get."""
+    """The total slots of all live workers that are not draining, or the slots that an elastic cluster may get."""
 
     count: int
 
@@ -22,7 +22,7 @@ class NewTemporaryUrl(Message, frozen=True):
 
 
 class TemporaryUrl(Message, frozen=True):
-    url: str  # "" if the cluster has no such place.
+    url: str  # "" if that setting is empty.
 
 
 class DrainWorker(Message, frozen=True):
@@ -55,14 +55,14 @@ class ForgetWorker(Message, frozen=True):
 
 
 class Shortage(Value, frozen=True):
-    """The wait reason of the tasks with a request for which there is no slot."""
+    """The reason why tasks with this resource request have no slot."""
 
     request: ResourceRequest
     reason: str
 
 
 class ScaleWorkers(Message, frozen=True):
-    """Set the slots of elastic workers, which keep those that are in use. The response is SlotDemand."""
+    """Set the slot counts of elastic workers. Slots in use are not taken away. The response is SlotDemand."""
 
     slots: list[tuple[SessionId, Natural]]
     planned_slots: Natural  # The response to GetSlots.
@@ -81,23 +81,16 @@ class WorkerUsage(Value, frozen=True, array_like=True):
 
 
 class SlotDemand(Message, frozen=True):
-    """The number of tasks with each request that run or could run now, and the live elastic workers."""
+    """The number of running or runnable tasks for each resource request, and the live elastic workers."""
 
     tasks: list[tuple[ResourceRequest, int]]
     workers: list[WorkerUsage]
 
 
 WorkerMessage = (
-    GetSlots
-    | SlotCount
-    | NewTemporaryUrl
-    | TemporaryUrl
-    | DrainWorker
-    | DrainStatus
-    | ForgetWorker
-    | ScaleWorkers
+    GetSlots | SlotCount | NewTemporaryUrl | TemporaryUrl | DrainWorker | DrainStatus | ForgetWorker | ScaleWorkers
     | SlotDemand
-)
+)  # fmt: skip
 
 
 # --- master membership -----------------------------------------------------------------------------------------------

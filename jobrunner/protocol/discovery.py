@@ -18,7 +18,7 @@ def connect_masters(
         if isinstance(message, LeaderChanged):
             masters.set_leader(message.epoch, message.address, message.beacon_ms, source=connection)
         elif isinstance(message, MasterList):
-            masters.set_masters(message.index, [one.address for one in message.masters])
+            masters.set_masters(message.index, [master.address for master in message.masters])
 
     masters = MasterClient(
         addresses,

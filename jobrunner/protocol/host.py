@@ -38,7 +38,7 @@ def ui_address(section: WebSection) -> tuple[str, int] | None:
         return None
     host, _, port = section.listen.rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
-        raise SpecError(f"web.listen: found {section.listen!r}, allowed: host:port, such as 0.0.0.0:7180")
+        raise SpecError(f"web.listen must be host:port, such as 0.0.0.0:7180, not {section.listen!r}")
     if bool(section.tls_cert) != bool(section.tls_key):
         raise SpecError("web.tls_cert, web.tls_key: set both or neither")
     if not section.tls_cert and not is_loopback(host):
@@ -50,5 +50,5 @@ def ui_address(section: WebSection) -> tuple[str, int] | None:
 
 
 def same_pid_space(other: HostInfo) -> bool:
-    mine = this_host()
-    return bool(mine.boot_id) and (mine.boot_id, mine.pid_namespace) == (other.boot_id, other.pid_namespace)
+    local = this_host()
+    return bool(local.boot_id) and (local.boot_id, local.pid_namespace) == (other.boot_id, other.pid_namespace)

@@ -171,7 +171,7 @@ def _patched(column: list[int], partitions: Iterable[int], values: Iterable[int]
 
 
 def is_worth_fetching(outputs: MapOutputs, missing: Iterable[int]) -> bool:
-    """Return whether any of the outputs that a reader lacks has a place."""
+    """Return whether any of the outputs that a reader lacks is now available."""
     return any(outputs.owners[outputs.owner[number]].place is not OutputPlace.MISSING for number in missing)
 
 
@@ -184,7 +184,7 @@ class ExpectedOwners(msgspec.Struct, frozen=True):
 
 
 def moved_outputs(outputs: MapOutputs, expected: ExpectedOwners) -> list[int]:
-    """Return those of the maps that have left their expected owner. Locations that are no newer say nothing."""
+    """Return the maps whose output is no longer at its expected owner. Only newer locations can show a move."""
     if outputs.version <= expected.version:
         return []
     sessions = expected.sessions.items()
@@ -192,5 +192,5 @@ def moved_outputs(outputs: MapOutputs, expected: ExpectedOwners) -> list[int]:
 
 
 def replaced_outputs(before: MapOutputs, after: MapOutputs, numbers: Iterable[int]) -> list[int]:
-    """Return those of the maps whose rerun gave other output. A reader must not combine the two tables then."""
+    """Return the maps among `numbers` whose rerun changed their output. If any did, the tables must not be mixed."""
     return [number for number in numbers if before.digest[number] != after.digest[number]]

@@ -1,4 +1,4 @@
-"""A dataset's job in terms of the user's operations, of which each may need several stages."""
+"""The status of a dataset's job in terms of the user's operations, each of which may need several stages."""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
@@ -10,7 +10,7 @@ from jobrunner.support.ids import StageName
 
 
 def by_operation(status: JobStatus) -> JobStatus:
-    """Return a status for display, in which the stages of each operation are one. That of a `Job` is unchanged."""
+    """Return a status for display that merges the stages of each operation. The status of a `Job` is unchanged."""
     if not any(stage.operation for stage in status.stages):
         return status
     names = {str(stage.name): stage.operation or stage.name for stage in status.stages}

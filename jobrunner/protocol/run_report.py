@@ -16,15 +16,25 @@ class RunOutcome(StrEnum):
 
     COMMITTED = "committed"
     ALREADY_COMMITTED = "already committed"  # Another run with its `job_id` has committed.
-    NOTHING_NEW = "nothing new"  # Its incremental input has nothing new, or no rows to create the table from.
+    NOTHING_NEW = "nothing new"  # The incremental input has nothing new, or no rows to create the table from.
 
 
 class RunReport(Value, frozen=True, kw_only=True):
     """What a job has done to its output. A repeat of a committed job has the numbers of the run that committed.
 
-    `job_id` is the key that the job was given, and `committed_by` the id of the run that committed. `table_version`
-    is the Delta version or the Iceberg snapshot id, and null for other outputs. Only a merge updates and deletes rows.
-    The counts are null only if the table remembers the key, but the job's manifest has been deleted.
+    The row counts are null only if the table remembers the `job_id`, but the job's manifest has been deleted.
+
+    Attributes:
+        outcome: "committed", "already committed" (by another run with this `job_id`) or "nothing new".
+        job_id: The idempotency key that the job was given, if any.
+        committed_by: The id of the run that committed.
+        output: The URL of the output.
+        table_version: The Delta version or the Iceberg snapshot id. Null for other outputs.
+        rows_read: The input records, including those that could not be parsed.
+        rows_inserted: The rows that were added to the output.
+        rows_updated: The rows that a merge updated.
+        rows_deleted: The rows that a merge deleted.
+        rows_rejected: The bad records that were skipped or kept aside.
     """
 
     outcome: RunOutcome

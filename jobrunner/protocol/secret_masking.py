@@ -4,7 +4,7 @@ The submitter redacts parameters and commands, so the masters never store secret
 receive the real parameters through the plan, which `status` does not display. A value is redacted if its name or format
 suggests a secret, and these heuristics err on the side of redacting.
 
-Free text must stay readable, so `sanitize` knows fewer names: `KeyError: 'day'` and `key=len` are no secrets.
+Free text must stay readable, so `sanitize` matches fewer names: `KeyError: 'day'` and `key=len` are not secrets.
 """
 
 import json
@@ -53,7 +53,7 @@ _URL_DELIMITERS = "!#$%&'()*+,/:;=?@[]"  # HTTP libraries leave these unquoted.
 _VALUE_CHARS_MIN = 6  # Masking a shorter secret wherever it occurs would garble the text.
 
 # The leader applies the following patterns to the errors of jobs, so they must take linear time.
-_URL = re.compile(r"(?:://|\?(?=[\w.-]++=))\S++")  # Or the query alone, as HTTP libraries report it.
+_URL = re.compile(r"(?:://|\?(?=[\w.-]++=))\S++")  # Also matches a query alone, as HTTP libraries report it.
 # The lookahead tells a password from a port. `shown_url` knows only passwords without a slash.
 _URL_PASSWORD = re.compile(r"""(?P<before>://[^/@:\s\[]*+:)(?!\d*+[/?#"',])[^@\s]{1,200}+(?=@)""")
 _URL_TOKEN = re.compile(r"(?P<before>https?://)[\w.~%+=-]++(?=@)")  # Other schemes have a user or a container here.
@@ -62,9 +62,8 @@ _KNOWN_FORMS = re.compile(
     r"|(?:AKIA|ASIA)[A-Z0-9]{16}|(?:gh[opsu]_|github_pat_|glpat-|xox[a-z]-|sk-|AIza|pypi-|[rs]k_live_)[\w-]{16,}+"
     r"|(?:hf|npm)_[A-Za-z0-9]{30,}+|j[rc]_(?:view|submit|operate)_[\w.@-]{32,}+|Bearer [\w.~+/=-]{16,}+)"
 )
-_USER_OPTION = re.compile(
-    r"""(?<![^\s"'`])(?P<before>(?:-u|--user)[ =]["']?[^\s:]{1,100}+:)[^\s"'`]++"""
-)  # As in curl.
+# As in `curl -u user:password`.
+_USER_OPTION = re.compile(r"""(?<![^\s"'`])(?P<before>(?:-u|--user)[ =]["']?[^\s:]{1,100}+:)[^\s"'`]++""")
 # As in `"password": "..."`, `AccountKey=...`, `env["TOKEN"] = ...`, `password: str = ...`, `--password ...` and
 # `['--password', '...']`.
 _ANNOTATION = r": (?:str|bytes|SecretStr|Final|Optional|Any)(?:\[\w{1,20}+\])?(?: \| None)? = "
@@ -159,7 +158,7 @@ def _secrets_of_param(name: str, value: str) -> Iterator[str]:
 
 
 def _is_ambiguous_name(name: str) -> bool:
-    """Return whether nothing but _AMBIGUOUS_WORDS could suggest that a name is that of a secret."""
+    """Return whether a name suggests a secret at most through _AMBIGUOUS_WORDS."""
     words = [word.lower() for word in _WORD.findall(name)]
     other_words = [word for word in words if word not in _AMBIGUOUS_WORDS]
     has_other_hint = any(map(_is_secret_name, other_words))

@@ -120,7 +120,7 @@ class StageStatus(Value, frozen=True):
     lists. `functions` has the time in each of those functions, the slowest first, and is empty in lists.
 
     `operation` names the operations of a dataset that the stage serves, alone or with others. It is null for a `Job`.
-    `resources` is what each of its tasks requests. `filtered_rows` counts the rows that the key filters of joins have
+    `resources` is the request of each task. `filtered_rows` counts the rows that the key filters of joins have
     removed after they were read.
     """
 
@@ -291,20 +291,28 @@ STORE_DELAY = "its store: "  # The start of `waiting_for` while requests to a st
 
 
 class JobStatus(Message, frozen=True):
-    """A job. `version` increases with every change. In lists, `skew` is null; `excluded` and `advice` are empty.
+    """The status of a job.
 
-    `waiting_for` is null once the job has ended, and `waiting_since` while it makes progress. `waiting_behind` names
-    the holder of what it waits for, and `ahead` lists up to three jobs that occupy the slots that it waits for.
-    `left_s` is the estimated range of remaining seconds, or null if unknown.
-
-    `phases` is keyed by task kind, then by phase. `sources` lists the first inputs. `lock` is null without an external
-    lock. `excluded` lists workers that cannot run some of its tasks. `warnings` lists guarantees that the output store
-    lacks, and cleanup that could not be done. `cleaned_up` is true once all its temporary files are deleted.
-    `undelivered` lists the sinks that have yet to receive a notification about it. `advice` has up to three reasons
-    why it is slow. `traffic` covers planning and the attempts that have ended; it is null without a remote store.
-
-    `job_id` is the key that makes the job safe to repeat, if it has one. `report` is null unless the state is
-    "committed", which is also the state of a run that had nothing to do.
+    Attributes:
+        state: "queued", "running", "committing", "committed" (also if there was nothing to do), "failed" or "killed".
+        waiting_for: What the job is doing or waiting for. Null once it has ended.
+        waiting_since: When the wait began. Null while the job makes progress.
+        waiting_behind: The holder of the resource that the job is waiting for.
+        ahead: Up to three jobs that occupy the slots that this job is waiting for.
+        left_s: The estimated range of remaining seconds, or null if unknown.
+        cleaned_up: True once all the job's temporary files are deleted.
+        version: A number that increases with every change.
+        warnings: Guarantees that the output store lacks, and cleanup that could not be done.
+        phases: Time and bytes, keyed by task kind and then by phase.
+        skew: The largest partitions and keys. Null in job lists.
+        sources: The first inputs.
+        lock: The job's external lock, if it has one.
+        excluded: The workers that cannot run some of the job's tasks. Empty in job lists.
+        undelivered: The sinks that have yet to receive a notification about the job.
+        job_id: The key that makes the job safe to repeat, if it has one. `id` identifies this run.
+        report: What the job has done to its output. Null unless the state is "committed".
+        advice: Up to three reasons why the job is slow. Empty in job lists.
+        traffic: The store requests of planning and of ended attempts. Null without a remote store.
     """
 
     id: JobId
@@ -388,12 +396,12 @@ _LIMIT_NOTE = "limited to the first "
 
 
 def limit_note(limit: int) -> str:
-    """Return the warning in the status of a trial, which has the option `limit`."""
+    """Return the warning for a trial run, which is a run with the option `limit`."""
     return f"{_LIMIT_NOTE}{limit} record{'s' * (limit != 1)} of each source"
 
 
 def limit_note_of(status: JobStatus) -> str:
-    """Return the warning of a trial, or "" for a full run."""
+    """Return the warning of a trial run, or "" for a full run."""
     return next((note for note in status.warnings if note.startswith(_LIMIT_NOTE)), "")
 
 

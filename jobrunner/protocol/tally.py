@@ -1,8 +1,8 @@
 """The sums of the counters and notes of a job's finished tasks. Masters and inline runs keep the same tally.
 
-A *suspicion* is a mistake that no single task can prove, such as a field name that none of its records has. Any task
-may raise it. A task of the same stage may refute it, and so may one of a parallel stage, such as another branch of a
-union. Once all these stages are complete, a suspicion that stands fails the job. Any task may refute a warning too.
+A *provisional error* is a mistake that no single task can prove, such as a field name that none of its records has. Any
+task may report one. A task of the same stage or of a parallel stage, such as another branch of a union, may *dismiss*
+it. Once all these stages are complete, a remaining provisional error fails the job. Tasks may also dismiss warnings.
 
 The share of a function's calls that have failed is judged at the same time, because a function in the branches of a
 union runs in parallel stages.
@@ -95,7 +95,7 @@ class StageTally(msgspec.Struct, array_like=True):
 
     def add_suspicions(self, notes: AttemptNotes) -> None:
         for message, detail in notes.suspected.items():
-            # With the greatest detail, the error does not depend on which task finishes first.
+            # Taking the maximum makes the error independent of which task finishes first.
             self.suspected[message] = max(detail, self.suspected.get(message, ""))
         for message in notes.refuted:
             self.refuted[message] = None
@@ -117,7 +117,7 @@ class _TaskCounts(msgspec.Struct, frozen=True, array_like=True):
     rows: int
     bytes: int
     counters: dict[int, int]
-    records: dict[int, int]  # This and the next are those of CallCounts.
+    records: dict[int, int]  # This field and the next hold each function's CallCounts.
     failed: dict[int, int]
     bad_records: dict[str, int]
     undecodable_lines: dict[str, int]
@@ -155,7 +155,7 @@ class Ledger(msgspec.Struct, array_like=True):
         )
 
     def write(self, task: AttemptId, counts: _TaskCounts) -> None:
-        """Replace the entry of a task, with an empty one if the ledger is full."""
+        """Replace the entry of a task. If the ledger is full, the new entry is empty."""
         start = len(self.entries)
         if start < LEDGER_BYTES_MAX:
             self.entries += big_integers.encode(counts)
@@ -180,7 +180,7 @@ class JobTally(msgspec.Struct, array_like=True):
     calls: dict[str, CallCounts] = {}  # By function.
     failing: dict[str, dict[str, None]] = {}  # By stage, the functions that have failed there.
     ledger: Ledger = msgspec.field(default_factory=Ledger)
-    traffic: StoreTraffic | None = None  # Of all attempts that have reported, including failed ones and commit tasks.
+    traffic: StoreTraffic | None = None  # Summed over all attempts, including failed attempts and commit tasks.
 
     def add(self, report: MapResult | OutputResult | BlockOffer, *, is_rerun: bool = False) -> bool:
         """Add a finished task, or replace its counts if it was added before.
@@ -252,7 +252,7 @@ class JobTally(msgspec.Struct, array_like=True):
                 add_counts(totals.params_unset, {name: 1})
 
     def _count_names(self) -> int:
-        """Count the names that have no limit of their own, as those of files do."""
+        """Count the names whose number is otherwise unlimited. The number of file names has its own limit."""
         notes = self.notes
         in_notes = len(notes.warnings) + len(notes.params_read) + len(notes.params_unset)
         return len(self.ledger.names) + len(self.calls) + in_notes
@@ -292,17 +292,19 @@ class JobTally(msgspec.Struct, array_like=True):
         rows = self.counters.get(TO_WRITE, 0)
         if not min_rows or rows >= min_rows:
             return ""
-        return f"found {counted(rows, 'row')} to write, fewer than min_rows = {min_rows}, so nothing was committed"
+        return (
+            f"the job has {counted(rows, 'row')} to write, fewer than min_rows = {min_rows}, so nothing was committed"
+        )
 
     def confirmed_suspicion(
         self, parents: Mapping[str, Iterable[str]], complete: Container[str]
     ) -> tuple[str, str] | None:
-        """Return a stage and the error message for a suspicion that can no longer be refuted, if there is one.
+        """Return the stage and message of a provisional error that can no longer be dismissed, or None.
 
         `parents` has the sources of each stage's edges, in topological order.
         """
-        suspecting = [name for name, stage in self.stages.items() if stage.suspected]
-        for name, parallel in _settled(suspecting, parents, complete):
+        reporting = [name for name, stage in self.stages.items() if stage.suspected]
+        for name, parallel in _complete_with_parallel(reporting, parents, complete):
             for message, detail in sorted(self.stages[name].suspected.items(), reverse=True):
                 if not any(message in self.of_stage(other).refuted for other in parallel):
                     return name, message + detail
@@ -311,11 +313,11 @@ class JobTally(msgspec.Struct, array_like=True):
     def failed_calls_error(
         self, parents: Mapping[str, Iterable[str]], complete: Container[str], max_error_rate: float | None
     ) -> str:
-        """Return an error message if too many calls have failed of a function that will get no more, otherwise "".
+        """Return an error message if a function has received all its records and too many calls failed, or else "".
 
         Once the whole job is complete, the rate also applies to the records that could not be parsed.
         """
-        for stage, _ in _settled(list(self.failing), parents, complete):
+        for stage, _ in _complete_with_parallel(list(self.failing), parents, complete):
             for function in sorted(self.failing[stage]):
                 if message := too_many_failures(function, self.calls[function], max_error_rate):
                     return message
@@ -333,10 +335,10 @@ def _count_files(totals: dict[str, int], by_file: Mapping[str, int], *, sign: in
             del totals[file]
 
 
-def _settled(
+def _complete_with_parallel(
     stages: list[str], parents: Mapping[str, Iterable[str]], complete: Container[str]
 ) -> Iterator[tuple[str, list[str]]]:
-    """Yield each of these stages with those parallel to it, including itself, if all of those are complete."""
+    """Yield each stage and the stages parallel to it, including itself, provided that they are all complete."""
     if not stages:
         return
     ancestors: dict[str, set[str]] = {}

@@ -47,7 +47,7 @@ def parse_priority(text: str) -> Priority:
     try:
         return Priority(text)
     except ValueError:
-        raise SpecError(f"priority: found {text!r}, allowed: {', '.join(Priority)}") from None
+        raise SpecError(f"the priority must be one of {', '.join(Priority)}, not {text!r}") from None
 
 
 DEFAULT_QUEUE = "default"
@@ -55,7 +55,7 @@ MAIN_OUTPUT = "main"  # The output that every job has.
 FOOTPRINT = "_footprint"  # The reserved output in which the tasks of a merge name the files that they replace.
 BAD_RECORDS = "_bad_records"  # The reserved named output for kept bad records. It always has its own subdirectory.
 BAD_RECORDS_NAME = "bad_records"  # The name under which `open_output` reads that output.
-RESERVED_OUTPUTS = (BAD_RECORDS, FOOTPRINT)  # Their rows are lines of JSON, and no part of the job's result.
+RESERVED_OUTPUTS = (BAD_RECORDS, FOOTPRINT)  # Their rows are lines of JSON, and not part of the job's result.
 OUTPUT_NAME = re.compile(r"(?!part-)[a-z0-9][a-z0-9_-]{0,63}")  # Lowercase: some file systems ignore case.
 OUTPUT_NAMES = "up to 64 lowercase letters, digits, _ and -, not starting with _, - or part-"
 
@@ -92,7 +92,7 @@ class ReservedSlot(Value, frozen=True):
 
     request: ResourceRequest  # The worker runs only the tasks with this request, and commit tasks.
     memory_bytes: int  # The limit of each attempt.
-    retry_bytes_max: int  # A task that exceeds it is retried with a larger reservation, up to this size.
+    retry_bytes_max: int  # A task that exceeds its limit is retried with a larger reservation, up to this size.
 
 
 class Capacity(Value, frozen=True, omit_defaults=True):
@@ -176,7 +176,7 @@ class OutputFile(Value, frozen=True, omit_defaults=True):
     checksum: str  # "algorithm:hex", such as "crc32:0a1b2c3d".
     types: str = ""  # Column types of keys and values as JSON. "" if the format does not separate the two.
     schema: str = ""  # Column types of a table as JSON. All tables of an output must share one schema.
-    count: int = 0  # If not 0, this is a summary of so many files (see commit/listing.py).
+    count: int = 0  # If not 0, this entry summarizes that many files (see commit/listing.py).
 
 
 class HostInfo(Value, frozen=True):
@@ -197,7 +197,7 @@ class WorkerLoad(Value, frozen=True):
     load: float = 0.0  # One-minute load average.
 
 
-ROW_WORK = 32  # A row is as much work as this many bytes, besides its own. Those of a hot key may compress to nothing.
+ROW_WORK = 32  # The fixed cost of a row, in bytes. Size alone misleads, as a hot key's rows compress very well.
 PARTITIONS_MAX = 32  # Partitions reported per attempt, largest first. Totals are exact up to this many reducers.
 KEYS_MAX = 16
 SHOWN_MAX = 10  # Partitions and keys that `status` shows.
@@ -228,8 +228,8 @@ class Weights(Value, frozen=True):
 class BalancingRule(Value, frozen=True, omit_defaults=True):
     """How the partitions of a reduce stage may be distributed over its tasks. See `balancing.py`.
 
-    With `task_bytes_min`, the stage gets one task for each `task_bytes_max` of input. To fill its `slots` it gets more,
-    down to `task_bytes_min` each. Without it, the number of tasks is fixed.
+    If `task_bytes_min` is 0, the number of tasks is fixed. Otherwise the stage gets one task per `task_bytes_max` of
+    input, and more tasks to fill its `slots` as long as each still has `task_bytes_min`.
     """
 
     task_bytes_min: Natural = 0
@@ -245,7 +245,7 @@ class BalancingRule(Value, frozen=True, omit_defaults=True):
 
 
 class PartitionShare(Value, frozen=True, omit_defaults=True):
-    """The input of an attempt: so many `partitions` from number `reducer` on, of the tasks `first` to `last - 1`."""
+    """An attempt's input: `partitions` partitions starting at `reducer`, from the tasks `first` to `last - 1`."""
 
     reducer: int
     first: int

@@ -51,9 +51,9 @@ class HeldAttempt(Value, frozen=True, omit_defaults=True):
 
     token: Token
     running: bool  # False if it is waiting for a slot, or has ended and its report is unacknowledged.
-    waits: bool = False  # It waits for map output, or is queued behind attempts of its stage that do.
+    waits: bool = False  # The attempt waits for map output, or is queued behind waiting attempts of its stage.
     run_ms: Natural = 0  # Run time so far, without waits for map output. 0 if it is waiting or has ended.
-    delay: str = ""  # What holds it up, as a wait reason: a store or an installation.
+    delay: str = ""  # The wait reason, if a store or an installation is delaying the attempt.
 
 
 class WorkerHeartbeat(Message, frozen=True):
@@ -98,7 +98,7 @@ class MapResult(Value, tag=True, frozen=True):
     rows: Natural
     bytes: Natural
     counters: dict[str, int]
-    input_digest: Natural = 0  # Of the map output that it read (see `combine_digests`), or 0 if it read none.
+    input_digest: Natural = 0  # The digest of the map output that it read (see `combine_digests`), or 0.
     weights: Weights | None = None  # Set only by maps that feed reducers.
     ran_ms: Natural = 0  # Here and below: the attempt's duration, rounded up.
     read_bytes: Natural = 0  # Bytes read from the job's input or from other tasks' output.
@@ -122,9 +122,9 @@ class OutputResult(Value, tag=True, frozen=True):
 
 class CommitOutcome(StrEnum):
     DONE = "done"
-    REFUSED = "refused"  # Of a setup or a publication.
-    WITHDRAWN = "withdrawn"  # Of a retraction: nothing was published, and nothing will be.
-    PUBLISHED = "published"  # Of a retraction that came too late.
+    REFUSED = "refused"  # A setup or a publication was refused.
+    WITHDRAWN = "withdrawn"  # A retraction succeeded: nothing was published, and nothing will be.
+    PUBLISHED = "published"  # A retraction came too late.
 
 
 class CommitTaskResult(Value, tag=True, frozen=True):
@@ -135,7 +135,7 @@ class CommitTaskResult(Value, tag=True, frozen=True):
     outcome: CommitOutcome
     detail: str = ""
     ran_ms: Natural = 0
-    report: RunReport | None = None  # If the job, or another with its key, is published.
+    report: RunReport | None = None  # Set if this job, or another job with the same key, is published.
     traffic: StoreTraffic | None = None
 
 
@@ -351,7 +351,7 @@ class EdgeInput(Value, frozen=True, array_like=True):
 
 
 def combine_digests(digests: Sequence[int]) -> int:
-    """Return the input digest of an attempt from the digests of its edges. That of a single edge is unchanged.
+    """Combine the digests of an attempt's edges into its input digest. A single digest is returned unchanged.
 
     Each edge has its own odd weight, so the result also changes if rows move from one edge to another.
     """
@@ -380,7 +380,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     size: AttemptSize = AttemptSize()
     check: int = 0  # The paths to check first, as a bit mask.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.
-    earlier: EarlierAttempt | None = None  # Only copy its output, or fail with LOST_INPUT. There are no `inputs`.
+    earlier: EarlierAttempt | None = None  # If set, copy that attempt's output or fail with LOST_INPUT.
     stage_tasks: int = 0  # The number of tasks of its stage. After coalescing, it is lower than in the plan.
     is_isolated: bool = False  # An earlier attempt has crashed, so the functions run in child processes.
 
@@ -430,7 +430,7 @@ class Instruct(Message, frozen=True):
     sequence: int
     items: list[Instruction]
     void: int = 0  # Instructions up to this sequence number are void if they have not arrived yet.
-    wants_heartbeat: bool = False  # At once, because the leader needs the list of held attempts.
+    wants_heartbeat: bool = False  # Send a heartbeat at once, because the leader needs the list of held attempts.
 
 
 AgentMessage = (

@@ -11,6 +11,6 @@ class Backoff(NamedTuple):
     first_s: float
     max_s: float
 
-    def pause_s(self, earlier: int) -> float:
-        """Return the length of the pause that follows this many earlier ones."""
-        return min(self.first_s * 2.0 ** min(earlier, _DOUBLINGS_MAX), self.max_s)
+    def pause_s(self, earlier_pauses: int) -> float:
+        """Return the length of the next pause, given the number of pauses so far."""
+        return min(self.first_s * 2.0 ** min(earlier_pauses, _DOUBLINGS_MAX), self.max_s)

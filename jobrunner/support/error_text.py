@@ -34,7 +34,7 @@ def nearest(path: str, known: Iterable[str]) -> str:
     names = sorted({key.partition(".")[0] for key in siblings})
     if not names:
         return ""
-    return f", allowed: {', '.join(names)}"
+    return f"; the choices are {', '.join(names)}"
 
 
 def shown_value(value: object) -> str:

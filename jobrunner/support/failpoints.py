@@ -85,7 +85,7 @@ class _Failpoint(msgspec.Struct):
 def parse(text: str) -> dict[str, _Failpoint]:
     """Parse `name=action[:n],...`. Raises SpecError naming the invalid part."""
     armed: dict[str, _Failpoint] = {}
-    for part in filter(None, (item.strip() for item in text.split(","))):
+    for part in filter(None, (entry.strip() for entry in text.split(","))):
         name, _, rest = part.partition("=")
         action, colon, count = rest.partition(":")
         if name not in NAMES:
@@ -94,7 +94,7 @@ def parse(text: str) -> dict[str, _Failpoint]:
         if colon:
             nth = int(count) if count.isascii() and count.isdigit() else 0
         if action not in ("kill", "pause", "error") or nth < 1:
-            raise SpecError(f"JOBRUNNER_FAILPOINTS: {part!r} is not name=kill|pause|error[:n], n from 1")
+            raise SpecError(f"JOBRUNNER_FAILPOINTS: {part!r} is not name=kill|pause|error[:n], with n at least 1")
         armed[name] = _Failpoint(action, nth)
     return armed
 
@@ -132,9 +132,9 @@ def _take(name: str) -> str:
     path = os.path.join(_directory, name)
     pid = os.getpid()
     taken = f"{path}.{pid}"
-    for armed in (f"{path}@{pid}", path):
+    for action_file in (f"{path}@{pid}", path):
         try:
-            os.rename(armed, taken)
+            os.rename(action_file, taken)
         except FileNotFoundError:
             continue
         with open(taken, encoding="utf-8") as file:

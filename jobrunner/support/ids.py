@@ -25,7 +25,7 @@ _DIGITS = "0123456789abcdefghjkmnpqrstvwxyz"
 # Regular expressions, as text, because other expressions and a JSON schema embed them.
 JOB_ID_PATTERN = "j-[0-7][0-9a-hjkmnp-tv-z]{25}"
 STAGE_PATTERN = r"[\w-][\w.-]*"  # Safe as the name of a directory.
-GIVEN_JOB_ID_PATTERN = (  # As a user may write one: in either case, or as a uuid.
+GIVEN_JOB_ID_PATTERN = (  # The forms that a user may write: upper or lower case, or a UUID.
     "^(j-[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25}|[0-9a-fA-F]{8}(-?[0-9a-fA-F]{4}){3}-?[0-9a-fA-F]{12})$"
 )
 
@@ -115,7 +115,7 @@ class RecordPosition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     url: str
     offset: int  # Bytes from the start of the file, or -1 if the input format does not report positions.
-    row: int | None = None  # From 1, in a columnar file. `offset` is then that of its row group, stripe or batch.
+    row: int | None = None  # 1-based, in a columnar file. `offset` then locates its row group, stripe or batch.
 
     @property
     def place(self) -> str:

@@ -1,4 +1,4 @@
-"""The refusal of Ray's references in a job. They can be pickled, but mean nothing outside Ray's own processes."""
+"""Rejection of Ray references in a job. They can be pickled, but work only in Ray's own processes."""
 
 from jobrunner.support.errors import SpecError
 

@@ -29,11 +29,7 @@ from jobrunner.data.formats.values.batches import BatchConversionError
 from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.engine.shipping.bundle import pickle_code
-from jobrunner.support.spec.plan_values import (
-    InputFile,
-    OutputPlan,
-    TextRanges,
-)
+from jobrunner.support.spec.plan_values import InputFile, OutputPlan, TextRanges
 
 _OFFSETS_MAX = 2_048  # In a file up to this size, every offset is tried.
 _BOUNDARIES_MAX = 2  # A file can end cleanly before or after a separator, such as a sync marker.
@@ -46,15 +42,20 @@ def check_input_format(
     expected: Iterable[object] | None = None,
     detects_truncation: bool = True,
 ) -> None:
-    """Check an input format against a small sample. Raises AssertionError.
+    """Check an input format against a small sample.
 
     The format must survive pickling, and produce the same records on every read, as many rows for a `@batch` function,
     and the same records wherever the split boundaries fall. A truncated file must raise an exception, unless it ends
     between two records. Every offset is tried in a file of up to 2 KiB, and evenly spaced ones in a larger file.
 
-    source:             A local file with several records or blocks. If the format does not read files, its input URL.
-    expected:           The records that the format must produce.
-    detects_truncation: False if a truncated record looks like a complete one, as a line of text does.
+    Args:
+        format: The format to check, or the name of a built-in format.
+        source: A local file with several records or blocks. If the format does not read files, its input URL.
+        expected: The records that the format must produce. By default, any records are accepted.
+        detects_truncation: Pass False if a truncated record looks complete, as a line of text does.
+
+    Raises:
+        AssertionError: The format violates the contract.
     """
     format = pickle.loads(pickle_code(input_format(format)))
     url = os.fspath(source)
@@ -94,12 +95,12 @@ def _check_splits(format: FileInputFormat, url: str, records: list[object], *, t
     """Check that the records do not depend on the split boundaries. For `text_bytes`, see TextRanges."""
     file_bytes = stat_input(url).bytes
     for offset in _offsets(file_bytes):
-        found = _read(format, url, [offset], text_bytes=text_bytes)
-        _require_same(found, records, f"a split boundary at byte {offset} changes the records")
+        actual = _read(format, url, [offset], text_bytes=text_bytes)
+        _require_same(actual, records, f"a split boundary at byte {offset} changes the records")
     for size in (7, 64):  # Ranges in which no record starts, and ranges that have two boundaries.
         boundaries = range(0, file_bytes, max(size, file_bytes // _OFFSETS_MAX))
-        found = _read(format, url, boundaries, text_bytes=text_bytes)
-        _require_same(found, records, "small splits change the records")
+        actual = _read(format, url, boundaries, text_bytes=text_bytes)
+        _require_same(actual, records, "small splits change the records")
 
 
 def check_output_format(
@@ -110,15 +111,21 @@ def check_output_format(
     reader: FileInputFormat | None = None,
     detects_truncation: bool = True,
 ) -> None:
-    """Check that an output format round-trips a few pairs. Raises AssertionError.
+    """Check that an output format round-trips a few pairs.
 
     The format must survive pickling, count its pairs, and write a readable part even without pairs. The result must not
     change if the job reuses a list or dict for several values, or passes columns. The part is then checked as by
     `check_input_format`.
 
-    expected:           The records that reading the part must produce. By default, the pairs themselves.
-    reader:             The format that reads the part. By default, it is read as `open_output` does.
-    detects_truncation: As in `check_input_format`.
+    Args:
+        format: The format to check, or the name of a built-in format.
+        pairs: The (key, value) pairs to write.
+        expected: The records that reading the part must produce. By default, the pairs themselves.
+        reader: The format that reads the part. By default, the part is read as `open_output` reads it.
+        detects_truncation: Pass False if a truncated record looks complete, as a line of text does.
+
+    Raises:
+        AssertionError: The format violates the contract.
     """
     format = pickle.loads(pickle_code(output_format(format)))
     pairs = list(pairs)
@@ -147,13 +154,20 @@ def check_row_format(
     reader: FileInputFormat | None = None,
     detects_truncation: bool = True,
 ) -> None:
-    """Check that an output format round-trips a few rows. Raises AssertionError.
+    """Check that an output format round-trips a few rows.
 
     The format must survive pickling, write a readable part even without rows, and write the same rows however they are
-    divided into batches. The part is then checked as by `check_input_format`. The format must have no partitions.
+    divided into batches. The part is then checked as by `check_input_format`.
 
-    expected: The records that reading the part must produce. By default, the rows as dicts, with None for a missing
-              field. For the other arguments, see `check_output_format`.
+    Args:
+        format: The format to check, or the name of a built-in format. It must have no partition columns.
+        rows: The rows to write, such as dicts.
+        expected: The records that reading the part must produce. By default, the rows, with None for a missing field.
+        reader: The format that reads the part. By default, the part is read as `open_output` reads it.
+        detects_truncation: Pass False if a truncated record looks complete, as a line of text does.
+
+    Raises:
+        AssertionError: The format violates the contract.
     """
     format = pickle.loads(pickle_code(output_format(format)))
     rows = capture_rows(rows)
@@ -292,14 +306,14 @@ def _check_truncation(data: bytes, read: Callable[[bytes], list[object]]) -> Non
     clean_ends = Counter[int]()
     for size in _offsets(len(data)):
         try:
-            some = read(data[:size])
+            prefix = read(data[:size])
         except Exception:  # Any exception fails the task.
             continue
-        _require_same(some, records[: len(some)], f"truncating the file to {size} bytes changes a record")
+        _require_same(prefix, records[: len(prefix)], f"truncating the file to {size} bytes changes a record")
         if not data[size - 1 : size].isspace():
-            clean_ends[len(some)] += 1
+            clean_ends[len(prefix)] += 1
         _require(
-            clean_ends[len(some)] <= _BOUNDARIES_MAX,
+            clean_ends[len(prefix)] <= _BOUNDARIES_MAX,
             f"truncating the file to {size} bytes raises no error: an incomplete record is dropped",
         )
 
@@ -314,8 +328,8 @@ def _require(condition: bool, message: str) -> None:
         raise AssertionError(message)
 
 
-def _require_same(found: Sequence[object], wanted: Sequence[object], message: str) -> None:
-    for index, (one, other) in enumerate(zip(found, wanted, strict=False)):
-        if one != other and repr(one) != repr(other):  # NaN differs from itself.
-            raise AssertionError(f"{message}: record {index} is {one!r:.200}, expected {other!r:.200}")
-    _require(len(found) == len(wanted), f"{message}: found {len(found)} records, expected {len(wanted)}")
+def _require_same(actual: Sequence[object], expected: Sequence[object], message: str) -> None:
+    for index, (record, expected_record) in enumerate(zip(actual, expected, strict=False)):
+        if record != expected_record and repr(record) != repr(expected_record):  # NaN differs from itself.
+            raise AssertionError(f"{message}: record {index} is {record!r:.200}, expected {expected_record!r:.200}")
+    _require(len(actual) == len(expected), f"{message}: found {len(actual)} records, expected {len(expected)}")

@@ -56,25 +56,32 @@ def run_inline(
     counters: dict[str, int] | None = None,
     outputs: dict[str, list[Any]] | None = None,
 ) -> list[Any]:
-    """Run `job` on `records` in this process and return the output as a list of (key, value) pairs, or of rows.
+    """Run a job on a list of records in this process, and return its output.
 
-        assert run_inline(job, ["a b", "b"]) == [("a", 1), ("b", 2)]
+    Exceptions from the job's functions propagate, as do the errors that would reject or fail a real run.
 
-    records:  Records as the input format would pass them to `map`, such as lines. If `Job.inputs` use different map
-              functions or formats, pass one list per input.
-    params:   {"name": value}. Functions read the values with `param("name")`.
-    mappers:  Number of splits per input, each with up to ceil(len(records) / mappers) consecutive records. The default
-              exposes functions that work only if a single task sees all records.
-    reducers: Number of reduce tasks. Pairs are returned in part order, exactly as a real run would write them. By
-              default, two tasks run, and the pairs are sorted by key if the last step has a reduce.
-    counters: A dict to which the job's user-defined counters are added.
-    outputs:  A dict that receives the list of rows of each of the job's named outputs.
+    Args:
+        job: The job to run. Its own inputs are not read.
+        records: Records as the input format would pass them to `map`, such as lines. If `Job.inputs` use different map
+            functions or formats, pass one list per input.
+        params: The values that functions read with `param("name")`, by name.
+        mappers: The number of map tasks per input, each of which reads consecutive records. The default exposes
+            functions that work only if a single task sees all records.
+        reducers: The number of reduce tasks. Pairs are then returned in the order in which a real run writes them. By
+            default, two tasks run, and the pairs are sorted by key if the last step has a reduce.
+        counters: A dict to which the job's user-defined counters are added.
+        outputs: A dict that receives the list of rows of each of the job's named outputs.
 
-    Rows are dicts in the order in which the tasks yielded them, with None for a missing field.
+    Returns:
+        The (key, value) pairs, or the rows as dicts in the order of their tasks, with None for a missing field.
 
-    Exceptions from the functions propagate, as do the errors that would reject or fail the job in a real run.
-    Raises SpecError if a task changes a global or a closure variable, which other tasks would not see on a cluster,
-    unless the job has `reuse_processes=True`.
+    Raises:
+        SpecError: The job is invalid, or a task changes a global or closure variable without `reuse_processes=True`.
+
+    Examples:
+        >>> job = jr.Job(map=lambda line: [(word, 1) for word in line.split()], reduce=jr.Sum())
+        >>> jr.testing.run_inline(job, ["a b", "b"])
+        [('a', 1), ('b', 2)]
     """
     if job.graph.logical_plan is not None:
         job = dataclasses.replace(job, _given_graph=job.graph.compiled(reducers=reducers))
@@ -93,7 +100,9 @@ def run_inline(
     for warning in unread_warnings(notes.params_read, notes.params_unset):
         logger.warning("%s", warning)
     if counters is not None:
-        counters.update({name: counters.get(name, 0) + n for name, n in totals.items() if not is_built_in(name)})
+        counters.update(
+            {name: counters.get(name, 0) + count for name, count in totals.items() if not is_built_in(name)}
+        )
     if outputs is not None:
         outputs.update({name: written.records(name) for name in job.outputs})
     results = written.records(MAIN_OUTPUT)
@@ -106,7 +115,7 @@ def run_inline(
 def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
     snapshot = snapshot_of(request.graph)
     with held_directory() as home:
-        # Planning advances the generators, but workers would get the states that they had before.
+        # Planning advances the random generators, but workers would start from their earlier states.
         with random_state_kept(), generators_borrowed(snapshot.generators.values()):
             built = plan_in_process(request, _SETTINGS, slots=1, target=OutputTarget(canonical_url(f"{home}/output")))
         committer = committer_for(built.plan)
@@ -128,9 +137,9 @@ def _with_records(job: JobGraph, records: Iterable[Any], mappers: int) -> JobGra
     if job.has_uniform_inputs:
         job = job.with_source(job.sources[0])
         records = [records]
-    inputs = [list(some) for some in records]
+    inputs = [list(input_records) for input_records in records]
     if len(inputs) != len(job.sources):
-        raise SpecError(f"records: found {len(inputs)} lists, allowed: {len(job.sources)}, one for each of Job.inputs")
+        raise SpecError(f"records must have {len(job.sources)} lists, one for each of Job.inputs, not {len(inputs)}")
     return job.with_sources(lambda source: Source(_URL, _RecordList(source.format, inputs.pop(0), mappers), source.map))
 
 
@@ -155,7 +164,7 @@ class _RecordList(InputFormat):
 
 
 class _WrittenRecords(OutputObserver):
-    """The pairs or rows of each output. A task that runs again replaces its earlier ones."""
+    """The pairs or rows of each output. A task that runs again replaces its earlier records."""
 
     def __init__(self, plan: JobPlan) -> None:
         self._plan = plan

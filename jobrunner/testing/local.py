@@ -33,6 +33,17 @@ class LocalCluster:
             handle.wait()
 
     Killed processes are restarted only by `start_missing`. To debug a failing test, print `cluster.logs()`.
+
+    Args:
+        masters: The number of master processes.
+        workers: The number of worker processes.
+        slots: The number of concurrent tasks per worker.
+        settings: The cluster's settings, as {"section.key": value}.
+        directory: The cluster directory, which is kept after `close`. By default, a temporary directory.
+        env: Extra environment variables for the daemons, such as JOBRUNNER_FAILPOINTS.
+
+    Raises:
+        SpecError: A setting is invalid.
     """
 
     def __init__(
@@ -45,19 +56,11 @@ class LocalCluster:
         directory: str | os.PathLike[str] | None = None,
         env: Mapping[str, str] | None = None,
     ) -> None:
-        """Configure the cluster without starting it.
-
-        masters, workers: Number of master and worker processes.
-        slots:     Number of concurrent tasks per worker.
-        settings:  {"section.key": value}. Invalid settings raise SpecError.
-        directory: Cluster directory, which is kept after `close`. Defaults to a temporary directory.
-        env:       Extra environment variables for the daemons, such as JOBRUNNER_FAILPOINTS.
-        """
         given = dump_toml(resolve_settings(settings))
         self._settings = load_settings_text(given, "settings", [f"cluster.masters={masters}"], environ={})
         self._workers = workers
         self._slots = slots
-        self._own = directory is None
+        self._is_temporary = directory is None
         self.directory = Path(directory or tempfile.mkdtemp(prefix="jobrunner-test-"))
         self._env = dict(env or {})
         self._client: Client | None = None
@@ -87,10 +90,10 @@ class LocalCluster:
     def close(self) -> None:
         """Stop all processes, and delete the files unless `directory` was given."""
         self._close_client()
-        for daemon in self._daemons():
+        for daemon in (*self.masters, *self.workers):
             self._send(daemon, signal.SIGCONT)
         cluster_down(self.directory)
-        if self._own:
+        if self._is_temporary:
             remove_tree(str(self.directory))
 
     @property
@@ -118,25 +121,24 @@ class LocalCluster:
 
     @property
     def masters(self) -> list[Daemon]:
+        """The master processes, including stopped ones. Each has an `id`, a `pid` and the property `alive`."""
         return self.cluster.file.masters
 
     @property
     def workers(self) -> list[Daemon]:
+        """The worker processes, including stopped ones. Each has an `id`, a `pid` and the property `alive`."""
         return self.cluster.file.workers
-
-    def _daemons(self) -> list[Daemon]:
-        return [*self.masters, *self.workers]
 
     def logs(self) -> str:
         """Return the tail of each master and worker log."""
         return daemons_logs(self.directory, "*-*/*.log")
 
     def kill_worker(self, number: int = 0) -> int:
-        """Kill a worker and its running tasks with SIGKILL. Return its pid."""
+        """Kill the worker at index `number` of `workers`, and its running tasks, with SIGKILL. Return its pid."""
         return self._send(self.workers[number], signal.SIGKILL)
 
     def kill_master(self, master_id: int) -> int:
-        """Kill a master with SIGKILL. Return its pid."""
+        """Kill the master with the id `master_id` with SIGKILL. Return its pid."""
         return self._send(self.cluster.master(master_id), signal.SIGKILL)
 
     def kill_leader(self) -> int:
@@ -146,14 +148,14 @@ class LocalCluster:
         return leader.id
 
     def pause(self, daemon: Daemon) -> list[int]:
-        """Suspend a daemon and its descendants with SIGSTOP. Return their pids, for `resume`."""
+        """Suspend `daemon`, a master or worker, and its descendants with SIGSTOP. Return their pids, for `resume`."""
         pids = [daemon.pid, *descendants(daemon.pid)]
         for pid in pids:
             _kill(pid, signal.SIGSTOP)
         return pids
 
     def resume(self, pids: list[int]) -> None:
-        """Resume processes suspended by `pause`."""
+        """Resume the processes `pids`, as returned by `pause`."""
         for pid in pids:
             _kill(pid, signal.SIGCONT)
 
@@ -162,9 +164,10 @@ class LocalCluster:
     ) -> None:
         """Start all masters and workers that are not running, as `jobrunner cluster up` does.
 
-        wait:    Block until the cluster accepts jobs.
-        workers: Grow the cluster to this many workers.
-        env:     Replaces the extra environment variables, including for daemons started later.
+        Args:
+            wait: Block until the cluster accepts jobs.
+            workers: Grow the cluster to this many workers.
+            env: Replaces the extra environment variables, also for daemons that are started later.
         """
         if env is not None:
             self._env = dict(env)
@@ -213,10 +216,10 @@ def _kill(pid: int, number: signal.Signals) -> None:
 
 
 @contextmanager
-def _environment(more: Mapping[str, str]) -> Iterator[None]:
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
     """Set environment variables for the daemons that are started inside the block."""
-    before = {name: os.environ.get(name) for name in more}
-    os.environ.update(more)
+    before = {name: os.environ.get(name) for name in variables}
+    os.environ.update(variables)
     try:
         yield
     finally:

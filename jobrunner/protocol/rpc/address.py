@@ -55,6 +55,6 @@ def parse_host_port(text: str, option: str) -> tuple[str, int]:
         if (ip_of(host) or is_name) and (port is None or 0 < int(port) < 65_536):
             return canonical_host(host), int(port or 0)
     raise SpecError(
-        f"{option}: found {text!r}, allowed: a host name or an IP address, optionally with a port, such as node7, "
-        "10.0.0.7:7200 or [fd00::7]:7200"
+        f"{option} must be a host name or an IP address, optionally with a port, such as node7, 10.0.0.7:7200 or "
+        f"[fd00::7]:7200, not {text!r}"
     )

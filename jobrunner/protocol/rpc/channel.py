@@ -30,17 +30,17 @@ ROLES: frozenset[str] = frozenset(("master", "bulk", "worker", "client"))
 DEADLINE_MS_MAX = 86_400_000  # One day. To wait longer, resend the request.
 ID_MAX = (1 << 63) - 1
 FRAME_BYTES_MAX = 1 << 20  # The largest message between processes.
-PAGE_BYTES = FRAME_BYTES_MAX // 2  # The items in one page of a long response.
+PAGE_BYTES = FRAME_BYTES_MAX // 2  # The size limit for the items in one page of a long response.
 QUEUE_BYTES_MAX = 8 << 20  # Unsent bytes per connection before messages are dropped.
 CALLS_MAX = 4_096  # Outstanding calls per connection.
-OPENING_BYTES_MAX = 8_192  # So the first byte of a connection is 0, which no HTTP request starts with.
+OPENING_BYTES_MAX = 8_192  # Small enough that a connection's first byte is 0, which no HTTP request starts with.
 
 
 class OpeningFrame(msgspec.Struct, frozen=True):
     """The first frame of a connection."""
 
     cluster_token: str
-    address: str  # The server's, as the caller knows it.
+    address: str  # The server's address, as the caller knows it.
     path: str = ""  # Set for a value or a stream (see RpcServer) instead of calls.
 
 
@@ -150,7 +150,7 @@ class RequestTimeouts:
     def add(self, key: int, deadline: float) -> None:
         self.by_id[key] = deadline
         if len(self._heap) > 2 * len(self.by_id) + 64:
-            self._heap = [(when, each) for each, when in self.by_id.items()]
+            self._heap = [(when, live_key) for live_key, when in self.by_id.items()]
             heapq.heapify(self._heap)
         else:
             heapq.heappush(self._heap, (deadline, key))
@@ -168,12 +168,12 @@ class RequestTimeouts:
 
     def pop_expired(self, now: float) -> list[int]:
         """Remove and return the ids whose deadline is at or before `now`."""
-        gone: list[int] = []
+        expired: list[int] = []
         while self.first() <= now:
             key = heapq.heappop(self._heap)[1]
             del self.by_id[key]
-            gone.append(key)
-        return gone
+            expired.append(key)
+        return expired
 
 
 class Channel:

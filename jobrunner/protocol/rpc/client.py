@@ -46,7 +46,7 @@ from jobrunner.support.settings.structs import Settings
 
 _BEACONS_MISSED = 3  # Intervals without a frame after which a master is unresponsive.
 _LAST_ATTEMPT_S = 0.25
-_QUICK_ATTEMPTS = 3  # Attempts without backoff: one hint, a newer hint, and a wrong one.
+_QUICK_ATTEMPTS = 3  # Attempts without backoff: enough to follow a hint, a newer hint and a wrong hint.
 _RETRY = Backoff(first_s=0.005, max_s=0.2)
 _REDIAL = Backoff(first_s=0.02, max_s=1.0)
 _HINTED_MAX = 16  # Limit on addresses learned only from leader hints.
@@ -217,12 +217,12 @@ class MasterClient:
         failures = [dialer.failure for dialer in self._dialers.values() if dialer.failure]
         reason = search.failure
         if search.last:
-            what = "responded as leader"
+            expectation = "responded as leader"
         else:
-            what = "could be reached"
+            expectation = "could be reached"
             if failures:
                 reason = failures[-1]
-        text = f"no master of {', '.join(self._dialers)} {what} for {deadline_s:g} s"
+        text = f"no master of {', '.join(self._dialers)} {expectation} for {deadline_s:g} s"
         if reason:
             text += f" ({reason})"
         if search.sent:
@@ -253,7 +253,7 @@ class MasterClient:
         self.leader_address = address
         self._dial_hinted(address)
         if self.connection(address) is not None:
-            self._abandon_attempts(lambda each: each.connection.address != address)
+            self._abandon_attempts(lambda attempt: attempt.connection.address != address)
         self._notify()
 
     def set_masters(self, index: int, addresses: Sequence[str]) -> None:
@@ -267,8 +267,8 @@ class MasterClient:
         for address in addresses:
             if address not in self._dialers:
                 self._keep_connected(address)
-        stay = {*addresses, *self.addresses}
-        for address in [address for address in self._dialers if address not in stay]:
+        kept = {*addresses, *self.addresses}
+        for address in [address for address in self._dialers if address not in kept]:
             if address == self.leader_address:
                 self.leader_address = ""
             task = self._loop.create_task(self._drop(self._dialers.pop(address)))
@@ -316,14 +316,14 @@ class MasterClient:
                 self._frames[address] = frames
             if len(self.connected) > 1:
                 self._abandon_attempts(
-                    lambda each: self._is_silent(each.connection) and self._tick - each.tick >= _BEACONS_MISSED
+                    lambda attempt: self._is_silent(attempt.connection) and self._tick - attempt.tick >= _BEACONS_MISSED
                 )
 
     def _abandon_attempts(self, condition: "Callable[[_CallAttempt], bool]") -> None:
-        for future, each in list(self._attempts.items()):
-            if condition(each) and not future.done():
+        for future, attempt in list(self._attempts.items()):
+            if condition(attempt) and not future.done():
                 future.set_exception(
-                    _AttemptAbandoned(f"{each.connection.peer} is no longer the leader or is unresponsive")
+                    _AttemptAbandoned(f"{attempt.connection.peer} is no longer the leader or is unresponsive")
                 )
 
     # --- connections ---
@@ -364,7 +364,7 @@ class MasterClient:
             timeout_s = self._settings.limits.call_timeout_ms / 1000
         await self.wait_connected(timeout_s)
         failure: Refused | Unavailable = Unavailable(f"no master of {', '.join(self._dialers)} is connected")
-        for address in sorted(self.connected, key=lambda each: each != self.leader_address):
+        for address in sorted(self.connected, key=lambda master: master != self.leader_address):
             try:
                 return await fetch(self.session, address, path, bytes_max=bytes_max, timeout_s=timeout_s)
             except (Refused, Unavailable) as error:
@@ -425,16 +425,16 @@ class MasterClient:
             file.seek(0)
             await post(self.session, address, BlobRequest("put", blob, size), file)
             status = 202
-        while status == 202:  # Each copy ends, because a transfer fails if it stalls.
+        while status == 202:  # The loop ends, because a transfer that stalls fails.
             status = await post(self.session, address, BlobRequest("replicate", blob))
 
     def _by_preference(self, *, leader_first: bool) -> list[str]:
         """Return the connected masters in random order, except for the leader. Unresponsive ones come last."""
         return sorted(
             self._rng.sample(self.connected, len(self.connected)),
-            key=lambda each: (
-                self._silent_ticks.get(each, 0) >= self._silent_ticks_max,
-                (each == self.leader_address) != leader_first,
+            key=lambda address: (
+                self._silent_ticks.get(address, 0) >= self._silent_ticks_max,
+                (address == self.leader_address) != leader_first,
             ),
         )
 

@@ -422,15 +422,15 @@ class Connection:
         self._timer_at = inf
         expired = self._channel.expire(self._clock.now())
         for call, sent in expired.calls.items():
-            why = "did not respond in time" if sent else "did not accept the call in time"
-            self._resolve(call, self._lost(sent, why))
+            problem = "did not respond in time" if sent else "did not accept the call in time"
+            self._resolve(call, self._lost(sent, problem))
         for request in expired.requests:
             if task := self._tasks.pop(request, None):
                 task.cancel()
         self._arm_timer()
 
-    def _lost(self, sent: bool, what: str) -> Unavailable:
-        text = f"{self.peer} {what}"
+    def _lost(self, sent: bool, problem: str) -> Unavailable:
+        text = f"{self.peer} {problem}"
         if sent:
             return Unknown(f"{text}; the request may or may not have been executed")
         return Unavailable(text)

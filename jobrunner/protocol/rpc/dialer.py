@@ -270,7 +270,7 @@ class Dialer:
         self._on_down = on_down
         self._on_failure = on_failure
         self._backoff = backoff
-        self._redials = 0  # Since a connection outlasted the longest pause.
+        self._redials = 0  # Reset when a connection outlasts the longest pause.
         self._loop = asyncio.get_running_loop()
         self._task = self._loop.create_task(self._keep_connected())
 

@@ -1,8 +1,8 @@
 """TCP connections to hosts that are known by name.
 
-The event loops' own way has two faults. A lookup cannot be cancelled, so during an outage of the name server every
-retry would block one more of the threads that also do disk I/O. And addresses are tried in turn, so one that drops
-packets would use up the caller's timeout.
+`asyncio.open_connection` has two drawbacks. Its lookup cannot be cancelled, so during an outage of the name server,
+every retry would block another of the threads that also do disk I/O. It also tries addresses one after another, so an
+address that drops packets would use up the caller's timeout.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from ssl import SSLContext
 
 from jobrunner.protocol.rpc.address import ip_of
 
-_KEPT_S = 10.0  # A result that was too late for one attempt serves the next.
+_KEPT_S = 10.0  # How long a lookup is cached, so that a result that came too late for one attempt serves the next.
 _NEXT_ADDRESS_S = 0.25  # As in RFC 8305.
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -26,14 +26,14 @@ class _Lookup:
 
     def __init__(self, host: str) -> None:
         self.addresses: Future[list[str]] = Future()
-        self.addresses.set_running_or_notify_cancel()  # Now no caller's timeout can cancel it for the others.
+        self.addresses.set_running_or_notify_cancel()  # Keeps one caller's timeout from cancelling the shared lookup.
         self.expires_at = float("inf")
         threading.Thread(target=self._resolve, args=(host,), name="lookup", daemon=True).start()
 
     def _resolve(self, host: str) -> None:
         try:
-            found = sockets.getaddrinfo(host, None, type=sockets.SOCK_STREAM)
-            addresses = [sockets.getnameinfo(entry[4], sockets.NI_NUMERICHOST)[0] for entry in found]
+            entries = sockets.getaddrinfo(host, None, type=sockets.SOCK_STREAM)
+            addresses = [sockets.getnameinfo(entry[4], sockets.NI_NUMERICHOST)[0] for entry in entries]
         except Exception as error:
             self.expires_at = 0.0
             self.addresses.set_exception(error)
@@ -42,14 +42,14 @@ class _Lookup:
             self.addresses.set_result(list(dict.fromkeys(addresses)))
 
 
-_lookups: dict[str, _Lookup] = {}  # By name. Expired ones are removed whenever one is added.
+_lookups: dict[str, _Lookup] = {}  # Keyed by host name. Adding a lookup removes the expired lookups.
 _lock = threading.Lock()
 
 
 def _reset_after_fork() -> None:
     global _lock
     _lock = threading.Lock()
-    _lookups.clear()  # A child has none of their threads.
+    _lookups.clear()  # Their threads do not exist in the child.
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)

@@ -26,7 +26,7 @@ _PAUSE_S = 0.1  # Delay before accepting again when file descriptors are exhaust
 _WARN_S = 60.0
 _PENDING_SHARE = 8  # One eighth of all file descriptors.
 _PENDING_MAX = 4_096
-_CLIENTS_SHARE = 2
+_CLIENTS_SHARE = 2  # Half of all file descriptors.
 _ANY_LIMIT = 65_536  # Used if the system has no limit.
 _NO_DESCRIPTOR = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
@@ -130,8 +130,8 @@ class Listener:
             self._resume.cancel()
         self._loop.remove_reader(self._socket)
         self._socket.close()
-        for arrival in list(self._pending):
-            self._drop(arrival)
+        for sniffer in list(self._pending):
+            self._drop(sniffer)
 
     async def stop(self) -> None:
         """Close the connections that are still being served. Call `stop_accepting` first."""
@@ -142,9 +142,9 @@ class Listener:
 
     def authenticated(self, protocol: asyncio.BaseProtocol) -> None:
         """Mark the connection of `protocol` as authenticated."""
-        for arrival in reversed(self._pending):
-            if arrival.owner is protocol:
-                self._pending.pop(arrival).timer.cancel()
+        for sniffer in reversed(self._pending):
+            if sniffer.owner is protocol:
+                self._pending.pop(sniffer).timer.cancel()
                 return
 
     def warn(self, text: str) -> None:
@@ -179,45 +179,45 @@ class Listener:
         with contextlib.suppress(OSError):  # Already closed.
             sock.setsockopt(sockets.IPPROTO_TCP, sockets.TCP_NODELAY, 1)
             sock.setsockopt(sockets.SOL_SOCKET, sockets.SO_KEEPALIVE, 1)
-        arrival = ProtocolSniffer()
-        timer = self._loop.call_later(self._authenticate_s, self._drop, arrival)
-        self._pending[arrival] = _PendingConnection(sock, host, timer)
-        task = self._loop.create_task(self._connect(sock, arrival))
+        sniffer = ProtocolSniffer()
+        timer = self._loop.call_later(self._authenticate_s, self._drop, sniffer)
+        self._pending[sniffer] = _PendingConnection(sock, host, timer)
+        task = self._loop.create_task(self._connect(sock, sniffer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _connect(self, sock: sockets.socket, arrival: ProtocolSniffer) -> None:
+    async def _connect(self, sock: sockets.socket, sniffer: ProtocolSniffer) -> None:
         if self._context:
             limits = {"ssl_handshake_timeout": self._authenticate_s}
         else:
             limits = {}
         try:
-            await self._loop.connect_accepted_socket(lambda: arrival, sock, ssl=self._context, **limits)
+            await self._loop.connect_accepted_socket(lambda: sniffer, sock, ssl=self._context, **limits)
         except OSError as error:  # This includes TLS errors. A port scan must not fill the log.
             logger.debug("a connection was not accepted: %s", error)
-            self._drop(arrival)
+            self._drop(sniffer)
             sock.close()
             return
         try:
-            await arrival.is_settled.wait()
-            if arrival.data:
-                await self._serve(arrival)
+            await sniffer.is_settled.wait()
+            if sniffer.data:
+                await self._serve(sniffer)
         except asyncio.CancelledError:
-            arrival.transport.abort()
+            sniffer.transport.abort()
             raise
         except Exception:
-            if not arrival.transport.is_closing():
+            if not sniffer.transport.is_closing():
                 logger.exception("a connection could not be served")
-            arrival.transport.abort()
+            sniffer.transport.abort()
 
     def _evict_pending(self, host: str) -> None:
         """Evict pending connections until one more from `host` fits within the limits."""
         limit = max(16, min(_PENDING_MAX, descriptor_limit() // _PENDING_SHARE))
         if len(self._pending) < limit // 2:
             return
-        for arrival in [each for each, pending in self._pending.items() if pending.socket.fileno() < 0]:
-            self._drop(arrival)  # Closed without authenticating.
-        neighbours = [arrival for arrival, pending in self._pending.items() if pending.host == host]
+        for sniffer in [sniffer for sniffer, pending in self._pending.items() if pending.socket.fileno() < 0]:
+            self._drop(sniffer)  # Closed without authenticating.
+        neighbours = [sniffer for sniffer, pending in self._pending.items() if pending.host == host]
         if len(neighbours) >= limit // 2:
             self.warn(f"{host} opens connections without the cluster's token: the oldest are closed")
             self._drop(neighbours[0])
@@ -225,9 +225,9 @@ class Listener:
             self.warn("many hosts open connections without the cluster's token: the oldest are closed")
             self._drop(next(iter(self._pending)))
 
-    def _drop(self, arrival: ProtocolSniffer) -> None:
+    def _drop(self, sniffer: ProtocolSniffer) -> None:
         """Close a pending connection. Shutting down the socket works in any state, even during a TLS handshake."""
-        if pending := self._pending.pop(arrival, None):
+        if pending := self._pending.pop(sniffer, None):
             pending.timer.cancel()
             with contextlib.suppress(OSError):  # Already closed.
                 pending.socket.shutdown(sockets.SHUT_RDWR)

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Returns the value with a name, or None if there is none. Raises JobrunnerError if it cannot tell now.
+# Returns the named value, or None if it does not exist. Raises JobrunnerError if that is currently unknown.
 ReadValue = Callable[[str], Awaitable[bytes | None]]
 RouteLoader = Callable[[], Iterable["web.RouteDef"]]
 
@@ -87,10 +87,10 @@ class RpcServer:
         self._worker_frames = TurnQuota(_WORKER_FRAMES_PER_TURN)
         self._refused: set[tuple[str, str]] = set()  # (identity, reason) pairs, to log each rejection once.
         self.address = ""
-        # The next six are to be filled before the first request.
+        # The owner must set the next six attributes before the first request.
         self.values: dict[str, ReadValue] = {}  # By path, for `fetch` and HTTP. A name follows a path that ends in "/".
         self.streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # By path. Each takes over a connection.
-        self.submit_streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # Those for the role `submit`.
+        self.submit_streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # Streams open to the role `submit`.
         self.generation: Callable[[str], Awaitable[int]] | None = None  # See `tokens.py`. It may raise Unavailable.
         self.load_routes: RouteLoader = list  # Called in a thread, so it may import slow modules.
         self.frontend: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
@@ -188,15 +188,15 @@ class RpcServer:
             return HTTPStatus.NOT_FOUND, b""
         return HTTPStatus.OK, value
 
-    async def _serve(self, arrival: ProtocolSniffer) -> None:
-        if arrival.data[0] == 0:
-            await self._serve_frames(arrival)
+    async def _serve(self, sniffer: ProtocolSniffer) -> None:
+        if sniffer.data[0] == 0:
+            await self._serve_frames(sniffer)
             return
         if self._http is None:
             self._http = asyncio.create_task(self._start_http())
         runner = await asyncio.shield(self._http)
         assert runner.server is not None
-        arrival.hand_over(runner.server())
+        sniffer.hand_over(runner.server())
 
     async def _start_http(self) -> "web.AppRunner":
         def load() -> "web.AppRunner":
@@ -214,11 +214,11 @@ class RpcServer:
 
     # --- frames ---
 
-    async def _serve_frames(self, arrival: ProtocolSniffer) -> None:
+    async def _serve_frames(self, sniffer: ProtocolSniffer) -> None:
         reader = asyncio.StreamReader()
         protocol = asyncio.StreamReaderProtocol(reader)
-        arrival.hand_over(protocol)
-        wire = Wire(reader, asyncio.StreamWriter(arrival.transport, protocol, reader, asyncio.get_running_loop()))
+        sniffer.hand_over(protocol)
+        wire = Wire(reader, asyncio.StreamWriter(sniffer.transport, protocol, reader, asyncio.get_running_loop()))
         try:
             opening = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningFrame)
         except (BadFrame, OSError, msgspec.MsgspecError, ValueError, RecursionError):
@@ -238,11 +238,11 @@ class RpcServer:
             wire.close()
             return
         self._listener.authenticated(protocol)
-        with self._ended_with(grant, wire):
+        with self._closed_when_invalid(grant, wire):
             await self._serve_caller(wire, opening, grant)
 
     @contextmanager
-    def _ended_with(self, grant: Grant | None, wire: Wire) -> Iterator[None]:
+    def _closed_when_invalid(self, grant: Grant | None, wire: Wire) -> Iterator[None]:
         """Close the connection if its personal token becomes invalid during the block."""
 
         async def watch(grant: Grant) -> None:
@@ -334,7 +334,7 @@ class RpcServer:
     def _is_full(self) -> bool:
         """Return whether clients use half of the file descriptors. The rest are for masters, workers and files."""
         limit = clients_max()
-        if len(self.connections) < limit or sum(each.role == "client" for each in self.connections) < limit:
+        if len(self.connections) < limit or sum(peer.role == "client" for peer in self.connections) < limit:
             return False
         if self._listener is not None:
             self._listener.warn(f"{limit} clients are connected, half of the file descriptors: rejecting new clients")
@@ -420,13 +420,13 @@ class LazyHandler(Generic[Host]):
     def __init__(self, load: WebLoader[Host], host: Host) -> None:
         self._load = load
         self._host = host
-        self._made: asyncio.Task[WebHandler] | None = None
+        self._loading: asyncio.Task[WebHandler] | None = None
 
     def begin(self) -> "asyncio.Task[WebHandler]":
         """Start loading the handler, unless that is already in progress."""
-        if self._made is None:
-            self._made = asyncio.create_task(self._make())
-        return self._made
+        if self._loading is None:
+            self._loading = asyncio.create_task(self._make())
+        return self._loading
 
     async def __call__(self, request: "web.Request") -> "web.StreamResponse":
         handler = await asyncio.shield(self.begin())  # One cancelled request must not cancel the shared load.
@@ -438,5 +438,5 @@ class LazyHandler(Generic[Host]):
         return make_handler(self._host)
 
     async def close(self) -> None:
-        if self._made is not None and self._made.done() and not self._made.exception():
-            await self._made.result().close()
+        if self._loading is not None and self._loading.done() and not self._loading.exception():
+            await self._loading.result().close()

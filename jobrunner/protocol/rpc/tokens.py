@@ -103,14 +103,14 @@ class Signer:
 def check_user(name: str) -> str:
     """Validate and return a token's user name. Raises SpecError if it is invalid."""
     if not _USER.fullmatch(name):
-        raise SpecError(f"name: found {name!r}, allowed: up to 64 letters, digits, and any of . _ @ -")
+        raise SpecError(f"a user name must consist of 1 to 64 letters, digits and any of . _ @ -, not {name!r}")
     return name
 
 
 def check_owner(role: AccessRole, user: str, *, owner: str) -> None:
     """Raise Denied unless a caller may modify a job that belongs to `owner`."""
     if role < AccessRole.OPERATE and user != owner:
-        raise Denied(f"this job belongs to {owner or 'nobody'}: found user {user}, needed: its user or an operator")
+        raise Denied(f"this job belongs to {owner or 'nobody'}, so {user} needs the role operate to change it")
 
 
 def generation_key(user: str) -> str:

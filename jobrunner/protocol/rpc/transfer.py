@@ -30,14 +30,14 @@ from jobrunner.support.system.portability import sync_data
 
 HASH = re.compile(r"[0-9a-f]{64}")
 DIRECTORY = "blobs"  # In a master's directory.
-PATH = "/large-blobs"  # Of the masters' stream.
+PATH = "/large-blobs"  # The path of the masters' stream for these transfers.
 STALL_S = 30.0  # Timeout for one chunk.
 
 _CHUNK_BYTES = 1 << 19
 _SYNC_BYTES = 16 << 20  # Syncing a master's log can wait for other files' dirty pages, so keep those few.
 _REASON_BYTES_MAX = 4_096
 
-ReadChunk = Callable[[int], Awaitable[bytes]]  # Returns the next chunk of a body, which has this size.
+ReadChunk = Callable[[int], Awaitable[bytes]]  # Returns the next chunk of a body, given the chunk's size.
 
 
 class BlobId(msgspec.Struct, frozen=True):
@@ -153,8 +153,8 @@ async def download(
 ) -> None:
     """Store a blob at `path`, from the first of these masters that has an intact copy.
 
-    A durable copy is a master's, and is transferred compressed.
-    Raises Unavailable if a master that might have one is unreachable or busy, else Refused, CorruptData or OSError.
+    Only masters make durable copies, and those are transferred compressed.
+    Raises Unavailable if a master that may have a copy is unreachable or busy, else Refused, CorruptData or OSError.
     """
     failure: Exception = Unavailable("no master is connected")
     request = BlobRequest("get compressed" if is_durable else "get", blob)
@@ -191,7 +191,7 @@ async def post(session: ClusterSession, address: str, request: BlobRequest, body
 def link_copy(cluster_dir: str, blob: BlobId, path: str, *, verifies: bool) -> bool:
     """Hard-link a master's copy in this cluster directory to `path`. Return False if there is none to link.
 
-    A second copy on the same file system would cost time and space, and survive nothing that the first does not.
+    A second copy on the same file system would cost time and space without adding durability.
     """
     for copy in glob.glob(os.path.join(glob.escape(cluster_dir), "master-*", DIRECTORY, blob.job, blob.hash)):
         with contextlib.suppress(OSError, CorruptData), _temporary(path) as temporary:
@@ -234,10 +234,10 @@ async def _read_answer(wire: Wire, address: str) -> OpeningResponse:
 
 
 @contextlib.contextmanager
-def _network_errors(what: str) -> Iterator[None]:
+def _network_errors(subject: str) -> Iterator[None]:
     try:
         yield
     except TimeoutError:
-        raise Unavailable(f"{what}: the transfer stalled for {STALL_S:g} s") from None
+        raise Unavailable(f"{subject}: the transfer stalled for {STALL_S:g} s") from None
     except (BadFrame, msgspec.DecodeError, OSError) as error:
-        raise Unavailable(f"{what}: the transfer failed: {error}") from None
+        raise Unavailable(f"{subject}: the transfer failed: {error}") from None

@@ -12,7 +12,7 @@ _AT_ONCE = 100  # A round with at most this many items is not spread.
 
 
 class RoundRobin(Generic[T]):
-    """Visits each of some items once per interval. The visits of a large round are spread evenly over the interval."""
+    """A schedule that visits each item once per interval. The visits of a large round are spread evenly."""
 
     def __init__(self, items: Callable[[], list[T]]) -> None:
         """`items` is called at the start of each round."""

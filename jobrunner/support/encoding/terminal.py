@@ -1,6 +1,6 @@
-"""Escaping of control characters, with which a job's input or name could draw on a terminal or give it commands.
+"""Escaping of control characters, so that a job's input or name cannot send commands to a terminal.
 
-Tabs and line breaks stay. The escapes from DEL on are those of JSON, whose encoders leave these characters as they are.
+Tabs and line breaks are kept. DEL and higher codes get JSON escapes, because JSON encoders do not escape them.
 """
 
 import re

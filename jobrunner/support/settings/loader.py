@@ -6,6 +6,7 @@ edited a setting, and for a daemon it runs in a child process.
 
 import os
 import pickle
+import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
@@ -102,8 +103,6 @@ def override_worker(settings: Settings, options: Mapping[str, int | None], envir
 
 
 def _validate_in_child(sources: list[SettingsSource]) -> Settings:
-    import subprocess
-
     search_path = os.pathsep.join(entry for entry in sys.path if entry)  # Ray adds its runtime environment to it.
     try:
         child = subprocess.run(

@@ -16,6 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validat
 from pydantic_core import PydanticCustomError
 
 _TABLE_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
+_SHARED_LOCATION = re.compile(r"(/.*|\w+://[^@]+)?")
 _ROUNDING_ERROR = 1e-9
 
 
@@ -27,7 +28,7 @@ class Section(BaseModel):
     @field_validator("*", mode="before")
     @classmethod
     def _refuse_boolean(cls, value: object, info: ValidationInfo) -> object:
-        """pydantic would accept true as 1, which for a number is a mistake."""
+        """Reject a boolean for a numeric setting. pydantic would accept true as 1."""
         field = cls.model_fields[str(info.field_name)]
         if isinstance(value, bool) and field.annotation is not bool:
             raise PydanticCustomError("boolean", "not a boolean")
@@ -247,7 +248,6 @@ class OutputSection(Section):
     )
     temporary_url: str = Field(
         default="",
-        pattern=r"^(/.*|\w+://[^@]+)?$",
         description="absolute path or URL that clients share with the workers, for the results of show and collect",
     )
     temporary_ttl_ms: int = Field(
@@ -260,6 +260,13 @@ class OutputSection(Section):
         description="lock service in which a job locks its output against external tools: zookeeper://host:port/path, "
         "etcd://... or consul://...; empty: none",
     )
+
+    @field_validator("temporary_url")
+    @classmethod
+    def _check_temporary_url(cls, url: str) -> str:
+        if not _SHARED_LOCATION.fullmatch(url):
+            raise ValueError("must be an absolute path, or a URL without a user or password")
+        return url
 
 
 class ResumeSection(Section):
@@ -456,7 +463,7 @@ class QueueSection(Section):
     def _check_share_max(cls, share_max: float, info: ValidationInfo) -> float:
         share = info.data.get("share", 0.0)  # Missing if it is invalid.
         if share_max < share:
-            raise ValueError(f"found {share_max:g}, allowed: at least share, which is {share:g}")
+            raise ValueError(f"must be at least the queue's share of {share:g}, not {share_max:g}")
         return share_max
 
 
@@ -491,8 +498,7 @@ class SinkSection(Section):
         """The error does not show the URL, because it may contain a secret."""
         if _is_web_address(url):
             return url
-        found = "another" if url else "none"
-        raise ValueError(f"found {found}, allowed: an address that begins with http:// or https://")
+        raise ValueError("must be an address that begins with http:// or https://")
 
     @property
     def events(self) -> tuple[NotificationEvent, ...]:
@@ -538,7 +544,7 @@ class Settings(Section):
     def _check_names(cls, tables: dict[str, Section]) -> dict[str, Section]:
         for name in tables:
             if not _TABLE_NAME.fullmatch(name):
-                raise ValueError(f"found the name {name!r}, allowed: up to 64 letters, digits, _ and -")
+                raise ValueError(f"must have names of up to 64 letters, digits, _ and -, not {name!r}")
         return tables
 
     @field_validator("queues")
@@ -546,7 +552,7 @@ class Settings(Section):
     def _check_total_share(cls, queues: dict[str, QueueSection]) -> dict[str, QueueSection]:
         total = sum(queue.share for queue in queues.values())
         if total > 1 + _ROUNDING_ERROR:
-            raise ValueError(f"found shares that add up to {total:g}, allowed: at most 1")
+            raise ValueError(f"must have shares that add up to at most 1, not {total:g}")
         return queues
 
     @property

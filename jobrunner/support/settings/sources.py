@@ -36,7 +36,7 @@ def from_flags(sets: Sequence[str]) -> list[SettingsSource]:
         key, equals, value = text.partition("=")
         path = key.strip().split(".")
         if not equals or len(path) < 2 or not all(path):
-            raise SpecError(f"--set: found {text!r}, allowed: section.key=value, e.g. input.split_bytes=1000000")
+            raise SpecError(f"a setting has the form section.key=value, as in input.split_bytes=1000000, not {text!r}")
         sources.append(single_value(f"--set {key.strip()}", path, value.strip()))
     return sources
 

@@ -1,4 +1,4 @@
-"""The only validator of settings. It checks sources against `models`, and words pydantic's errors.
+"""The only validator of settings. It checks sources against `models`, and rephrases pydantic's errors.
 
 As a program, it validates for a process that must not import pydantic. It then reads the pickled sources from standard
 input, and writes the pickled values or error message to standard output.
@@ -19,12 +19,11 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.models import Section, Settings
 from jobrunner.support.settings.sources import SettingsSource, merge, origin_of
 
-_UNITS = {  # By a pattern in the name of the setting.
+_UNITS = {  # Keyed by a pattern that matches the name of the setting.
     r"(^|_)ms(_|$)": "ms",
     r"_s$": "s",
     r"(^|_)bytes(_|$)": "bytes",
     r"_percent$": "%",
-    r"_milli_": "1/1000",
 }
 
 
@@ -83,14 +82,14 @@ def _describe(detail: ErrorDetails, sources: Sequence[SettingsSource]) -> str:
     key = ".".join(path)
     where = f"{key} ({origin_of(path, sources)})"
     if detail["type"] == "value_error":  # From a model's own validator.
-        return f"{where}: {detail['ctx']['error']}"
+        return f"{where} {detail['ctx']['error']}"
     *tables, name = path
     fields = _fields_at(tables)
     if detail["type"] == "extra_forbidden":
         known = [".".join([*tables, field]) for field in fields]
         return f"{where}: no such key{nearest(key, known)}"
     allowed = allowed_values(name, fields[name]) if fields else "a table"
-    return f"{where}: found {shown_value(detail['input'])}, allowed: {allowed}"
+    return f"{where} must be {allowed}, not {shown_value(detail['input'])}"
 
 
 def _fields_at(tables: Sequence[str]) -> dict[str, FieldInfo]:

@@ -87,55 +87,55 @@ def _is_type(kind: object) -> bool:
     return not kind.startswith("decimal ") or bool(_DECIMAL.fullmatch(kind))
 
 
-def merge_schemas(one: str, other: str) -> str | None:
+def merge_schemas(left: str, right: str) -> str | None:
     """Merge two JSON-encoded table schemas. Return None if they are incompatible.
 
-    Rows prevail over pairs. The tasks with the other schema are then rerun, and fail unless they have no pairs.
+    A schema of rows wins over a schema of pairs. The tasks that reported pairs are rerun, and fail if they write any.
     """
-    if one == other or not one or not other:
-        return one or other
-    if not (is_schema(one) and is_schema(other)):
+    if left == right or not left or not right:
+        return left or right
+    if not (is_schema(left) and is_schema(right)):
         return None
-    ones = json.loads(one)
-    others = json.loads(other)
-    if is_row_schema(one) != is_row_schema(other):
-        return one if is_row_schema(one) else other
-    if is_row_schema(one):
-        fields = merge_row_types(ones, others)
+    left_types = json.loads(left)
+    right_types = json.loads(right)
+    if is_row_schema(left) != is_row_schema(right):
+        return left if is_row_schema(left) else right
+    if is_row_schema(left):
+        fields = merge_row_types(left_types, right_types)
         if fields is None:
             return None
         return encode_schema(fields)
-    if len(ones) != len(others):
+    if len(left_types) != len(right_types):
         return None
-    merged = [merge_types(pair) for pair in zip(ones, others, strict=True)]
+    merged = [merge_types(pair) for pair in zip(left_types, right_types, strict=True)]
     if None in merged:
         return None
     return encode_schema(merged)
 
 
-def merge_row_types(one: ColumnType, other: ColumnType) -> ColumnType | None:
-    """Like `merge_types`, for the types of rows. Fields keep their order in `one`, and if possible that in `other`."""
-    if one == other or other == "null":
-        return one
-    if one == "null":
-        return other
-    if isinstance(one, dict) and isinstance(other, dict):
-        names = _merge_names(one, other)
-        fields = {name: merge_row_types(one.get(name, "null"), other.get(name, "null")) for name in names}
+def merge_row_types(left: ColumnType, right: ColumnType) -> ColumnType | None:
+    """Like `merge_types`, for row types. Fields keep their order in `left`, and if possible their order in `right`."""
+    if left == right or right == "null":
+        return left
+    if left == "null":
+        return right
+    if isinstance(left, dict) and isinstance(right, dict):
+        names = _merge_names(left, right)
+        fields = {name: merge_row_types(left.get(name, "null"), right.get(name, "null")) for name in names}
         if None in fields.values():
             return None
         return fields
-    if isinstance(one, str) and isinstance(other, str):
+    if isinstance(left, str) and isinstance(right, str):
         for family in _BY_SIZE:
-            if one in family and other in family:
-                return max(one, other, key=family.index)
-        one = widest_type(one)
-        other = widest_type(other)
-        if one == other:
-            return one
-        return _merge_scalars(one, other)
-    if isinstance(one, list) and isinstance(other, list) and len(one) == len(other) == 2:
-        item = merge_row_types(one[1], other[1])
+            if left in family and right in family:
+                return max(left, right, key=family.index)
+        left = widest_type(left)
+        right = widest_type(right)
+        if left == right:
+            return left
+        return _merge_scalars(left, right)
+    if isinstance(left, list) and isinstance(right, list) and len(left) == len(right) == 2:
+        item = merge_row_types(left[1], right[1])
         if item is None:
             return None
         return ["list", item]
@@ -144,47 +144,47 @@ def merge_row_types(one: ColumnType, other: ColumnType) -> ColumnType | None:
 
 def widest_type(kind: str) -> str:
     """Return the type of the Python values of a sized type. Arrow infers precisions and units from each batch."""
-    if found := _ARROW_DECIMAL.match(kind):
-        return f"decimal {max(SCALE, int(found[1]))}"
-    if found := _ARROW_TIMESTAMP.match(kind):
-        zone = found[1]  # The unit does not matter, because the writer rejects nanoseconds.
+    if match := _ARROW_DECIMAL.match(kind):
+        return f"decimal {max(SCALE, int(match[1]))}"
+    if match := _ARROW_TIMESTAMP.match(kind):
+        zone = match[1]  # The unit does not matter, because the writer rejects nanoseconds.
         if zone:
             return f"datetime {zone}"
         return "datetime"
     return _WIDEST.get(kind, kind)
 
 
-def _merge_names(one: dict[str, ColumnType], other: dict[str, ColumnType]) -> list[str]:
+def _merge_names(left: dict[str, ColumnType], right: dict[str, ColumnType]) -> list[str]:
     """Insert each new name before the known name that follows it, or else at the end."""
     before: dict[str, list[str]] = {}
     new: list[str] = []
-    for name in other:
-        if name in one:
+    for name in right:
+        if name in left:
             before[name] = new
             new = []
         else:
             new.append(name)
     names = []
-    for known in one:
+    for known in left:
         names += before.get(known, [])
         names.append(known)
     return names + new
 
 
-def merge_text_types(one: dict[str, ColumnType], other: dict[str, ColumnType]) -> dict[str, ColumnType]:
+def merge_text_types(left: dict[str, ColumnType], right: dict[str, ColumnType]) -> dict[str, ColumnType]:
     """Merge the original types of fields that were written as text. A field without a common type is "mixed"."""
-    names = _merge_names(one, other)
-    return {name: _merge(one.get(name, "null"), other.get(name, "null")) or "mixed" for name in names}
+    names = _merge_names(left, right)
+    return {name: _merge(left.get(name, "null"), right.get(name, "null")) or "mixed" for name in names}
 
 
-def describe_conflict(one: ColumnType, other: ColumnType, path: str = "") -> str:
-    """Name the field that keeps two types of rows from being merged, and its types. `path` names the types' field."""
-    if isinstance(one, dict) and isinstance(other, dict):
-        name = next(name for name in one if merge_row_types(one[name], other.get(name, "null")) is None)
-        return describe_conflict(one[name], other[name], f"{path}.{name}" if path else name)
-    if isinstance(one, list) and isinstance(other, list) and len(one) == len(other) == 2:
-        return describe_conflict(one[1], other[1], path)
-    return f"field {path!r} has values of type {shown_type(one)} and of type {shown_type(other)}"
+def describe_conflict(left: ColumnType, right: ColumnType, path: str = "") -> str:
+    """Describe the field whose types prevent merging two row types. `path` is the name of the enclosing field."""
+    if isinstance(left, dict) and isinstance(right, dict):
+        name = next(name for name in left if merge_row_types(left[name], right.get(name, "null")) is None)
+        return describe_conflict(left[name], right[name], f"{path}.{name}" if path else name)
+    if isinstance(left, list) and isinstance(right, list) and len(left) == len(right) == 2:
+        return describe_conflict(left[1], right[1], path)
+    return f"field {path!r} has values of type {shown_type(left)} and of type {shown_type(right)}"
 
 
 def shown_type(kind: ColumnType) -> str:
@@ -209,32 +209,32 @@ def decimal_scale(kind: ColumnType) -> int | None:
     return None
 
 
-def _merge(one: ColumnType | None, other: ColumnType | None) -> ColumnType | None:
-    if one == other or other == "null":
-        return one
-    if one == "null":
-        return other
-    if one is None or other is None:
+def _merge(left: ColumnType | None, right: ColumnType | None) -> ColumnType | None:
+    if left == right or right == "null":
+        return left
+    if left == "null":
+        return right
+    if left is None or right is None:
         return None
-    if isinstance(one, str) and isinstance(other, str):
-        return _merge_scalars(one, other)
-    if isinstance(one, dict) and isinstance(other, dict):
-        merged = {name: _merge(one.get(name, "null"), other.get(name, "null")) for name in sorted({*one, *other})}
+    if isinstance(left, str) and isinstance(right, str):
+        return _merge_scalars(left, right)
+    if isinstance(left, dict) and isinstance(right, dict):
+        merged = {name: _merge(left.get(name, "null"), right.get(name, "null")) for name in sorted({*left, *right})}
         if None in merged.values():
             return None
         return merged
-    if isinstance(one, list) and isinstance(other, list):
-        return _merge_lists(one, other)
+    if isinstance(left, list) and isinstance(right, list):
+        return _merge_lists(left, right)
     return None
 
 
-def _merge_scalars(one: str, other: str) -> str | None:
-    kinds = {one, other}
+def _merge_scalars(left: str, right: str) -> str | None:
+    kinds = {left, right}
     if kinds <= set(_INTEGERS):
         return "bigint"
     if "float" in kinds and kinds & set(_INTEGERS):
         return "float"  # The writer rejects ints that a float cannot represent.
-    scales = [scale for scale in map(decimal_scale, (one, other)) if scale is not None]
+    scales = [scale for scale in map(decimal_scale, (left, right)) if scale is not None]
     if len(scales) == 1 and kinds & set(_INTEGERS):
         return f"decimal {scales[0]}"
     if len(scales) == 2:
@@ -244,23 +244,23 @@ def _merge_scalars(one: str, other: str) -> str | None:
     return None
 
 
-def _merge_scales(one: int, other: int) -> str | None:
+def _merge_scales(left: int, right: int) -> str | None:
     """Merge two decimal scales, or return None if they lie on opposite sides of SCALE.
 
     A scale differs from SCALE only if some value required it, so the one further from SCALE wins.
     """
-    if (one - SCALE) * (other - SCALE) < 0:
+    if (left - SCALE) * (right - SCALE) < 0:
         return None
-    return f"decimal {max(one, other, key=lambda scale: abs(scale - SCALE))}"
+    return f"decimal {max(left, right, key=lambda scale: abs(scale - SCALE))}"
 
 
-def _merge_lists(one: list[ColumnType], other: list[ColumnType]) -> ColumnType | None:
-    if one[0] != other[0] or len(one) != len(other):
-        merged = merge_types([*one[1:], *other[1:]])
+def _merge_lists(left: list[ColumnType], right: list[ColumnType]) -> ColumnType | None:
+    if left[0] != right[0] or len(left) != len(right):
+        merged = merge_types([*left[1:], *right[1:]])
         if merged is None:
             return None
         return ["list", merged]
-    items = [_merge(*pair) for pair in zip(one[1:], other[1:], strict=True)]
+    items = [_merge(*pair) for pair in zip(left[1:], right[1:], strict=True)]
     if None in items:
         return None
-    return [one[0], *items]
+    return [left[0], *items]

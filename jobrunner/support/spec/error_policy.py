@@ -24,12 +24,12 @@ class ErrorPolicy(msgspec.Struct, frozen=True):
 def error_policy(on_error: BadRecordPolicy, retries: int, timeout: float | None = None) -> ErrorPolicy | None:
     """Return the policy for a user's arguments, or None for the defaults. Raises SpecError."""
     if on_error not in get_args(BadRecordPolicy):
-        raise SpecError(f"on_error: found {on_error!r}, allowed: 'fail', 'skip' or 'keep'")
+        raise SpecError(f'on_error= must be "fail", "skip" or "keep", not {on_error!r}')
     if isinstance(retries, bool) or not isinstance(retries, int) or not 0 <= retries <= RETRIES_MAX:
-        raise SpecError(f"retries: found {retries!r}, allowed: an integer from 0 to {RETRIES_MAX}")
+        raise SpecError(f"retries= must be an integer from 0 to {RETRIES_MAX}, not {retries!r}")
     is_number = isinstance(timeout, int | float) and not isinstance(timeout, bool)
     if timeout is not None and not (is_number and 0 < timeout < math.inf):
-        raise SpecError(f"timeout must be a positive number of seconds, not {timeout!r}")
+        raise SpecError(f"timeout= must be a positive number of seconds, not {timeout!r}")
     if on_error == "fail" and not retries and not timeout:
         return None
     return ErrorPolicy(on_error, retries, timeout_s=float(timeout or 0))
@@ -40,7 +40,7 @@ def refuse_policy(policy: ErrorPolicy | None, reason: str) -> None:
     if policy is None:
         return
     if policy.on_error != "fail":
-        raise SpecError(f"on_error: found {policy.on_error!r}, allowed: 'fail' {reason}")
+        raise SpecError(f'on_error="{policy.on_error}" cannot be used {reason}')
     if policy.timeout_s:
         raise SpecError(f"timeout= cannot be used {reason}")
-    raise SpecError(f"retries: found {policy.retries}, allowed: 0 {reason}")
+    raise SpecError(f"retries= cannot be used {reason}")

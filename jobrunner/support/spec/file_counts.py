@@ -19,11 +19,11 @@ TO_WRITE = "output.rows_to_write"  # Set only for `min_rows`.
 INSERTED = "output.inserted"
 UPDATED = "output.updated"
 DELETED = "output.deleted"
-MERGED = "output.merged"  # The keys of the new rows. It marks a merge even if the other three are 0, and so absent.
+MERGED = "output.merged"  # Counts the keys of the new rows. It identifies a merge even if the other three are absent.
 
 
 def count_file(by_file: dict[str, int], file: str, count: int, *, files_max: int = TASK_FILES_MAX) -> None:
-    """Add to the count of a file, unless `files_max` other files have one."""
+    """Add to the count of a file, unless `files_max` other files are already counted."""
     if file in by_file or len(by_file) < files_max:
         by_file[file] = by_file.get(file, 0) + count
 
@@ -71,28 +71,28 @@ def closing_lines(
     `output_stays` is False if the output is about to be deleted.
     """
     if lines := counters.get(UNDECODABLE, 0):
-        found = f"{lines} line{'s' * (lines != 1)} of the input held undecodable bytes"
-        help = "set input.encoding to their encoding, or input.errors to choose how they are handled"
-        yield f"{found} ({_shown(undecodable_lines, lines)}): {help}"
+        summary = f"{lines} line{'s' * (lines != 1)} of the input held undecodable bytes"
+        remedy = "set input.encoding to their encoding, or input.errors to choose how they are handled"
+        yield f"{summary} ({_shown(undecodable_lines, lines)}): {remedy}"
     if records := counters.get(BAD_RECORDS, 0):
-        found = f"{records} bad record{'s' * (records != 1)} skipped"
+        summary = f"{records} bad record{'s' * (records != 1)} skipped"
         kept = counters.get(KEPT, 0)
-        where = "to keep them, set input.bad_records = keep and on_error='keep'"
+        advice = "to keep them, set input.bad_records = keep and on_error='keep'"
         if kept and not output_stays:
-            where = "they are kept only with an output (--output, or output= in Python)"
+            advice = "they are kept only with an output (--output, or output= in Python)"
         elif kept:
-            where = f"{'all' if kept == records else kept} kept: see open_output(url, name='bad_records')"
+            advice = f"{'all' if kept == records else kept} kept: see open_output(url, name='bad_records')"
         if bad_records:
-            found += f" ({_shown(bad_records, records)})"
-        yield f"{found}; {where}"
+            summary += f" ({_shown(bad_records, records)})"
+        yield f"{summary}; {advice}"
     for function, counts in failed_calls.items():
         yield describe_calls(function, counts)
 
 
 def _shown(by_file: Mapping[str, int], total: int) -> str:
     """Format the largest counts: `7 in /in/b.txt, 2 in /in/a.txt`."""
-    first = sorted(by_file, key=lambda file: (-by_file[file], file))[:_SHOWN]
-    shown = [f"{by_file[file]} in {file}" for file in first]
-    if sum(by_file[file] for file in first) < total:
+    largest = sorted(by_file, key=lambda file: (-by_file[file], file))[:_SHOWN]
+    shown = [f"{by_file[file]} in {file}" for file in largest]
+    if sum(by_file[file] for file in largest) < total:
         shown.append("the rest in other files")
     return ", ".join(shown)

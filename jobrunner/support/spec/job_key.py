@@ -6,10 +6,10 @@ KEY_CHARS_MAX = 200
 
 
 class JobKey(msgspec.Struct, frozen=True):
-    """The text of a key, and digests of what the job does, which tell a repeat from a mistake."""
+    """The text of a key, and digests of the job that distinguish a repeat from an accidental reuse of the key."""
 
     text: str
-    inputs: str  # Of the input paths as written, not of the files.
+    inputs: str  # A digest of the input paths as written, not of the files' contents.
     params: str
     code: str
 
@@ -27,5 +27,5 @@ def text_of(key: JobKey | None) -> str | None:
 
 
 def is_same_key(first: JobKey | None, second: JobKey | None) -> bool:
-    """Return whether two jobs have one key, so that only one of them may commit to an output."""
+    """Return whether two jobs have the same key, so that only one of them may commit to an output."""
     return first is not None and first.text == text_of(second)

@@ -1,16 +1,16 @@
-"""What an attempt reports besides its counters: timings, warnings, suspicions, parameters, reuse and bad input.
+"""What an attempt reports besides its counters: timings, warnings, provisional errors, parameters and bad input.
 
     Task, Stopwatch, BadRecords ──► AttemptNotes ──► the attempt's report ──► protocol.tally.JobTally ──► JobStatus
 
-Every report is in the replicated log, so each field has a limit, and an empty one takes no space.
+Every report is in the replicated log, so each field has a limit, and an empty field takes no space.
 """
 
 from collections.abc import Callable, Mapping, MutableMapping
 
 import msgspec
 
-TEXT_CHARS_MAX = 200  # Of a warning about an import, and of the reason for a rerun or a failed call.
-FUNCTIONS_MAX = 32  # The user's functions whose time an attempt reports.
+TEXT_CHARS_MAX = 200  # Limits a warning about an import, and the reason for a rerun or a failed call.
+FUNCTIONS_MAX = 32  # An attempt reports the time of at most this many user functions.
 FUNCTION_CHARS_MAX = 100
 INSTALL_PHASE = "install"
 _COUNT_MAX = 1 << 62  # Whatever workers report, a sum must fit in a snapshot.
@@ -40,7 +40,7 @@ class FunctionTime(msgspec.Struct, frozen=True, array_like=True):
 class CallCounts(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     """The `records` that one function has received, and how many of them `failed` after their retries.
 
-    `reason` is the error of one of those. With `are_kept`, the job keeps them with its output.
+    `reason` is the error of one failed record. If `are_kept` is set, the job keeps the failed records with its output.
     """
 
     records: int = 0
@@ -70,10 +70,10 @@ class StoreTraffic(msgspec.Struct, frozen=True):
     wait_ms: int = 0
 
 
-def add_traffic(one: StoreTraffic | None, other: StoreTraffic | None) -> StoreTraffic | None:
-    if one is None or other is None:
-        return one or other
-    pairs = zip(msgspec.structs.astuple(one), msgspec.structs.astuple(other), strict=True)
+def add_traffic(first: StoreTraffic | None, second: StoreTraffic | None) -> StoreTraffic | None:
+    if first is None or second is None:
+        return first or second
+    pairs = zip(msgspec.structs.astuple(first), msgspec.structs.astuple(second), strict=True)
     return StoreTraffic(*(max(0, min(sum(pair), _COUNT_MAX)) for pair in pairs))
 
 
@@ -87,8 +87,8 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     warnings: tuple[str, ...] = ()  # For the submitter.
     params_read: dict[str, bool] = {}  # For each parameter of the job, whether the attempt has read it.
     params_unset: tuple[str, ...] = ()  # Parameters that the attempt asked for, but that the job does not have.
-    suspected: dict[str, str] = {}  # The message of each suspicion, and a detail to append. See protocol/tally.py.
-    refuted: tuple[str, ...] = ()
+    suspected: dict[str, str] = {}  # Maps each message to a detail to append. See protocol/tally.py.
+    refuted: tuple[str, ...] = ()  # The provisional errors and warnings that this attempt has shown not to apply.
     bad_records: dict[str, int] = {}  # By file, for the first few files. The totals are counters.
     undecodable_lines: dict[str, int] = {}
     calls: dict[str, CallCounts] = {}  # By function: a Job's map, and those of a dataset that have an ErrorPolicy.

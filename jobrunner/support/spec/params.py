@@ -8,8 +8,10 @@ An unused parameter is only a warning, because a function may read it for some i
 import json
 import os
 import re
+from ast import literal_eval
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import date, time
+from difflib import get_close_matches
 from functools import cache
 from typing import Any
 
@@ -17,7 +19,7 @@ from jobrunner.support.errors import SpecError
 
 MISSING: Any = object()
 
-# A parameter is text, except that a bool from Python stays one, because the text "False" is true.
+# A parameter is text, except that a Python bool remains a bool, because the string "False" is truthy.
 Params = dict[str, str | bool]
 
 _SET_MAX = 200  # Parameters reported per task. Its report must fit in one message.
@@ -29,12 +31,12 @@ _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "
 # The parameters that tasks in this process have asked for, whether they were set or not. Finished work depends on all
 # of them, because a process that is reused can remember a value from an earlier task.
 asked: set[str] = set()
-ALL = "*"  # This entry of `asked` and the next two are not valid names.
+ALL = "*"  # This marker and the next two are entries of `asked` that cannot be the name of a parameter.
 TASK_NUMBER = "#"
 TASK_COUNT = "##"
 _ASKED_MAX = 2_000
 
-# The parameters whose default this process has been given outside a task, each with the file and line of the call.
+# The parameters whose default this process has read outside a task, each with the file and line of the call.
 read_outside: dict[str, str] = {}
 
 
@@ -103,7 +105,7 @@ class TaskParams:
         return self._given
 
     def note_reads(self, names: Collection[str]) -> None:
-        """Record the `asked` of a child process that runs a function of this task."""
+        """Record the parameters that a child process asked for while it ran a function of this task."""
         for name in names:
             if name == ALL:
                 self.read_all()
@@ -125,8 +127,6 @@ def unread_warnings(reads: Mapping[str, bool], unset: Collection[str]) -> Iterat
     for name, is_read in reads.items():
         if is_read:
             continue
-        from difflib import get_close_matches
-
         similar = get_close_matches(name, unset, n=1)
         hint = ""
         if similar:
@@ -138,8 +138,8 @@ def _is_collection(value: Any) -> bool:
     return isinstance(value, Collection) and not isinstance(value, str | bytes | bytearray)
 
 
-def _has_same_types(one: Iterable[Any], other: Iterable[Any]) -> bool:
-    return one is other or list(map(type, one)) == list(map(type, other))
+def _has_same_types(first: Iterable[Any], second: Iterable[Any]) -> bool:
+    return first is second or list(map(type, first)) == list(map(type, second))
 
 
 def _invalid(name: str, text: str, expected: str) -> SpecError:
@@ -200,8 +200,6 @@ def _item_kinds(default: Any, count: int) -> list[type] | None:
 
 def _literal(name: str, text: str, kinds: tuple[type, ...], expected: str) -> Any:
     """Parse JSON, or a Python literal: `Job.run(params=...)` sends str() of each value."""
-    from ast import literal_eval
-
     for parse in (json.loads, literal_eval):
         try:
             value = parse(text.strip())

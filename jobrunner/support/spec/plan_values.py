@@ -27,9 +27,9 @@ class PlanValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TextRanges(PlanValue, frozen=True, tag=True):
-    """The cut of a compressed or CSV file that `count` tasks read from its start.
+    """The division of a compressed or CSV file among `count` tasks, which all have to scan it from the start.
 
-    Each reads the part of the text that is proportional to its byte range, and the last one reads to the end.
+    Each task takes the part of the text that is proportional to its byte range. The last task reads to the end.
     """
 
     count: int
@@ -37,11 +37,11 @@ class TextRanges(PlanValue, frozen=True, tag=True):
 
 
 class RecordShares(PlanValue, frozen=True, tag=True):
-    """The cut of a small or Parquet file, of which a byte range stands for the same share of its records."""
+    """The division of a small or Parquet file by records: a tenth of its bytes stands for a tenth of its records."""
 
 
 class SplitStarts(PlanValue, frozen=True, tag=True):
-    """The cut of a file whose format has chosen where each split starts. It shares no task with another file."""
+    """The division of a file at offsets that its format has chosen. Its splits are not combined with other files."""
 
     offsets: tuple[int, ...]
 
@@ -59,7 +59,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False, tag=0):
     partition_types: tuple[tuple[str, str], ...] = ()
     # If a dataset's filter rules out some row groups: the byte ranges [start, end) in which the others start, in order.
     spans: tuple[tuple[int, int], ...] = ()
-    cut: TextRanges | RecordShares | SplitStarts | None = None  # How the planner has divided it, unless by bytes.
+    cut: TextRanges | RecordShares | SplitStarts | None = None  # None: the file is divided by bytes.
 
     @property
     def wanted_bytes(self) -> int:
@@ -70,7 +70,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False, tag=0):
 
     @property
     def data_bytes(self) -> int:
-        """The size of what tasks read from it, or 0 if that is unknown."""
+        """The number of bytes that tasks read from the file, or 0 if that is unknown."""
         if isinstance(self.cut, TextRanges):
             return self.cut.text_bytes
         return max(0, self.wanted_bytes)
@@ -91,18 +91,18 @@ PlannedInput = InputFile | OpaqueSplit
 
 
 def files_among(inputs: Iterable[PlannedInput]) -> list[InputFile]:
-    return [one for one in inputs if isinstance(one, InputFile)]
+    return [planned for planned in inputs if isinstance(planned, InputFile)]
 
 
-def is_external(one: PlannedInput) -> TypeGuard[InputFile]:
+def is_external(planned: PlannedInput) -> TypeGuard[InputFile]:
     """Return True for a file that workers need access to, unlike an opaque split or a file that ships with the job."""
-    return isinstance(one, InputFile) and not one.url.startswith("<")
+    return isinstance(planned, InputFile) and not planned.url.startswith("<")
 
 
-def file_bytes(one: PlannedInput) -> int:
+def file_bytes(planned: PlannedInput) -> int:
     """Return the size of a file, or UNSIZED."""
-    if isinstance(one, InputFile):
-        return one.bytes
+    if isinstance(planned, InputFile):
+        return planned.bytes
     return UNSIZED
 
 
@@ -158,7 +158,7 @@ class FormatEntry(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class EarlierCode(msgspec.Struct, frozen=True):
-    """Tasks of a stage, by number, that may keep output which the different code of an earlier job produced."""
+    """The tasks of a stage that may reuse the output of an earlier job, although the code has changed since."""
 
     stage: str
     job: str
@@ -174,7 +174,7 @@ class OutputTarget(PlanValue, frozen=True):
     can_swap: bool = True
     can_withdraw: bool = True
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
-    format: PlannedFormat = None  # If set, it replaces the job's output format, and knows what the committer found.
+    format: PlannedFormat = None  # If set, it replaces the job's output format, adding details of the existing output.
     merge_files: bytes = b""  # For a merge, the encoded `TableFiles` of the table, even if that does not exist.
 
 
@@ -183,7 +183,7 @@ class TablePosition(PlanValue, frozen=True):
 
     version: int
     digest: str  # See `TableSnapshot.digest`.
-    names: tuple[str, ...]  # Another table with one of these names has replaced it.
+    names: tuple[str, ...]  # A different table with one of these names counts as a replacement of this table.
 
 
 class NewFiles(PlanValue, frozen=True):
@@ -191,7 +191,7 @@ class NewFiles(PlanValue, frozen=True):
 
     blocks: tuple[bytes, ...]  # Compressed.
     count: int
-    base: int | None  # The state of the table's record in which they were new.
+    base: int | None  # The state of the table's record of loaded files against which these files are new.
     tables: dict[str, tuple[TablePosition | None, TablePosition]] = {}  # By id, before and after the job.
 
 
@@ -208,12 +208,12 @@ class OutputPlan(PlanValue, frozen=True):
     can_withdraw: bool = True
     not_promised: list[str] = []
     is_on_overlay: bool = False  # The submitter sees the output on an overlay file system (data/storage/mounts.py).
-    formats: tuple[FormatEntry, ...] = ()  # Of all the job's outputs, for the manifest.
-    is_printed: bool = False  # Nobody reads the files, so rows are written as JSON lines if the format has no rows.
+    formats: tuple[FormatEntry, ...] = ()  # The formats of all the job's outputs, for the manifest.
+    is_printed: bool = False  # The output is only printed, so rows become JSON lines if the format cannot hold rows.
     limit: int = 0  # The job is a trial, which reads only this many records of each input.
     earlier_code: tuple[EarlierCode, ...] = ()  # For the manifest of a run with `ignore_code_changes`.
     schema: str = ""  # The serialized Arrow schema of the rows, including partition columns, if the plan knows it.
-    key: JobKey | None = None  # Of the jobs with one key, at most one commits to this output.
+    key: JobKey | None = None  # At most one job with this key commits to this output.
     new_files: NewFiles | None = None  # Set if the job has an incremental source.
 
 

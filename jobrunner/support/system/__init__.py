@@ -6,5 +6,6 @@ ownership       checks that no other user can change a file that we trust
 directory_watch detects that a daemon's directory was deleted or replaced
 signals         signal handlers for one block
 clock           a replaceable clock
-event_loop, gc_pause, hash_seed: the setup of a process
+forker          forks children for a process that has started threads
+event_loop, gc_pause, gc_freezing, hash_seed: the setup of a process
 """

@@ -47,10 +47,10 @@ class DurationCounts:
 
         Return None if the histogram is empty or the quantile is in the overflow bucket.
         """
-        left = part * sum(self.counts)
+        remaining = part * sum(self.counts)
         for bound_s, count in zip(self.BOUNDS_S, self.counts, strict=False):
-            left -= count
-            if left <= 0 and self.total_s:
+            remaining -= count
+            if remaining <= 0 and self.total_s:
                 return 1000 * bound_s
         return None
 
@@ -70,9 +70,9 @@ def parse_rfc3339(text: str) -> int:
     return round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
-def update_median(usual: float, latest: float) -> float:
+def update_median(median: float, latest: float) -> float:
     """Update an approximate running median with one more duration.
 
     A single sample changes it by at most 20%, since that attempt may just have waited for a CPU.
     """
-    return min(max(latest, usual / _MEDIAN_STEP), usual * _MEDIAN_STEP)
+    return min(max(latest, median / _MEDIAN_STEP), median * _MEDIAN_STEP)

@@ -1,5 +1,6 @@
 """Detection of a daemon's directory being deleted, moved or replaced while it is in use."""
 
+import asyncio
 import os
 from collections.abc import Coroutine
 from pathlib import Path
@@ -30,8 +31,6 @@ def check_own_directory(file: str, uuid: str) -> None:
 
 async def run_in_own_directory(daemon: Coroutine[Any, Any, int], file: Path, uuid: str) -> int:
     """Run a daemon to completion and return its result. Raises CorruptData soon after its directory disappears."""
-    import asyncio
-
     running = asyncio.create_task(daemon)
     while True:
         done, _ = await asyncio.wait({running}, timeout=_CHECK_S)

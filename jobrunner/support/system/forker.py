@@ -14,26 +14,26 @@ from jobrunner.support.system import portability
 
 
 class Forker:
-    """A fork of this process as it is now. Each of its children runs `main`, and all end with this process.
+    """A fork server with this process's current state. Its children run `main`, and end when this process does.
 
-    They do not inherit the `private` sockets.
+    The children do not inherit the `private` sockets.
     """
 
     def __init__(self, main: Callable[[Connection], None], private: Iterable[socket.socket]) -> None:
-        self._control, theirs = Pipe()
-        _fork(lambda: _serve(theirs, main), closed=[self._control, *private])
-        theirs.close()
+        self._control, child_end = Pipe()
+        _fork(lambda: _serve(child_end, main), closed=[self._control, *private])
+        child_end.close()
 
     def start(self) -> tuple[int, Connection]:
         """Return the pid of a new child, and the other end of its connection."""
-        ours, theirs = Pipe()
-        with theirs:
+        parent_end, child_end = Pipe()
+        with child_end:
             self._control.send(None)
-            send_handle(self._control, theirs.fileno(), 0)
-            return self._control.recv(), ours
+            send_handle(self._control, child_end.fileno(), 0)
+            return self._control.recv(), parent_end
 
     def poll(self, pid: int) -> int | None:
-        """Return a child's exit status once, which is negative for a signal, or None while it runs."""
+        """Reap a child and return its exit status, which is negative for a signal. Return None if it is running."""
         self._control.send((pid, os.WNOHANG))
         status: int | None = self._control.recv()
         return status

@@ -29,10 +29,10 @@ class SurvivorFreezer:
         self._blocks: int | None = None  # The size of the process at the first freeze. None: nothing is frozen.
 
     def collect_if_due(self) -> None:
-        """Run a full collection if the process has used `interval_s` of CPU time since the last call that did.
+        """Run a full collection if the process has used `interval_s` of CPU time since this method last ran one.
 
-        Python waits until more objects have been allocated than freed. While each new attempt replaces an old one, that
-        hardly happens, and the one collection that eventually does would visit all of them.
+        Python collects only once more objects have been allocated than freed. That is rare while each new attempt
+        replaces an old attempt, so its eventual collection would have to visit all attempts at once.
         """
         if time.process_time() >= self._due_s:
             gc.collect()

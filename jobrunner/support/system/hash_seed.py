@@ -22,6 +22,6 @@ def environment_with_hash_seed() -> dict[str, str]:
 
 
 def restart_with_hash_seed() -> None:
-    """Start this program again with the seed, unless that was tried. Call it before the program has had any effect."""
+    """Restart this program with the seed, unless it is already set. Call this before the program has any effect."""
     if os.environ.get(SEED_VARIABLE) != HASH_SEED:
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment_with_hash_seed())

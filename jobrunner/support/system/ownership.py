@@ -34,7 +34,7 @@ def other_writers_along(path: StrPath) -> str:
             continue
         if reason := _other_owner(entry, status):
             return reason
-        # In a sticky directory, such as /tmp, others can add entries but not exchange ours.
+        # In a sticky directory, such as /tmp, others can add entries but not replace ours.
         is_exempt = stat.S_ISLNK(status.st_mode) or status.st_mode & stat.S_ISVTX
         if not is_exempt and (reason := _open_mode(entry, status)):
             return reason
@@ -66,7 +66,7 @@ def _open_mode(path: StrPath, status: os.stat_result) -> str:
 
 @cache
 def _is_own_group(gid: int) -> bool:
-    """Return whether a group is this user's private one, which many systems make the files of a user writable for."""
+    """Return whether `gid` is this user's private group. Many systems make a user's files writable by that group."""
     try:
         user = pwd.getpwuid(os.geteuid())
         group = grp.getgrgid(gid)

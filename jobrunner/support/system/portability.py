@@ -19,9 +19,12 @@ import gc
 import io
 import math
 import os
+import pickle
+import resource
 import signal
 import socket
 import stat
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -77,8 +80,8 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
     """Run `main` in a child and return its pid. `main` must not return, and must be picklable except for sockets.
 
     The caller must close its copies of those sockets. The sockets in `close` are closed in the child. The child is a
-    fork if `may_fork` and `can_fork`, and otherwise a fresh interpreter. That has the hash seed of tasks, unless it
-    stands in for a fork of a process whose seed is known.
+    fork if `may_fork` and `can_fork` allow it, and otherwise a fresh interpreter. A fresh interpreter gets the hash
+    seed of tasks, except that it inherits a fixed seed from this process if it substitutes for a fork.
     """
     sys.stdout.flush()
     sys.stderr.flush()
@@ -101,15 +104,15 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
 
 def restart_process(main: Callable[[], None]) -> None:
     """Replace this process with a fresh interpreter that has its sys.path, and runs `main` as in `start_process`."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Unlike a handler, this lasts until `main` sets its own.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Unlike a handler, SIG_IGN survives exec.
     os.execve(sys.executable, _python_command(main), environment_with_hash_seed())
 
 
 def can_fork() -> bool:
-    """Return whether a fork of this process is safe. It would never get the locks that other threads hold.
+    """Return whether this process can fork safely. In the child, the locks of other threads are never released.
 
-    The thread pools of NumPy and Arrow, and Arrow's allocator, reset themselves in a fork. The pools do not name their
-    threads. The runtimes of Rust libraries, gRPC and the AWS SDK do, and they do not survive a fork.
+    The thread pools of NumPy and Arrow, whose threads are unnamed, reset themselves after a fork, as does Arrow's
+    allocator. The runtimes of Rust libraries, gRPC and the AWS SDK name their threads, and do not survive a fork.
     """
     if not LINUX or len(sys._current_frames()) > 1:
         return False
@@ -122,7 +125,6 @@ def can_fork() -> bool:
 
 def _python_command(main: Callable[[], None]) -> list[str]:
     """Return the command that runs `main` in a fresh interpreter, and make the sockets in `main` inheritable."""
-    import pickle
 
     def pass_socket(sock: socket.socket) -> tuple[Callable[[int], socket.socket], tuple[int]]:
         sock.set_inheritable(True)
@@ -166,8 +168,6 @@ def _watchdog() -> int:
     The watchdog is a process, because a thread in the child would not survive exec or run while user code holds the
     GIL.
     """
-    import subprocess
-
     if (pipe := _watchdogs.get(os.getpid())) is not None:
         try:
             os.write(pipe, b"\n")
@@ -217,9 +217,9 @@ def kill_group(pid: int) -> None:
         others = descendants(pid)
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
-    for each in (pid, *others):  # The child may not have created its group yet.
+    for victim in (pid, *others):  # The child may not have created its group yet.
         with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.kill(each, signal.SIGKILL)
+            os.kill(victim, signal.SIGKILL)
 
 
 def adopt_orphans() -> None:
@@ -289,8 +289,6 @@ def _stat(pid: int | str) -> list[str]:
 
 def inherited_attributes() -> list[str]:
     """Describe the user, umask, priority, limits and CPUs that a child of this process would have."""
-    import resource
-
     limits = [resource.getrlimit(number) for name, number in vars(resource).items() if name.startswith("RLIMIT_")]
     attributes = [repr((os.geteuid(), os.getegid(), os.getgroups(), os.getpriority(os.PRIO_PROCESS, 0), limits))]
     if LINUX:
@@ -346,8 +344,8 @@ def descendants(pid: int) -> list[int]:
     """Return the pids of all descendants of a process. This scans the whole process table."""
     table = _children_by_parent()
     pids = list(table.pop(pid, ()))
-    for each in pids:
-        pids += table.pop(each, ())
+    for parent in pids:
+        pids += table.pop(parent, ())
     return pids
 
 
@@ -416,13 +414,13 @@ def descriptor_end() -> int:
 
 def open_files() -> set[tuple[int, int]]:
     """Return the descriptor and inode of each file, pipe and socket that this process has open."""
-    found = set()
+    files = set()
     for fd in range(3, descriptor_end()):
         with contextlib.suppress(OSError):
             status = os.fstat(fd)
             if stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK):
-                found.add((fd, status.st_ino))
-    return found
+                files.add((fd, status.st_ino))
+    return files
 
 
 def initial_environment() -> dict[str, str]:
@@ -532,7 +530,7 @@ def _cgroups(controller: str) -> list[Path]:
             else:
                 continue
             own = Path(path.lstrip("/"))
-            groups += [root / one for one in (own, *own.parents)]
+            groups += [root / ancestor for ancestor in (own, *own.parents)]
     return list(dict.fromkeys(groups))
 
 

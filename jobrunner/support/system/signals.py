@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-# Those with which an operator or an out-of-memory killer ends a process, as opposed to a crash.
+# The signals with which an operator or an out-of-memory killer ends a process, as opposed to those of a crash.
 EXTERNAL_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM})
 
 
@@ -19,7 +19,7 @@ def signal_handler(handler: Callable[..., object] | signal.Handlers, *numbers: i
         yield
     finally:
         for number, previous in before.items():
-            signal.signal(number, previous or signal.SIG_DFL)  # It is None if native code has set it.
+            signal.signal(number, previous or signal.SIG_DFL)  # `previous` is None if native code had set the handler.
 
 
 def signal_name(number: int) -> str:
