@@ -17,7 +17,7 @@ import msgspec
 
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.manifest import Manifest, commit_of
-from jobrunner.protocol.run_report import Commit, RunReport
+from jobrunner.protocol.run_report import Commit, RunReport, as_repeat
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import CommitRefused, CorruptData, StorageFailed
@@ -220,7 +220,7 @@ def retract_job(committer: OutputCommitter, plan: CommitPlan) -> tuple[CommitOut
     if commit.report.committed_by == plan.job:
         return outcome, commit.report
     if key is not None and key.is_repeat_of(commit.key or key):
-        return CommitOutcome.PUBLISHED, commit.report.repeated()
+        return CommitOutcome.PUBLISHED, as_repeat(commit.report)
     return outcome, None
 
 

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.engine.functions.context import refute, suspect, task
+from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.support.errors import Fatal
 
 # Each name, and whether it is certain. The results of a function that a filter drops are often of another kind, such as
@@ -41,7 +41,7 @@ class FieldReader:
     def __init__(self, method: str, names: Sequence[str]) -> None:
         self.unseen = set(names)
         self._method = method
-        self._suspected: set[str] = set()
+        self._reported: set[str] = set()
 
     def column(self, records: Sequence[Any], name: str, *, are_dicts: bool = False) -> list[object]:
         """Return a field of each record. Raises Fatal."""
@@ -61,7 +61,7 @@ class FieldReader:
         if value is not _MISSING and (is_mapping or not callable(value)):
             if name in self.unseen:
                 self.unseen.remove(name)
-                refute(_no_record_has(self._method, name))
+                dismiss(_no_record_has(self._method, name))
             return value
         if hasattr(record, "_asdict"):
             row = record._asdict()
@@ -71,10 +71,10 @@ class FieldReader:
             found = f"a record of type {type(record).__name__}, which has no field {name!r}"
             error = Fatal(f"{self._method}: found {found}; pass a function instead of a name")
             raise blame(error, record) from None
-        if name in self.unseen and name not in self._suspected:
-            self._suspected.add(name)
+        if name in self.unseen and name not in self._reported:
+            self._reported.add(name)
             names = ", ".join(map(repr, list(row)[:_SHOWN_FIELDS]))
-            suspect(
+            fail_provisionally(
                 _no_record_has(self._method, name),
                 f"; one has the fields {names:.500}" if row else "; one has no fields at all",
             )
@@ -106,7 +106,7 @@ class FieldStep(msgspec.Struct, frozen=True, kw_only=True):
     def apply(self, fields: KnownFields) -> KnownFields:
         """Report the fields that the operation reads as found, and return those of its result."""
         for name in fields.keys() & self.reads:
-            refute(_no_record_has(self.method, str(name)))
+            dismiss(_no_record_has(self.method, str(name)))
         kept = [name for name in fields if self.keeps_others and name not in self.dropped]
         return {self.renamed.get(name, name): fields[name] for name in kept} | dict.fromkeys(self.added, True)
 

@@ -234,9 +234,7 @@ def _slow_worker(status: JobStatus, timeline: Timeline) -> _Finding | None:
     candidates = []
     for by_worker in paces.values():
         medians = sorted(
-            (median(worker_paces), worker)
-            for worker, worker_paces in by_worker.items()
-            if len(worker_paces) >= _PACED_TASKS_MIN
+            (median(times), worker) for worker, times in by_worker.items() if len(times) >= _PACED_TASKS_MIN
         )
         if len(medians) < 2:
             continue

@@ -119,9 +119,7 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
                 expected = stage.tasks
             if partitions.setdefault(edge.source, expected) != expected:
                 counts = f"{partitions[edge.source]} and {expected} partitions"
-                raise SpecError(
-                    f"stage {edge.source} can have only one partitioning, but its consumers expect {counts}"
-                )
+                raise SpecError(f"stage {edge.source} has one partitioning, but its consumers expect {counts}")
         if stage.reads_splits:
             splits += stage.tasks
         earlier[stage.name] = stage
@@ -175,9 +173,7 @@ def _check_node(stage: StageSpec, splits_before: int) -> None:
             "input splits or one-to-one edges, or a reduce with shuffle edges"
         )
     if len(stage.edges) > EDGES_MAX or len(set(stage.edges)) < len(stage.edges):
-        raise SpecError(
-            f"stage {stage.name} has {len(stage.edges)} edges, but may have up to {EDGES_MAX}, all distinct"
-        )
+        raise SpecError(f"stage {stage.name} has {len(stage.edges)} edges, but may have {EDGES_MAX} distinct edges")
     first_split = splits_before if stage.reads_splits else 0
     if stage.first_split != first_split or (kinds and stage.locations):
         raise SpecError(f"stage {stage.name}: its splits must follow those of the previous stage that reads splits")

@@ -88,9 +88,16 @@ class SlotDemand(Message, frozen=True):
 
 
 WorkerMessage = (
-    GetSlots | SlotCount | NewTemporaryUrl | TemporaryUrl | DrainWorker | DrainStatus | ForgetWorker | ScaleWorkers
+    GetSlots
+    | SlotCount
+    | NewTemporaryUrl
+    | TemporaryUrl
+    | DrainWorker
+    | DrainStatus
+    | ForgetWorker
+    | ScaleWorkers
     | SlotDemand
-)  # fmt: skip
+)
 
 
 # --- master membership -----------------------------------------------------------------------------------------------

@@ -52,9 +52,10 @@ class RunReport(Value, frozen=True, kw_only=True):
         """Return the report as a JSON object on one line."""
         return msgspec.json.encode(self).decode()
 
-    def repeated(self) -> "RunReport":
-        """Return the report for a later run of the same job."""
-        return msgspec.structs.replace(self, outcome=RunOutcome.ALREADY_COMMITTED)
+
+def as_repeat(report: RunReport) -> RunReport:
+    """Return the report for a later run of the same job."""
+    return msgspec.structs.replace(report, outcome=RunOutcome.ALREADY_COMMITTED)
 
 
 class Commit(Value, frozen=True):

@@ -77,8 +77,8 @@ class StageTally(msgspec.Struct, array_like=True):
     reruns: dict[str, int] = {}
     phase_us: dict[str, int] = {}
     phase_bytes: dict[str, int] = {}
-    suspected: dict[str, str] = {}  # As in AttemptNotes.
-    refuted: dict[str, None] = {}  # An ordered set.
+    provisional_errors: dict[str, str] = {}  # As in AttemptNotes.
+    dismissed: dict[str, None] = {}  # An ordered set.
     functions: dict[str, FunctionTime] = {}  # By role and name.
     filtered_rows: int = 0
 
@@ -93,12 +93,12 @@ class StageTally(msgspec.Struct, array_like=True):
         if notes.rerun_reason:
             add_counts(self.reruns, {notes.rerun_reason: 1})
 
-    def add_suspicions(self, notes: AttemptNotes) -> None:
-        for message, detail in notes.suspected.items():
+    def add_provisional_errors(self, notes: AttemptNotes) -> None:
+        for message, detail in notes.provisional_errors.items():
             # Taking the maximum makes the error independent of which task finishes first.
-            self.suspected[message] = max(detail, self.suspected.get(message, ""))
-        for message in notes.refuted:
-            self.refuted[message] = None
+            self.provisional_errors[message] = max(detail, self.provisional_errors.get(message, ""))
+        for message in notes.dismissed:
+            self.dismissed[message] = None
 
     def _add_time(self, added: FunctionTime) -> None:
         key = str(added.label)
@@ -108,7 +108,7 @@ class StageTally(msgspec.Struct, array_like=True):
 
     def count_names(self) -> int:
         timings = len(self.phase_us) + len(self.phase_bytes) + len(self.functions)
-        return timings + len(self.reruns) + len(self.suspected) + len(self.refuted)
+        return timings + len(self.reruns) + len(self.provisional_errors) + len(self.dismissed)
 
 
 class _TaskCounts(msgspec.Struct, frozen=True, array_like=True):
@@ -205,7 +205,7 @@ class JobTally(msgspec.Struct, array_like=True):
         self.ledger.write(report.attempt, counts)
         self._add_counts(stage, counts, sign=1)
         self._add_notes(report.attempt.stage, report.notes, is_rerun=is_rerun)
-        stage.add_suspicions(report.notes)
+        stage.add_provisional_errors(report.notes)
         return self._count_names() + stage.count_names() > names
 
     def without_ledger(self) -> "JobTally":
@@ -266,14 +266,14 @@ class JobTally(msgspec.Struct, array_like=True):
     def sorted_notes(self) -> JobNotes:
         """Return a copy of the notes, with each dict in the order of its keys."""
         failed_calls = {name: replace(counts) for name, counts in self.calls.items() if counts.failed}
-        warnings = {text: tasks for text, tasks in self.notes.warnings.items() if not self._is_refuted(text)}
+        warnings = {text: tasks for text, tasks in self.notes.warnings.items() if not self._is_dismissed(text)}
         fields = msgspec.structs.astuple(replace(self.notes, warnings=warnings, failed_calls=failed_calls))
         if not any(fields):
             return JobNotes()
         return JobNotes(*(dict(sorted(by_name.items())) for by_name in fields))
 
-    def _is_refuted(self, warning: str) -> bool:
-        return any(warning in stage.refuted for stage in self.stages.values())
+    def _is_dismissed(self, warning: str) -> bool:
+        return any(warning in stage.dismissed for stage in self.stages.values())
 
     def phases(self, kinds: Mapping[str, TaskKind]) -> dict[str, dict[str, PhaseTotals]]:
         """Return the totals by task kind and phase of the stages in `kinds`."""
@@ -292,21 +292,17 @@ class JobTally(msgspec.Struct, array_like=True):
         rows = self.counters.get(TO_WRITE, 0)
         if not min_rows or rows >= min_rows:
             return ""
-        return (
-            f"the job has {counted(rows, 'row')} to write, fewer than min_rows = {min_rows}, so nothing was committed"
-        )
+        return f"{counted(rows, 'row')} to write is fewer than min_rows = {min_rows}, so nothing was committed"
 
-    def confirmed_suspicion(
-        self, parents: Mapping[str, Iterable[str]], complete: Container[str]
-    ) -> tuple[str, str] | None:
+    def confirmed_error(self, parents: Mapping[str, Iterable[str]], complete: Container[str]) -> tuple[str, str] | None:
         """Return the stage and message of a provisional error that can no longer be dismissed, or None.
 
         `parents` has the sources of each stage's edges, in topological order.
         """
-        reporting = [name for name, stage in self.stages.items() if stage.suspected]
+        reporting = [name for name, stage in self.stages.items() if stage.provisional_errors]
         for name, parallel in _complete_with_parallel(reporting, parents, complete):
-            for message, detail in sorted(self.stages[name].suspected.items(), reverse=True):
-                if not any(message in self.of_stage(other).refuted for other in parallel):
+            for message, detail in sorted(self.stages[name].provisional_errors.items(), reverse=True):
+                if not any(message in self.of_stage(other).dismissed for other in parallel):
                     return name, message + detail
         return None
 

@@ -35,6 +35,7 @@ from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId
 from jobrunner.support.settings.structs import OutputSection, Settings
+from jobrunner.support.spec.notes import add_counts
 from jobrunner.support.spec.params import unread_warnings
 from jobrunner.support.spec.plan_values import OutputTarget
 
@@ -79,8 +80,9 @@ def run_inline(
         SpecError: The job is invalid, or a task changes a global or closure variable without `reuse_processes=True`.
 
     Examples:
+        >>> from jobrunner.testing import run_inline
         >>> job = jr.Job(map=lambda line: [(word, 1) for word in line.split()], reduce=jr.Sum())
-        >>> jr.testing.run_inline(job, ["a b", "b"])
+        >>> run_inline(job, ["a b", "b"])
         [('a', 1), ('b', 2)]
     """
     if job.graph.logical_plan is not None:
@@ -100,9 +102,7 @@ def run_inline(
     for warning in unread_warnings(notes.params_read, notes.params_unset):
         logger.warning("%s", warning)
     if counters is not None:
-        counters.update(
-            {name: counters.get(name, 0) + count for name, count in totals.items() if not is_built_in(name)}
-        )
+        add_counts(counters, {name: count for name, count in totals.items() if not is_built_in(name)})
     if outputs is not None:
         outputs.update({name: written.records(name) for name in job.outputs})
     results = written.records(MAIN_OUTPUT)

@@ -22,6 +22,7 @@ from pyiceberg import manifest
 
 import jobrunner as jr
 from jobrunner.data.formats.lakehouse.formats import load_snapshot
+from jobrunner.protocol.run_report import as_repeat
 from jobrunner.support.errors import JobrunnerError
 from tests.contract.test_table_reading import add_deletes, append, column, delta_by_hand
 from tests.support.formats.tables import KINDS, Lake, Row, in_order
@@ -364,7 +365,7 @@ def test_failing_records_are_kept_and_a_repeat_changes_nothing(lake: Lake) -> No
     new = jr.from_items(["2", "three"]).map(lambda text: {"id": int(text), "day": "c", "note": text}, on_error="keep")
     first, second = (merge(lake, new, schema_mode="merge", job_id="night-1") for _ in range(2))
     assert lake.rows() == [{"id": 1, "day": "a", "note": None}, {"id": 2, "day": "c", "note": "2"}]
-    assert counts(first) == counts(second) == (0, 1, 0) and second.report == first.report.repeated()
+    assert counts(first) == counts(second) == (0, 1, 0) and second.report == as_repeat(first.report)
     assert first.report.rows_rejected == len(list(jr.open_output(lake.location, name="bad_records"))) == 1
 
 

@@ -132,7 +132,7 @@ class LocalJob:
                 self.tally.add(done)
                 self.done[stage.name] += 1
                 self._check_bad_records(plan)
-            if found := self.tally.confirmed_suspicion(_parents(plan), self.done):
+            if found := self.tally.confirmed_error(_parents(plan), self.done):
                 self.attempt = AttemptId(plan.job, StageName(found[0]), 0, 0)
                 raise Fatal(found[1])
         for attempt, done in list(self.sealed.items()):

@@ -21,7 +21,7 @@ from jobrunner.data.storage.planning_cache import forget_results, sharing_result
 from jobrunner.data.storage.traffic import BackgroundCall, traffic
 from jobrunner.data.storage.urls import is_object_store, shown_url
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.protocol.run_report import Commit
+from jobrunner.protocol.run_report import Commit, as_repeat
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import Settings
@@ -99,4 +99,4 @@ def _end_if_committed(request: JobRequest, commit: Commit | None) -> None:
         )
     if key.code != earlier.code:
         logger.warning("job_id %r was committed with other code; the current code has not run", key.text)
-    raise IdleRun(request, report.repeated())
+    raise IdleRun(request, as_repeat(report))

@@ -35,7 +35,7 @@ from jobrunner.dataset.expressions.tree import (
     Literal,
     walk,
 )
-from jobrunner.engine.functions.context import OutsideTask, refute, suspect
+from jobrunner.engine.functions.context import OutsideTask, dismiss, fail_provisionally
 from jobrunner.engine.functions.user_function import UserFunction, prepare_callable
 from jobrunner.support.error_text import first_few
 
@@ -466,9 +466,9 @@ def _struct_field(call: Call, array: pa.Array) -> pa.Array:
     if len(array):
         try:
             if name not in names:
-                suspect(message, f"; {_alternatives(name, names)}")
+                fail_provisionally(message, f"; {_alternatives(name, names)}")
                 return pa.nulls(len(array))
-            refute(message)
+            dismiss(message)
         except OutsideTask:
             pass
     if names.count(name) != 1:

@@ -157,7 +157,7 @@ class RecordPlanner:
     def _next_call(self, method: str) -> str:
         """Return a name for one call of a method, such as "join #2".
 
-        Tasks raise and refute suspicions by their message, so those of different calls must differ.
+        A provisional error is identified by its message, so the messages of different calls must differ.
         """
         self._methods[method] += 1
         if self._methods[method] == 1:

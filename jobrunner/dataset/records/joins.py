@@ -31,7 +31,7 @@ from jobrunner.dataset.operators import Group, Operator, Pair
 from jobrunner.dataset.plan import How, JoinSpec, Key
 from jobrunner.dataset.records.field_notes import FIELDS_MAX, without_sent_fields
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
-from jobrunner.engine.functions.context import refute, suspect, task
+from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.support.errors import Fatal
 
 Kind = tuple[int, str]  # The index of an element in a tuple key, or -1 for the key itself, and its kind of value.
@@ -689,9 +689,9 @@ def _check_types(spec: JoinSpec, left: set[Kind], *, right: set[Kind]) -> None:
     """Report whether some left keys of a broadcast join can match. Other tasks may have keys of other types."""
     for message, is_disproved in _type_errors(spec, left, right):
         if is_disproved:
-            refute(message)
+            dismiss(message)
         else:
-            suspect(message)
+            fail_provisionally(message)
 
 
 def _broadcast(edges: tuple[int, ...]) -> Iterator[Any]:

@@ -69,7 +69,7 @@ from jobrunner.dataset.tables.exchange import ByHash, Edges, Part, Partitioner, 
 from jobrunner.dataset.tables.joins import HashJoin, ShuffleJoin
 from jobrunner.dataset.tables.keys import Codes, SortKey, comparable, group_starts, is_comparable, sort_order
 from jobrunner.dataset.tables.sorting import sorted_batches
-from jobrunner.engine.functions.context import StoredBatches, refute, task
+from jobrunner.engine.functions.context import StoredBatches, dismiss, task
 from jobrunner.protocol.values import FOOTPRINT
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.column_types import ColumnType
@@ -202,7 +202,7 @@ def _note_delete_column(rule: MergeRule, *, is_found: bool) -> None:
     """Warn unless some task finds the column. It is no error, because a night may have no deletions."""
     warning = f"delete_if: no new row has the field {rule.delete_if!r:.100}, so none was deleted; check its name"
     if is_found:
-        refute(warning)
+        dismiss(warning)
     else:
         task().warnings.add(warning)
 

@@ -24,7 +24,7 @@ from jobrunner.dataset.operators import Operator, own_rows
 from jobrunner.dataset.origins import task_cursor
 from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.dataset.tables.columns import shown_row
-from jobrunner.engine.functions.context import refute, suspect, task
+from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.engine.runtime.user_code import CursorMark
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX, ErrorPolicy
@@ -136,13 +136,13 @@ class _RowCheck:
             try:
                 self._note_fitting(self._columns.convert_rows(row_values.capture_rows([{name: row[name]}])))
             except ColumnTypeError:
-                suspect(_NOTHING_FITS.format(name))
+                fail_provisionally(_NOTHING_FITS.format(name))
 
     def _note_fitting(self, converted: pa.StructArray) -> None:
         for name in list(self._unproven):
             if converted.field(name).null_count < len(converted):
                 self._unproven.remove(name)
-                refute(_NOTHING_FITS.format(name))
+                dismiss(_NOTHING_FITS.format(name))
 
     def records(self, records: list[object], rows: slice) -> list[object]:
         if all(isinstance(record, dict) for record in records[rows]):  # The writer refuses anything else.

@@ -38,7 +38,7 @@ IN_TASK = "JOBRUNNER_IN_TASK"  # An environment variable, which the programs tha
 PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
 COUNTERS_MAX = 500  # All counters must fit in one message.
 NAME_CHARS_MAX = 200
-_DETAILED_TASKS = 4  # Only the first tasks of a stage report the detail of a suspicion, to keep the log small.
+_DETAILED_TASKS = 4  # Only the first tasks of a stage add detail to a provisional error, to keep the log small.
 _BUILT_IN = re.compile(  # Names of the built-in counters.
     r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|undecodable_lines|bad_records|bad_records_kept)"
     r"|input\.unreadable_records|join\.filtered_rows|output\.(inserted|updated|deleted|merged|rows_to_write)",
@@ -204,8 +204,8 @@ class Task:
     cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
     bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.
     warnings: set[str] = field(default_factory=set, init=False)  # These three are as in AttemptNotes.
-    suspected: dict[str, str] = field(default_factory=dict, init=False)
-    refuted: set[str] = field(default_factory=set, init=False)
+    provisional_errors: dict[str, str] = field(default_factory=dict, init=False)
+    dismissed: set[str] = field(default_factory=set, init=False)
     noted_fields: dict[int, Callable[[], dict[object, bool]]] = field(default_factory=dict, init=False)  # Of a dataset.
     _progress_at: float = field(default=0.0, init=False)
 
@@ -350,8 +350,8 @@ class Task:
             warnings=tuple(sorted(self.warnings)),
             params_read=self.parameters.reads(),
             params_unset=self.parameters.unset(),
-            suspected=dict(self.suspected),
-            refuted=tuple(sorted(self.refuted)),
+            provisional_errors=dict(self.provisional_errors),
+            dismissed=tuple(sorted(self.dismissed)),
         )
 
 
@@ -373,17 +373,17 @@ def task() -> Task:
     return _current
 
 
-def suspect(message: str, detail: str = "") -> None:
-    """Fail the job with this message, unless a task of this stage or of a parallel one calls `refute`."""
+def fail_provisionally(message: str, detail: str = "") -> None:
+    """Fail the job with this message, unless a task of this stage or of a parallel one calls `dismiss`."""
     current = task()
     if current.attempt_id.partition >= _DETAILED_TASKS:
         detail = ""
-    current.suspected[message] = detail
+    current.provisional_errors[message] = detail
 
 
-def refute(message: str) -> None:
-    """Prevent the failure that `suspect` announces with this message, or withdraw a warning. See protocol/tally.py."""
-    task().refuted.add(message)
+def dismiss(message: str) -> None:
+    """Dismiss the provisional error or the warning with this message. See protocol/tally.py."""
+    task().dismissed.add(message)
 
 
 def counter(name: str) -> Counter:

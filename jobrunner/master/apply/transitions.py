@@ -302,7 +302,7 @@ def _count(
 def _check_tally(
     state: MasterState, job: JobRecord, stage: StageRecord, item: MapResult | BlockOffer | OutputResult
 ) -> None:
-    """Fail the job for too many bad records, or for a suspected mistake that no task has refuted."""
+    """Fail the job for too many bad records, or for a provisional error that no task has dismissed."""
     if text := job.tally.bad_records_error(job.submit.bad_records_max):
         state.fail_job(job, JobError("bad_records", text, str(item.attempt.task)))
     if not stage.complete:
@@ -313,7 +313,7 @@ def _check_tally(
         complete = set(parents)
     if text := job.tally.failed_calls_error(parents, complete, job.submit.max_error_rate):
         state.fail_job(job, JobError("bad_records", text))
-    elif found := job.tally.confirmed_suspicion(parents, complete):
+    elif found := job.tally.confirmed_error(parents, complete):
         name, message = found
         task = TaskId(job.submit.job, StageName(name), 0)
         state.fail_job(job, JobError(EndCause.FATAL, message, str(task)))

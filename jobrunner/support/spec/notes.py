@@ -87,8 +87,8 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     warnings: tuple[str, ...] = ()  # For the submitter.
     params_read: dict[str, bool] = {}  # For each parameter of the job, whether the attempt has read it.
     params_unset: tuple[str, ...] = ()  # Parameters that the attempt asked for, but that the job does not have.
-    suspected: dict[str, str] = {}  # Maps each message to a detail to append. See protocol/tally.py.
-    refuted: tuple[str, ...] = ()  # The provisional errors and warnings that this attempt has shown not to apply.
+    provisional_errors: dict[str, str] = {}  # Maps each message to a detail to append. See protocol/tally.py.
+    dismissed: tuple[str, ...] = ()  # The provisional errors and warnings that this attempt has shown not to apply.
     bad_records: dict[str, int] = {}  # By file, for the first few files. The totals are counters.
     undecodable_lines: dict[str, int] = {}
     calls: dict[str, CallCounts] = {}  # By function: a Job's map, and those of a dataset that have an ErrorPolicy.

@@ -24,7 +24,7 @@ def other_writers(path: StrPath) -> str:
 
 
 def other_writers_along(path: StrPath) -> str:
-    """Like `other_writers`, but also describe who else can exchange `path`, or a directory or link above it."""
+    """Like `other_writers`, but also describe who else can replace `path`, or a directory or link above it."""
     absolute = Path(path).absolute()
     resolved = Path(os.path.realpath(path))
     for entry in (*absolute.parents, absolute, *resolved.parents):

@@ -135,7 +135,7 @@ class Scene(FuzzedMaster):
         ({"stages": []}, "number of stages: found 0"),
         ({"output": ""}, "length of the output: found 0"),
         ({"stages": [StageSpec(CLEANUP, TaskKind.MAP, 1, True)]}, "stage: found cleanup"),
-        ({"stages": [StageSpec(MAP, TaskKind.RETRACT, 1, True)]}, "found kind retract"),
+        ({"stages": [StageSpec(MAP, TaskKind.RETRACT, 1, True)]}, "has kind retract"),
     ],
 )
 def test_invalid_job_is_rejected_naming_field(fields: dict[str, Any], message: str) -> None:

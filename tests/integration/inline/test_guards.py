@@ -307,9 +307,9 @@ def test_collect_keeps_records_only_with_an_output(caplog: pytest.LogCaptureFixt
 @pytest.mark.parametrize(
     ("build", "message"),
     [
-        (lambda rows: rows.map(check, on_error="ignore"), "on_error: found 'ignore'"),
-        (lambda rows: rows.flat_map(check, retries=-1), "retries: found -1"),
-        (lambda rows: rows.filter(check, retries=True), "retries: found True"),
+        (lambda rows: rows.map(check, on_error="ignore"), "on_error= must be .*, not 'ignore'"),
+        (lambda rows: rows.flat_map(check, retries=-1), "retries= must be .*, not -1"),
+        (lambda rows: rows.filter(check, retries=True), "retries= must be .*, not True"),
         (lambda rows: rows.filter(jr.col("n") > 0, on_error="skip"), "with an expression"),
         (lambda rows: rows.map(check, retries=1, retry_delay=-1), "retry_delay: found -1"),
         (lambda rows: rows.filter(check, retry_delay=1), "only with retries"),

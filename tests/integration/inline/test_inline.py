@@ -52,7 +52,7 @@ def test_unsubmittable_job_is_rejected() -> None:
     step = Step(map=lambda record: [("k", 1)], reduce=Each())
     with pytest.raises(SpecError, match="reducers"):
         run_inline(Job(steps=[step]), ["a"], reducers=0)
-    with pytest.raises(SpecError, match="found 1 lists, allowed: 2"):
+    with pytest.raises(SpecError, match=r"must have 2 lists, .* not 1"):
         run_inline(Job(inputs=[Input("a", map=str.split), Input("b", map=str.splitlines)]), [["a"]])
 
 

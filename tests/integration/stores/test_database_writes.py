@@ -16,6 +16,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.protocol.run_report import as_repeat
 from jobrunner.support.errors import SpecError, TaskError
 from tests.support.stores.databases import Db, new_database
 from tests.support.stores.postgres import Postgres, postgres
@@ -326,7 +327,7 @@ def test_repeated_job_changes_nothing(db: Db) -> None:
     first = write(db, [{"n": 1}], "error", job_id="monday").report
     write(db, [{"n": 2}], job_id="tuesday")
     assert (first.outcome, first.rows_inserted, first.output) == ("committed", 1, f"{db.url}#t")
-    assert write(db, [{"n": 1}], "error", job_id="monday").report == first.repeated()
+    assert write(db, [{"n": 1}], "error", job_id="monday").report == as_repeat(first)
     assert db.run("SELECT * FROM t") == [(1,), (2,)]
 
 

@@ -26,7 +26,7 @@ from jobrunner.commit.registry import committer_at
 from jobrunner.data.formats.lakehouse import iceberg_catalog
 from jobrunner.data.formats.lakehouse.formats import open_table
 from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, TableChange
-from jobrunner.protocol.run_report import RunReport
+from jobrunner.protocol.run_report import RunReport, as_repeat
 from jobrunner.support.errors import CommitRefused, CorruptData, Refused, StageGone, StorageFailed
 from jobrunner.support.failpoints import NAMES
 from jobrunner.support.ids import job_id_from_number
@@ -479,7 +479,7 @@ def test_repeat_of_killed_publisher_commits_once(lake: Lake, step: str, mode: st
     assert (found is None) == step.endswith("loaded")
     report = found.report if found else end_of(lake.submit(mode, partition_by=["day"], key="night").run(NEW))
     assert (report.rows_inserted, report.table_version) == (2, version_of(lake))
-    assert end_of(first).repeated() == report.repeated()  # Its masters were only paused.
+    assert as_repeat(end_of(first)) == as_repeat(report)  # Its masters were only paused.
     assert lake.rows() == in_order(AFTER[mode]) and version_of(lake) == report.table_version
     lake.assert_clean()
 
@@ -500,7 +500,7 @@ def test_two_clusters_with_one_key_commit_once(lake: Lake, step: str, mode: str)
         paused.resume()
         assert paused.wait() == (0 if winner is first else 3)
     reports[first] = end_of(first)
-    assert reports[first].repeated() == reports[second].repeated()
+    assert as_repeat(reports[first]) == as_repeat(reports[second])
     assert [job for job, report in reports.items() if report.outcome == "committed"] == [winner]
     assert lake.rows() == in_order(AFTER[mode])
     lake.assert_clean()

@@ -92,14 +92,14 @@ def test_queues_come_from_flags_environment_and_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("setting", "line"),
     [
-        ("queues.etl.share=2", "(--set queues.etl.share): found '2', allowed: a number from 0 to 1"),
-        ("queues.etl.share=half", "(--set queues.etl.share): found 'half'"),
+        ("queues.etl.share=2", "(--set queues.etl.share) must be a number from 0 to 1, not '2'"),
+        ("queues.etl.share=half", "(--set queues.etl.share) must be a number from 0 to 1, not 'half'"),
         ("queues.etl.shares=1", "did you mean queues.etl.share?"),
-        ("queues.etl.weight=1", "allowed: share, share_max"),
-        ("queues.etl.share=nan", "found 'nan'"),
-        ("queues.etl.share_max=0", "(--set queues.etl.share_max): found '0', allowed: a number above 0, at most 1"),
-        ("queues.a b.share=0.1", "found the name 'a b'"),
-        ("queues.etl=1", "allowed: a table"),
+        ("queues.etl.weight=1", "the choices are share, share_max"),
+        ("queues.etl.share=nan", "not 'nan'"),
+        ("queues.etl.share_max=0", "(--set queues.etl.share_max) must be a number above 0, at most 1, not '0'"),
+        ("queues.a b.share=0.1", "_ and -, not 'a b'"),
+        ("queues.etl=1", "must be a table"),
     ],
 )
 def test_error_names_invalid_queue_setting(setting: str, line: str) -> None:
@@ -110,11 +110,11 @@ def test_error_names_invalid_queue_setting(setting: str, line: str) -> None:
 
 
 def test_queue_share_cannot_exceed_its_maximum() -> None:
-    with pytest.raises(SpecError, match=r"share_max.*found 0\.4, allowed: at least share, which is 0\.5"):
+    with pytest.raises(SpecError, match=r"share_max.*at least the queue's share of 0\.5, not 0\.4"):
         load_settings(None, ["queues.a.share=0.5", "queues.a.share_max=0.4"], {})
 
 
 def test_queue_shares_cannot_exceed_total() -> None:
     """Otherwise the guaranteed shares could not be met."""
-    with pytest.raises(SpecError, match=r"queues \(cluster.toml\): .*1\.1"):
+    with pytest.raises(SpecError, match=r"queues \(cluster.toml\) must .*1\.1"):
         parse_settings("[queues.a]\nshare = 0.6\n[queues.b]\nshare = 0.5\n", "cluster.toml")

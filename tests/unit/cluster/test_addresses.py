@@ -37,7 +37,7 @@ def test_host_and_port_are_parsed(text: str, parsed: tuple[str, int]) -> None:
 
 @pytest.mark.parametrize("text", ["a:0", "a:65536", "a:", ":80", "a b", "http://a", "10.0.0.256", "7200", "a..b"])
 def test_invalid_address_error_names_option(text: str) -> None:
-    with pytest.raises(SpecError, match=r"^--host: found"):
+    with pytest.raises(SpecError, match=r"^--host must be a host name"):
         parse_host_port(text, "--host")
 
 
@@ -88,7 +88,7 @@ def test_option_overrides_environment_which_overrides_file() -> None:
 
 @pytest.mark.parametrize(
     ("name", "value", "said"),
-    [("PORT", "70000", "from 0 to 65535"), ("PORT", "x", "found 'x'"), ("SLOT", "1", "did you mean worker.slots")],
+    [("PORT", "70000", "from 0 to 65535"), ("PORT", "x", "not 'x'"), ("SLOT", "1", "did you mean worker.slots")],
 )
 def test_invalid_environment_variable_is_named(name: str, value: str, said: str) -> None:
     with pytest.raises(SpecError, match=f"JOBRUNNER_WORKER__{name}.*{said}"):
@@ -105,7 +105,7 @@ def test_address_option_overrides_environment_unless_empty(tmp_path: Path, monke
 
 
 def test_invalid_option_is_named() -> None:
-    with pytest.raises(SpecError, match=r"worker.port \(--port\): found 70000, allowed: an integer from 0 to 65535"):
+    with pytest.raises(SpecError, match=r"worker.port \(--port\) must be an integer from 0 to 65535, not 70000"):
         override_worker(Settings(), {"port": 70_000}, {})
 
 

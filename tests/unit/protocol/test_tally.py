@@ -57,16 +57,16 @@ def test_only_new_names_count_as_growth() -> None:
     assert [tally.add(report(counters={"n": 1}, warnings=(text,))) for text in "aab"] == [True, False, True]
 
 
-def test_only_parallel_stage_refutes_suspicion() -> None:
+def test_only_parallel_stage_dismisses_provisional_error() -> None:
     parents = {"left": [], "right": [], "both": ["left", "right"]}
     tally = JobTally()
-    tally.add(report("left", suspected={"no field": "; try x"}))
-    tally.add(report("left", suspected={"no field": ""}))
-    tally.add(report("both", refuted=("no field",)))
-    assert tally.confirmed_suspicion(parents, {"left"}) is None
-    assert tally.confirmed_suspicion(parents, {"left", "right"}) == ("left", "no field; try x")
-    tally.add(report("right", refuted=("no field",)))
-    assert tally.confirmed_suspicion(parents, {"left", "right"}) is None
+    tally.add(report("left", provisional_errors={"no field": "; try x"}))
+    tally.add(report("left", provisional_errors={"no field": ""}))
+    tally.add(report("both", dismissed=("no field",)))
+    assert tally.confirmed_error(parents, {"left"}) is None
+    assert tally.confirmed_error(parents, {"left", "right"}) == ("left", "no field; try x")
+    tally.add(report("right", dismissed=("no field",)))
+    assert tally.confirmed_error(parents, {"left", "right"}) is None
 
 
 def test_undecodable_lines_are_attributed_to_their_files(tmp_path: Path) -> None:

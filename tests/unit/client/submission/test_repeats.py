@@ -14,6 +14,7 @@ from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.preparation import make_request
 from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.publish import Publisher
+from jobrunner.protocol.run_report import as_repeat
 from jobrunner.support.settings.structs import OutputSection, Settings
 
 
@@ -55,7 +56,7 @@ def test_repeat_has_the_original_report_even_without_its_input(caplog: pytest.Lo
     Path("in.txt").unlink()
     caplog.clear()
     again = run(output="./out/")
-    assert again.id != first.id and again.report == first.report.repeated()
+    assert again.id != first.id and again.report == as_repeat(first.report)
     assert list(again.results()) == ["1\t1", "3\t3"]
     assert len(caplog.messages) == 1 and "'night 1' was already committed" in caplog.text
 
@@ -117,7 +118,7 @@ def test_loser_of_a_race_succeeds_only_if_it_is_the_same_job(
         with pytest.raises(jr.TaskError, match="has committed the same job_id"):
             run(mode=mode)
     else:
-        assert run(mode=mode).report == winners[0].report.repeated()
+        assert run(mode=mode).report == as_repeat(winners[0].report)
     assert jr.open_output("out").job == winners[0].id
     assert sorted(path.name for path in Path().iterdir()) == ["in.txt", "out"]
 
@@ -154,7 +155,7 @@ def test_commit_just_after_the_lookup_is_not_an_existing_output(monkeypatch: pyt
     find = repeats._find_commit
     finders = iter([lambda *_: None, find])
     monkeypatch.setattr(repeats, "_find_commit", lambda request, settings: next(finders)(request, settings))  # noqa: PLW0108
-    assert run().report == first.report.repeated()
+    assert run().report == as_repeat(first.report)
 
 
 def test_dataset_is_repeated_without_its_files(caplog: pytest.LogCaptureFixture) -> None:
@@ -170,5 +171,5 @@ def test_dataset_is_repeated_without_its_files(caplog: pytest.LogCaptureFixture)
     first = load(1)
     assert (first.rows_read, first.rows_inserted) == (3, 2)
     shutil.rmtree("in")
-    assert load(1) == first.repeated() and "other code" not in caplog.text
-    assert load(2) == first.repeated() and "other code" in caplog.text
+    assert load(1) == as_repeat(first) and "other code" not in caplog.text
+    assert load(2) == as_repeat(first) and "other code" in caplog.text

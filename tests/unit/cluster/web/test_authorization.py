@@ -114,5 +114,5 @@ def test_cookie_is_not_valid_as_token_and_stale_cookie_is_anonymous() -> None:
 def test_user_names_are_validated() -> None:
     assert check_user("a_b.c@d-e") == "a_b.c@d-e"
     for name in ("", "a b", "a/b", "a" * 65, "ä", "a\n"):
-        with pytest.raises(SpecError, match="allowed"):
+        with pytest.raises(SpecError, match="user name must"):
             check_user(name)

@@ -107,12 +107,12 @@ def test_input_argument_is_refused_with_several_reading_stages(tmp_path: Path) -
         (lambda graph: graph.map("source", words, "source"), "a new name"),
         (lambda graph: graph.map("next", words), "found no parent"),
         (lambda graph: graph.map("next", words, "later"), "found source 'later'"),
-        (lambda graph: graph.map("unused", words, "source"), "stage unused: found no consumer"),
-        (lambda graph: graph.write("source", "../up"), "found output '../up'"),
+        (lambda graph: graph.map("unused", words, "source"), "stage unused has no consumer"),
+        (lambda graph: graph.write("source", "../up"), "output '../up'"),
         (lambda graph: graph.write("source", format="csv"), "one format"),
         (
             lambda graph: graph.write(graph.map("zip", words, "source", graph.reduce("one", Sum(), "source", tasks=1))),
-            "stage zip: found 2 tasks, allowed: 1",
+            "stage zip must have 1 tasks like one, not 2",
         ),
     ],
 )

@@ -16,13 +16,13 @@ SOURCE = stage("a", 2)
 @pytest.mark.parametrize(
     ("stages", "message"),
     [
-        ([SOURCE, stage("b", 2, ("b", ONE_TO_ONE), output="main")], "stage b: found an edge from b"),
-        ([stage("a", 2, output="main"), stage("b", 2, ("a", SHUFFLE), output="main")], "that is not final"),
-        ([SOURCE, stage("b", 2, ("a", SHUFFLE), ("a", ONE_TO_ONE), output="main")], "found kind reduce with edges"),
+        ([SOURCE, stage("b", 2, ("b", ONE_TO_ONE), output="main")], "stage b has an edge from b"),
+        ([stage("a", 2, output="main"), stage("b", 2, ("a", SHUFFLE), output="main")], "earlier non-final stage"),
+        ([SOURCE, stage("b", 2, ("a", SHUFFLE), ("a", ONE_TO_ONE), output="main")], "has kind reduce with edges"),
         ([SOURCE, stage("b", 2, ("a", SHUFFLE), ("a", BROADCAST), output="main")], "expect 2 and 1 partitions"),
         ([SOURCE, stage("b", 2, ("a", SHUFFLE), ("a", SHUFFLE), output="main")], "distinct"),
         ([SOURCE, stage("b", 2, ("a", BROADCAST), output="main")], "stage b: its splits must follow"),
-        ([SOURCE, stage("b", 2, ("a", SHUFFLE), output="side")], "none that writes the output 'main'"),
+        ([SOURCE, stage("b", 2, ("a", SHUFFLE), output="side")], "no stage writes the output 'main'"),
     ],
 )
 def test_error_names_invalid_stage_of_graph(stages: list[StageSpec], message: str) -> None:

@@ -53,7 +53,7 @@ def test_advice_knows_how_long_tasks_have_been_running(cluster: FakeCluster) -> 
     job.submit = replace(job.submit, is_split_by_size=True)
     assert job_status(cluster.state, job, now_ms=2_000).advice == ()
     (advice,) = job_status(cluster.state, job, now_ms=7_000).advice
-    assert str(advice) == "This job has 1 map task for 4 slots. To use all slots, run it with --mappers 4."
+    assert str(advice) == "This job has 1 map task for 4 slots. To use all slots, run it with mappers=4 (--mappers 4)."
 
 
 def test_attempt_start_time_is_not_before_assignment(cluster: FakeCluster) -> None:  # noqa: F811

@@ -43,8 +43,9 @@ def test_error_names_source_of_each_invalid_key(tmp_path: Path) -> None:
     file = written(tmp_path, "[raft]\nheartbeat_ms = 1\nelection_ms = 200\n")
     line = refusal("raft.check_ms=2", file=file, environ={"JOBRUNNER_RAFT__ELECTION_MS": "3"})
     first, second = line.split("; ")
-    assert first.startswith(f"raft.heartbeat_ms ({file}): found 1,")
-    assert second.startswith("raft.election_ms (environment JOBRUNNER_RAFT__ELECTION_MS): found '3',")
+    assert first.startswith(f"raft.heartbeat_ms ({file}) must be an integer, at least 5 (ms), not 1")
+    assert second.startswith("raft.election_ms (environment JOBRUNNER_RAFT__ELECTION_MS) must be ")
+    assert second.endswith("not '3'")
 
 
 def test_no_sources_yield_defaults() -> None:
@@ -71,13 +72,14 @@ def test_unknown_key_is_rejected_with_suggestion() -> None:
 @pytest.mark.parametrize(
     ("setting", "line"),
     [
-        ("raft.election_ms=soon", "found 'soon', allowed: an integer, at least 50 (ms)"),
-        ("raft.election_ms=3", "found '3', allowed: an integer, at least 50 (ms)"),
-        ("cluster.masters=9", "found '9', allowed: an integer from 1 to 7"),
-        ("shuffle.compression=gz", "found 'gz', allowed: one of auto, lz4, zstd, none"),
-        ("attempt.show_record=maybe", "found 'maybe', allowed: true or false"),
-        ("election=3", "allowed: section.key=value"),
-        ("raft.election_ms", "allowed: section.key=value"),
+        ("raft.election_ms=soon", "must be an integer, at least 50 (ms), not 'soon'"),
+        ("raft.election_ms=3", "must be an integer, at least 50 (ms), not '3'"),
+        ("cluster.masters=9", "must be an integer from 1 to 7, not '9'"),
+        ("shuffle.compression=gz", "must be one of auto, lz4, zstd, none, not 'gz'"),
+        ("attempt.show_record=maybe", "must be true or false, not 'maybe'"),
+        ("output.temporary_url=results", "must be an absolute path, or a URL"),
+        ("election=3", "the form section.key=value"),
+        ("raft.election_ms", "the form section.key=value"),
     ],
 )
 def test_error_names_invalid_value_and_allowed_values(setting: str, line: str) -> None:
@@ -87,7 +89,7 @@ def test_error_names_invalid_value_and_allowed_values(setting: str, line: str) -
 def test_settings_object_for_a_new_cluster_is_validated() -> None:
     valid = Settings(raft=RaftSection(election_ms=777))
     assert checked_settings(valid) == valid
-    with pytest.raises(SpecError, match=r"raft.election_ms \(settings\): found 1, allowed"):
+    with pytest.raises(SpecError, match=r"raft.election_ms \(settings\) must be .*, not 1"):
         checked_settings(Settings(raft=RaftSection(election_ms=1)))
 
 
@@ -96,9 +98,9 @@ def test_error_names_invalid_file(tmp_path: Path) -> None:
     assert "cannot be read" in refusal(file=tmp_path / "none.toml")
     assert "not TOML" in refusal(file=written(tmp_path, "[raft"))
     assert "settings.toml" in refusal(file=written(tmp_path, "[raft]\nelection_ms = 1\n"))
-    assert "allowed: a table" in refusal(file=written(tmp_path, "raft = 1\n"))
-    assert "allowed: tables [queues.NAME]" in refusal(file=written(tmp_path, "queues = 1\n"))
-    assert "allowed: an integer" in refusal(file=written(tmp_path, "[cluster]\nmasters = true\n"))
+    assert "must be a table" in refusal(file=written(tmp_path, "raft = 1\n"))
+    assert "must be tables [queues.NAME]" in refusal(file=written(tmp_path, "queues = 1\n"))
+    assert "must be an integer" in refusal(file=written(tmp_path, "[cluster]\nmasters = true\n"))
 
 
 @pytest.mark.parametrize("edit", ["", "# Edited."])

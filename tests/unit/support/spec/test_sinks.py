@@ -35,13 +35,13 @@ def test_openlineage_sink_subscribes_to_running_by_default() -> None:
 @pytest.mark.parametrize(
     ("sets", "line"),
     [
-        (["notify.a.kind=mail"], "notify.a.kind (--set notify.a.kind): found 'mail', allowed: one of webhook,"),
-        (["notify.a.on=ended"], "found 'ended', allowed: a list of running, committed, failed, killed"),
-        (["notify.a.adress=x"], "no such key, allowed: kind, namespace, on, secret_file, ui_url, url"),
-        (["notify.a.kind=openlineage"], "notify.a.url (--set notify.a.kind): found none"),
-        (["notify.a.url=ftp://hidden/"], "notify.a.url (--set notify.a.url): found another"),
-        (["notify.a b.url=http://hidden/"], "notify (--set notify.a b.url): found the name 'a b'"),
-        (["notify.a=http://hidden/"], "allowed: a table"),
+        (["notify.a.kind=mail"], "notify.a.kind (--set notify.a.kind) must be one of webhook,"),
+        (["notify.a.on=ended"], "must be a list of running, committed, failed, killed, not 'ended'"),
+        (["notify.a.adress=x"], "no such key; the choices are kind, namespace, on, secret_file, ui_url, url"),
+        (["notify.a.kind=openlineage"], "notify.a.url (--set notify.a.kind) must be an address"),
+        (["notify.a.url=ftp://hidden/"], "notify.a.url (--set notify.a.url) must be an address"),
+        (["notify.a b.url=http://hidden/"], "notify (--set notify.a b.url) must have names of up to 64"),
+        (["notify.a=http://hidden/"], "must be a table"),
     ],
 )  # fmt: skip
 def test_error_names_invalid_sink(sets: list[str], line: str) -> None:
@@ -53,6 +53,6 @@ def test_error_names_invalid_sink(sets: list[str], line: str) -> None:
 
 @pytest.mark.long
 def test_daemon_rejects_invalid_sink() -> None:
-    with pytest.raises(SpecError, match=r"notify.a.url \(cluster.toml\): found none"):
+    with pytest.raises(SpecError, match=r"notify.a.url \(cluster.toml\) must be an address"):
         parse_settings("[notify.a]\n", "cluster.toml")
     assert parse_settings("", "cluster.toml") == Settings()
