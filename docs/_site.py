@@ -38,8 +38,6 @@ class ParameterLists(griffe.Extension):
 
     def on_instance(self, *, obj: griffe.Object, **kwargs: Any) -> None:
         if obj.docstring:
-            if any(str(one.value).startswith("takes_options(") for one in getattr(obj, "decorators", ())):
-                obj.docstring.value = griffe.dynamic_import(obj.path).__doc__  # It lists the options only at run time.
             summary, *paragraphs = obj.docstring.value.split("\n\n")
             for index, text in enumerate(paragraphs):
                 if PARAMETER.match(text):

@@ -24,6 +24,7 @@ import importlib
 TYPE_CHECKING = False  # The command imports this module twice (see system/hash_seed.py), and `typing` is slow.
 
 if TYPE_CHECKING:
+    from jobrunner.client.configuration import configure
     from jobrunner.client.job import Input, Job, Step
     from jobrunner.client.remote.async_client import AsyncClient
     from jobrunner.client.remote.client import Client
@@ -86,6 +87,7 @@ if TYPE_CHECKING:
         TopK,
     )
     from jobrunner.engine.functions.total_order import TotalOrder
+    from jobrunner.protocol.run_options import RunOptions
     from jobrunner.protocol.run_report import RunReport
     from jobrunner.support.errors import (
         Compacted,
@@ -113,14 +115,16 @@ __all__ = [
     "FileInputFormat", "Files", "First", "GroupedDataset", "Iceberg", "Input", "InputFormat", "InputSplit", "Job",
     "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost",
     "Max", "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext",
-    "RecordReader", "RecordWriter", "Records", "Refused", "RowWriter", "RunReport", "SequenceFile", "SpecError", "Std",
-    "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "Warc", "apply",
-    "batch", "coalesce", "col", "compact", "counter", "from_arrow", "from_items", "lit", "named_output", "open_output",
-    "param", "read", "read_csv", "read_database", "read_delta", "read_files", "read_iceberg", "read_json",
-    "read_parquet", "read_text", "struct", "task", "when", "whole_split",
+    "RecordReader", "RecordWriter", "Records", "Refused", "RowWriter", "RunOptions", "RunReport", "SequenceFile",
+    "SpecError", "Std", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown",
+    "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "compact", "configure", "counter", "from_arrow",
+    "from_items", "lit", "named_output", "open_output", "param", "read", "read_csv", "read_database", "read_delta",
+    "read_files", "read_iceberg", "read_json", "read_parquet", "read_text", "struct", "task", "when", "whole_split",
 ]  # fmt: skip
 
 _HOMES = {
+    "jobrunner.client.configuration": ("configure",),
+    "jobrunner.protocol.run_options": ("RunOptions",),
     "jobrunner.client.remote.async_client": ("AsyncClient",),
     "jobrunner.client.remote.client": ("Client",),
     "jobrunner.client.remote.handle": ("JobHandle", "JobResult"),

@@ -2,6 +2,7 @@
 
 import importlib
 import importlib.util
+import logging
 import os
 import sys
 import traceback
@@ -14,6 +15,7 @@ from types import CodeType, ModuleType
 import msgspec
 
 from jobrunner.cli.output.stdio import users_own_output
+from jobrunner.client.configuration import configured_options
 from jobrunner.client.job import Job
 from jobrunner.engine.shipping.packing.local_modules import add_job_file
 from jobrunner.support.errors import SpecError
@@ -43,6 +45,8 @@ def load_target(text: str) -> JobTarget:
     else:
         module = _from_module(source)
         label = source.rpartition(".")[2]
+    if ignored := ", ".join(configured_options()):
+        logging.getLogger(__name__).warning("%s configures %s, but commands take only their flags", source, ignored)
     if name != DEFAULT_NAME:
         label = name
     return JobTarget(_find_job(module, name, source), label)

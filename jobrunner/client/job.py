@@ -2,12 +2,13 @@
 
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from os import PathLike
-from typing import TYPE_CHECKING, Any, ClassVar, Unpack, get_args
+from typing import TYPE_CHECKING, Any, Unpack, get_args
 
 import msgspec
 
+from jobrunner.client.configuration import configured_options, with_defaults
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
@@ -26,9 +27,10 @@ from jobrunner.engine.graph.stages import (
     Stage,
     StageFunctions,
 )
-from jobrunner.protocol.run_options import RunOptions, Urls, takes_options
+from jobrunner.protocol.run_options import RunOptions, TaskOptions, Urls, select_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAMES
 from jobrunner.support.errors import SpecError
+from jobrunner.support.public_calls import public_call
 from jobrunner.support.spec.error_policy import error_policy, refuse_policy
 from jobrunner.support.spec.plan_values import BadRecordPolicy, OnChanged
 
@@ -124,8 +126,11 @@ class Input:
     map: Callable[..., Any] | None = None
     incremental: bool = field(default=False, kw_only=True)
     on_changed: OnChanged = field(default="fail", kw_only=True)
+    on_error: BadRecordPolicy | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
+        if self.on_error not in (None, *get_args(BadRecordPolicy)):
+            raise _invalid("on_error", self.on_error, "'fail', 'skip' or 'keep'")
         if not isinstance(self.incremental, bool):
             raise _invalid("incremental", self.incremental, "True or False")
         if self.on_changed not in get_args(OnChanged):
@@ -144,7 +149,7 @@ class Input:
 def _calling_module() -> str:
     """Return the name of the module that is constructing a Job, or "" for code run by `exec`."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("jobrunner."):
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith(("jobrunner.", "dataclasses")):
         frame = frame.f_back
     name = str(frame.f_globals.get("__name__"))
     if getattr(sys.modules.get(name), "__dict__", None) is frame.f_globals:
@@ -231,11 +236,7 @@ class Job(JobDefinition):
     reuse_processes: bool = False
     concurrency: int | None = None
     rate_limit: float | None = None
-    _module: str = field(default_factory=_calling_module, repr=False, compare=False)  # Workers import it first.
-    _given_graph: JobGraph | None = field(default=None, repr=False)  # Instead of steps. See `from_graph`.
-    graph: JobGraph = field(init=False, repr=False, compare=False)
-
-    function_attributes: ClassVar[tuple[str, ...]] = ROLES
+    _graph: JobGraph = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         resources = read_resource_request(self.cpus, self.memory, self.gpus)
@@ -244,11 +245,7 @@ class Job(JobDefinition):
         # The graph is built once, so a later change to one of these lists would have no effect.
         object.__setattr__(self, "inputs", tuple(self.inputs))
         object.__setattr__(self, "steps", tuple(self.steps))
-        built = self._given_graph
-        if built is None:
-            built = self._chain(self.steps or [self._only_step()], main_format)
-        else:
-            self._check_graph(built)
+        built = self._build_stages(main_format)
         _check_dataset_options(built, main_format)
         # The options are added here for all front ends, so that `dataclasses.replace` can change them on any job.
         graph = msgspec.structs.replace(
@@ -266,19 +263,10 @@ class Job(JobDefinition):
             requirements=self.requirements,
             check_versions=self.check_versions,
             depends_on=self.depends_on,
-            module=self._module,
         )
-        object.__setattr__(self, "graph", graph)
+        object.__setattr__(self, "_graph", graph)
 
-    @classmethod
-    def from_graph(cls, graph: JobGraph, **options: Any) -> "Job":
-        """Return a job for the stages that another front end has built. This method is internal.
-
-        `options` are the arguments of Job that concern the whole job. Raises SpecError.
-        """
-        return cls(_given_graph=graph, output_format=graph.output_format, **options)
-
-    @takes_options(RunOptions)
+    @public_call
     def run(self, **options: Unpack[RunOptions]) -> "JobResult":
         """Run the job to completion and return its result.
 
@@ -294,7 +282,15 @@ class Job(JobDefinition):
         """
         from jobrunner.client.launch.run import run_from_python  # Workers import Job too, and do not need the client.
 
-        return run_from_python(self, options)
+        options = with_defaults(RunOptions, options)
+        return run_from_python(self._with_defaults(), options)
+
+    def _with_defaults(self) -> "Job":
+        """Return the job with the options of `configure` in place of the arguments that it has left at the default."""
+        configured = select_options(TaskOptions, configured_options())
+        defaults = {argument.name: argument.default for argument in fields(self)}
+        changes = {name: value for name, value in configured.items() if getattr(self, name) == defaults[name]}
+        return changed_job(self, **changes)
 
     # --- the stages --------------------------------------------------------------------------------------------------
 
@@ -324,11 +320,12 @@ class Job(JobDefinition):
             source = _source(one.urls, one.format, step.map)
             if one.incremental:
                 source = msgspec.structs.replace(source, incremental=IncrementalOptions(one.on_changed))
-            sources.append(source)
+            sources.append(msgspec.structs.replace(source, on_error=one.on_error))
         return tuple(sources)
 
-    def _chain(self, steps: Sequence[Step], main_format: OutputFormat) -> JobGraph:
+    def _build_stages(self, main_format: OutputFormat) -> JobGraph:
         """Return a graph with a map stage for each step, followed by a reduce stage if the step has a reduce."""
+        steps = self.steps or [self._only_step()]
         sources = self._sources(steps[0])
         # The first step has a map function for each source.
         maps = [[source.map for source in sources], *([step.map] for step in steps[1:])]
@@ -361,7 +358,7 @@ class Job(JobDefinition):
             sources = ()
             parents = (last,)
         builder.write(last, format=main_format)
-        return builder.build(expects_pairs=True)
+        return msgspec.structs.replace(builder.build(expects_pairs=True), module=_calling_module())
 
     def _limits_of(self, step: Step, number: int, maps: Sequence[object], *, has_async: bool) -> CallLimits | None:
         """Return the limits on the `maps` of a step, or None if it has none. Steps are numbered from 1."""
@@ -406,7 +403,7 @@ class Job(JobDefinition):
     def _check_arguments(self) -> None:
         if not all(isinstance(one, Input) for one in self.inputs):
             raise _invalid("inputs", self.inputs, "a list of Input(...)")
-        is_graph = self._given_graph is not None
+        is_graph = isinstance(self, GraphJob)
         if (self.inputs or is_graph) and self.input_format != "text":
             raise SpecError("input_format: given together with inputs, allowed: in each Input(..., format)")
         has_functions = self.sort_values or any(getattr(self, role) is not None for role in ROLES)
@@ -418,22 +415,6 @@ class Job(JobDefinition):
         for key, paths in (("files", self.files), ("archives", self.archives), ("depends_on", self.depends_on)):
             if isinstance(paths, str | bytes | PathLike) or not all(isinstance(path, str | PathLike) for path in paths):
                 raise _invalid(key, paths, "a list of paths")
-
-    def _check_graph(self, graph: JobGraph) -> None:
-        """Reject the arguments that only steps can have."""
-        if self.steps:
-            raise SpecError("steps: given for a dataset, allowed: none, because it has its own stages")
-        if self.inputs:
-            raise SpecError("inputs: given for a dataset, allowed: none, because it reads its own sources")
-        maps = [stage.functions.map for stage in graph.stages if not stage.is_reduce]
-        if not any(map(is_fused, maps)):  # Streaming and mrjob get the messages for @whole_split functions.
-            self._check_maps(maps)
-        for name in ("concurrency", "rate_limit", "retry_delay"):
-            if getattr(self, name) is not None:
-                raise SpecError(f"{name}: given for a whole dataset, allowed: for one call, as in map(fn, {name}=10)")
-        if any(map(is_fused, maps)):
-            fix = "pass it to one call of map(), flat_map() or filter()"
-            refuse_policy(error_policy(self.on_error, self.retries, self.timeout), f"for a whole dataset; {fix}")
 
     def _check_maps(self, maps: Sequence[object]) -> None:
         check_call_limits(self.concurrency, self.rate_limit, maps)
@@ -451,6 +432,50 @@ class Job(JobDefinition):
         if reason and isinstance(last, BuiltinReducer | Each):
             fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
             raise SpecError(f"reduce: found {last}, which gives (key, value) pairs, but {reason}; allowed: {fix}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GraphJob(Job):
+    """A job whose stages come from a dataset or another front end."""
+
+    given_graph: JobGraph = field(repr=False)
+
+    def _build_stages(self, main_format: OutputFormat) -> JobGraph:
+        """Return the given stages, and reject the arguments that only steps can have."""
+        if self.steps:
+            raise SpecError("steps: given for a dataset, allowed: none, because it has its own stages")
+        if self.inputs:
+            raise SpecError("inputs: given for a dataset, allowed: none, because it reads its own sources")
+        maps = [stage.functions.map for stage in self.given_graph.stages if not stage.is_reduce]
+        if not any(map(is_fused, maps)):  # Streaming and mrjob get the messages for @whole_split functions.
+            self._check_maps(maps)
+        for name in ("concurrency", "rate_limit", "retry_delay"):
+            if getattr(self, name) is not None:
+                raise SpecError(f"{name}: given for a whole dataset, allowed: for one call, as in map(fn, {name}=10)")
+        if any(map(is_fused, maps)):
+            fix = "pass it to one call of map(), flat_map() or filter()"
+            refuse_policy(error_policy(self.on_error, self.retries, self.timeout), f"for a whole dataset; {fix}")
+        return self.given_graph
+
+
+def job_from_graph(graph: JobGraph, *, module: str | None = None, **arguments: Any) -> Job:
+    """Return a job with these stages, and with further `arguments` of Job. Raises SpecError.
+
+    `module` defines the job, so workers import it first. It defaults to the caller's module.
+    """
+    if module is None:
+        module = _calling_module()
+    graph = msgspec.structs.replace(graph, module=module)
+    return GraphJob(given_graph=graph, output_format=graph.output_format, **arguments)
+
+
+def changed_job(job: Job, **changes: Any) -> Job:
+    """Return a job with other arguments, which still counts as defined in the original's module. Raises SpecError."""
+    if not changes:
+        return job
+    changed = replace(job, **changes)
+    object.__setattr__(changed, "_graph", msgspec.structs.replace(changed._graph, module=job._graph.module))
+    return changed
 
 
 def _check_dataset_options(graph: JobGraph, format: OutputFormat) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.client.job import Job
+from jobrunner.client.job import Job, job_from_graph
 from jobrunner.compat.input_formats import SequenceLines, TextLines
 from jobrunner.compat.key_fields import KeyPart, KeyPartitioner, parse_key_parts
 from jobrunner.compat.lines import INTERNAL_FIELDS, FieldSplit
@@ -256,12 +256,12 @@ def build_job(
     for step in steps:
         _require_text(step.properties)
         ignored += step.properties.check_unread()
-    job = Job.from_graph(
+    job = job_from_graph(
         builder.build(settings=settings, expects_pairs=True),
         name=name,
         files=[f"{path}#{shown}" for shown, path in files.files.items()],
         archives=[f"{path}#{shown}" for shown, path in files.archives.items()],
-        _module="",  # No module of the user's has defined this job.
+        module="",  # No module of the user's has defined this job.
     )
     return job, ignored
 

@@ -5,7 +5,7 @@ import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
 
 from msgspec.structs import replace
 
@@ -48,7 +48,7 @@ from jobrunner.dataset.plan import (
 )
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.schemas import resolve
-from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, explains_keywords, no_attribute
+from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, no_attribute
 from jobrunner.engine.functions.decorators import is_async, is_batch, takes_split
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
 from jobrunner.engine.functions.reducers import (
@@ -58,10 +58,18 @@ from jobrunner.engine.functions.reducers import (
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.graph.limits import StepResources, check_call_limits, check_timeout, read_retry_delay
 from jobrunner.engine.shipping.loop_variables import note_variables
-from jobrunner.protocol.run_options import CheckOptions, CollectOptions, TaskOptions, WriteOptions, takes_options
+from jobrunner.protocol.run_options import (
+    CheckOptions,
+    CollectOptions,
+    OutputMode,
+    TaskOptions,
+    WriteOptions,
+    choice,
+)
 from jobrunner.support.errors import SpecError
+from jobrunner.support.public_calls import public_call, public_methods
 from jobrunner.support.spec.error_policy import ErrorPolicy, error_policy, refuse_policy
-from jobrunner.support.spec.plan_values import BadRecordPolicy
+from jobrunner.support.spec.plan_values import BadRecordPolicy, FileMode
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -74,6 +82,7 @@ U = TypeVar("U")
 Row = dict[str, Any]
 KeyOf = str | Expression | Sequence[str | Expression] | Callable[[U], Any]
 Url = str | PathLike[str]
+TextCompression = Literal["none", "gzip", "zstd", "bz2", "deflate", "snappy"]
 
 
 class JobKeywords(CheckOptions, TaskOptions, total=False):
@@ -107,6 +116,7 @@ class MapKeywords(FilterKeywords, StepKeywords):
     """The keyword arguments of `Dataset.map` and `Dataset.flat_map`, for their overloads."""
 
 
+@public_methods
 class Dataset(Generic[T]):
     """A lazy sequence of records, which may be any Python values. Create one with `read_json`, `from_items` and so on.
 
@@ -135,13 +145,14 @@ class Dataset(Generic[T]):
         return results.notebook_html(self._node, self._limited(results.PREVIEW_ROWS))
 
     @property
+    @public_call
     def schema(self) -> "pa.Schema | None":
         """The names and types of the columns, or None if they are unknown, as after a `map` without `schema=`.
 
         It reads footers, table logs or a sample of CSV, but runs no job and none of your functions. Raises SpecError
         if those cannot be read, or if an operation has a wrong name or type.
         """
-        return resolve(self._node, tolerated=()).schemas.get(self._node)
+        return resolve(self._node, results.default_settings(), tolerated=()).schemas.get(self._node)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a task cannot use a Dataset; join() it, or use the list that its collect() returns")
@@ -407,7 +418,6 @@ class Dataset(Generic[T]):
             raise SpecError('aggregate: found no reducer, allowed: at least one, such as total=Sum("cents")')
         return GroupedDataset[T](self._node, Key("aggregate")).aggregate(**reducers)
 
-    @explains_keywords
     def join(
         self,
         other: "Dataset[U]",
@@ -462,7 +472,6 @@ class Dataset(Generic[T]):
         )
         return Dataset(JoinNode(call, (self._node, other._node), spec, broadcast))
 
-    @explains_keywords
     def distinct(self, key: KeyOf[T] | None = None, *more: str | Expression) -> "Dataset[T]":
         """Keep the first record for each key, or by default one of each set of equal records.
 
@@ -476,7 +485,6 @@ class Dataset(Generic[T]):
             parsed = parse_key("distinct", key)
         return Dataset(DistinctNode(called("distinct", str(parsed)), (self._node,), parsed))
 
-    @explains_keywords
     def sort(self, key: KeyOf[T] | None = None, descending: bool | Sequence[bool] = False) -> "Dataset[T]":
         """Sort the records by a key, or by default by themselves. The sort is stable, and None is always last.
 
@@ -540,7 +548,9 @@ class Dataset(Generic[T]):
         plan = self._deferred(options.pop("checks", None), options.pop("min_rows", None))
         return plan.to_job(output_format, **options)
 
-    def _deferred(self, checks: Mapping[str, "Dataset[Any]"] | None, min_rows: int | None) -> DeferredPlan:
+    def _deferred(
+        self, checks: Mapping[str, "Dataset[Any]"] | None, min_rows: int | None, compression: str | None = None
+    ) -> DeferredPlan:
         if min_rows is not None:
             _check_count("min_rows", min_rows, least=0)
         if not isinstance(checks, Mapping | None):
@@ -553,36 +563,32 @@ class Dataset(Generic[T]):
                     raise SpecError(f"checks: found {name!r:.200}: {check!r:.200}, allowed: {allowed}")
             inputs = (root, *(check._node for check in checks.values()))
             root = CheckedNode(called("checks", ", ".join(map(repr, checks))), inputs, tuple(checks))
-        return DeferredPlan(root, min_rows=min_rows or 0)
+        return DeferredPlan(root, min_rows=min_rows or 0, compression=compression)
 
     # --- running the job ---------------------------------------------------------------------------------------------
 
-    @takes_options(CollectOptions)
     def take(self, n: int, **options: Unpack[CollectOptions]) -> list[T]:
         """Run the job and return the first `n` records, as `limit(n).collect()` does."""
         _check_count("take", n, least=0)
         return self._runs.collect(self._limited(n), options)
 
-    @takes_options(CollectOptions)
     def collect(self, **options: Unpack[CollectOptions]) -> list[T]:
         """Run the job and return all records, which must be picklable and fit in this process's memory."""
         return self._runs.collect(self._node, options)
 
-    @takes_options(CollectOptions)
     def show(self, n: int = 10, **options: Unpack[CollectOptions]) -> None:
         """Print the first `n` records as a table, with the types of its columns.
 
         A source with only filters and selections of columns is read in this process, unless options are given.
         """
         _check_count("show", n, least=0)
+        options = results.collect_options(options)
         print(results.as_text(self._runs.first_rows(self._limited(n), options)))
 
-    @takes_options(CollectOptions)
     def to_arrow(self, **options: Unpack[CollectOptions]) -> "pa.Table":
         """Run the job and return all rows as a `pyarrow.Table`, which must fit in this process's memory."""
         return self._runs.to_arrow(options)
 
-    @takes_options(CollectOptions)
     def to_pandas(self, **options: Unpack[CollectOptions]) -> "pd.DataFrame":
         """Like `to_arrow`, as a pandas data frame. An integer column with nulls gets a nullable dtype such as Int64."""
         from jobrunner.dataset.tables.frames import to_frame
@@ -590,26 +596,38 @@ class Dataset(Generic[T]):
         _check_pandas("to_pandas")
         return to_frame(self._runs.to_arrow(options))
 
-    @takes_options(CollectOptions)
     def count(self, **options: Unpack[CollectOptions]) -> int:
         """Run the job and return the number of records."""
         return self._runs.count(options)
 
-    @takes_options(WriteOptions)
-    def write(self, url: Url, format: OutputFormat | str, **options: Unpack[WriteOptions]) -> "JobResult":
+    def write(
+        self, url: Url, format: OutputFormat | str, *, mode: OutputMode | None = None, **options: Unpack[WriteOptions]
+    ) -> "JobResult":
         """Run the job and write the records to a new directory, in any `output_format` of `Job`.
 
         Rows become columns, and tuples of two are written as (key, value) pairs. The parts of a sorted dataset are in
         order.
         """
-        plan = self._deferred(options.pop("checks", None), options.pop("min_rows", None))
-        return self._runs.write(plan, url, format, options)
+        return self._write(url, format, mode, options)
 
-    @takes_options(WriteOptions)
+    def _write(
+        self,
+        url: Url,
+        format: OutputFormat | str,
+        mode: OutputMode | None,
+        options: WriteOptions,
+        compression: str | None = None,
+    ) -> "JobResult":
+        if compression is not None:
+            choice(*get_args(TextCompression)).parse("compression", compression)
+        plan = self._deferred(options.pop("checks", None), options.pop("min_rows", None), compression)
+        return self._runs.write(plan, url, format, mode, options)
+
     def write_parquet(
         self,
         url: Url,
         *,
+        mode: FileMode = "error",
         partition_by: Sequence[str] = (),
         schema: SchemaLike = None,
         compression: Compression = "snappy",
@@ -620,9 +638,8 @@ class Dataset(Generic[T]):
         format = Parquet(
             partition_by=partition_by, schema=schema, compression=compression, max_file_bytes=max_file_bytes
         )
-        return self.write(url, format, **options)
+        return self.write(url, format, mode=mode, **options)
 
-    @takes_options(WriteOptions)
     def write_delta(
         self,
         url: Url,
@@ -650,7 +667,6 @@ class Dataset(Generic[T]):
         )
         return self.write(url, format, **options)
 
-    @takes_options(WriteOptions)
     def write_iceberg(
         self,
         table: str,
@@ -680,7 +696,6 @@ class Dataset(Generic[T]):
         )
         return self.write(table, format, **options)
 
-    @takes_options(WriteOptions)
     def write_database(
         self,
         url: str,
@@ -701,11 +716,12 @@ class Dataset(Generic[T]):
         format = Database(url, table=table, mode=mode, on=on, sequence_by=sequence_by, delete_if=delete_if)
         return self.write(table, format, **options)
 
-    @takes_options(WriteOptions)
     def write_csv(
         self,
         url: Url,
         *,
+        mode: FileMode = "error",
+        compression: TextCompression | None = None,
         partition_by: Sequence[str] = (),
         delimiter: str = ",",
         header: bool = True,
@@ -713,19 +729,33 @@ class Dataset(Generic[T]):
     ) -> "JobResult":
         """Run the job and write the rows as CSV, with a header in each part unless `header` is false."""
         format = Csv(partition_by=partition_by, delimiter=delimiter, header=None if header else False)
-        return self.write(url, format, **options)
+        return self._write(url, format, mode, options, compression)
 
-    @takes_options(WriteOptions)
-    def write_json(self, url: Url, *, partition_by: Sequence[str] = (), **options: Unpack[WriteOptions]) -> "JobResult":
+    def write_json(
+        self,
+        url: Url,
+        *,
+        mode: FileMode = "error",
+        compression: TextCompression | None = None,
+        partition_by: Sequence[str] = (),
+        **options: Unpack[WriteOptions],
+    ) -> "JobResult":
         """Run the job and write the rows as JSON lines."""
-        return self.write(url, JsonLines(partition_by=partition_by), **options)
+        return self._write(url, JsonLines(partition_by=partition_by), mode, options, compression)
 
-    @takes_options(WriteOptions)
-    def write_text(self, url: Url, **options: Unpack[WriteOptions]) -> "JobResult":
+    def write_text(
+        self,
+        url: Url,
+        *,
+        mode: FileMode = "error",
+        compression: TextCompression | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> "JobResult":
         """Run the job and write one line for each record: a string as it is, and a pair with a tab in between."""
-        return self.write(url, "text", **options)
+        return self._write(url, "text", mode, options, compression)
 
 
+@public_methods
 class GroupedDataset(Generic[T]):
     """The result of `Dataset.groupby`. Within a group, the records are in the order of the dataset."""
 

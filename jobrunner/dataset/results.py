@@ -16,7 +16,8 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from html import escape
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from jobrunner.client.job import Job
+from jobrunner.client.configuration import configured_options, with_defaults
+from jobrunner.client.job import Job, job_from_graph
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import pa
@@ -47,14 +48,15 @@ from jobrunner.protocol.client import NO_ACCESS_ERROR
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
 from jobrunner.protocol.run_options import (
     CollectOptions,
+    OutputMode,
     RunOptions,
     TaskOptions,
     WriteOptions,
-    check_names,
     select_options,
 )
 from jobrunner.support.error_text import counted
 from jobrunner.support.errors import JobrunnerError, SpecError, TaskError
+from jobrunner.support.settings.structs import Settings
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.handle import JobResult
@@ -79,9 +81,17 @@ class Explanation(str):
         return str(self)
 
 
-def _resolved(node: Node, options: CollectOptions, group: type, *, needs_result: bool = True) -> ResolvedPlan:
-    check_names(group, options)
-    return resolve(node, options.get("settings"), needs_result=needs_result)
+def collect_options(given: CollectOptions) -> CollectOptions:
+    """Return the options of a query with their defaults. Raises TypeError or SpecError."""
+    options = with_defaults(CollectOptions, given)
+    if options.get("job_id") and not options.get("output"):
+        raise SpecError("job_id= needs output= here, because the id is stored with the output")
+    return options
+
+
+def default_settings() -> Settings | Mapping[str, object] | None:
+    """Return the settings of `configure`, for the calls that read sources but take no options."""
+    return configured_options().get("settings")
 
 
 def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContextManager[None]:
@@ -100,7 +110,6 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
 
 
 def _expecting_query(root: Node, options: CollectOptions) -> AbstractContextManager[None]:
-    check_names(CollectOptions, options)
     if needs_cluster(root, options) or looks_large(reads_of(root)):
         return _expecting_run(root, options)
     return tails
@@ -114,37 +123,47 @@ class Runs:
         self._last: tuple[CompiledPlan, JobResult] | None = None
 
     def write(
-        self, deferred: DeferredPlan, url: str | os.PathLike[str], format: OutputFormat | str, options: WriteOptions
+        self,
+        deferred: DeferredPlan,
+        url: str | os.PathLike[str],
+        format: OutputFormat | str,
+        mode: OutputMode | None,
+        given: WriteOptions,
     ) -> JobResult:
-        with _expecting_run(self._node, {**options, "output": url}):
-            check_names(WriteOptions, options)
+        options: dict[str, Any] = {**with_defaults(WriteOptions, given), "output": url}
+        if mode is not None:
+            options["mode"] = mode
+        with _expecting_run(self._node, options):
             job = deferred.to_job(format, **select_options(TaskOptions, options))
-            result = _run(job, {**options, "output": url})
+            result = _run(job, options)
             if deferred.compiled is not None:
                 self._remember(deferred.compiled, result)
             return result
 
     @traffic.planning()
     def count(self, options: CollectOptions) -> int:
+        options = collect_options(options)
         with _expecting_query(self._node, options):
-            plan = _resolved(self._node, options, CollectOptions, needs_result=False)
+            plan = resolve(self._node, options.get("settings"), needs_result=False)
             compiled = compile_plan(plan, "count", "lines")
             return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
 
     @traffic.planning()
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
+        options = collect_options(options)
         with _expecting_query(self._node, options):
-            return self._records(_resolved(node, options, CollectOptions), options)
+            return self._records(resolve(node, options.get("settings")), options)
 
     @traffic.planning()
     def to_arrow(self, options: CollectOptions) -> pa.Table:
+        options = collect_options(options)
         with _expecting_query(self._node, options):
-            return self._table(_resolved(self._node, options, CollectOptions), options)
+            return self._table(resolve(self._node, options.get("settings")), options)
 
     @traffic.planning()
     def first_rows(self, node: LimitNode, options: CollectOptions) -> pa.Table | list[object]:
         """Return the records of a limit, as a table if they have a schema. A plain scan starts no cluster."""
-        plan = _resolved(node, options, CollectOptions)
+        plan = resolve(node, options.get("settings"))
         is_local = _is_scan(node) and options.keys() <= {"settings"}
         if node in plan.schemas:
             if is_local:
@@ -162,7 +181,7 @@ class Runs:
             compiled,
             options,
             lambda result: _unpickle(
-                Job.from_graph(compiled.graph), result.report.committed_by, list(result.results())
+                job_from_graph(compiled.graph), result.report.committed_by, list(result.results())
             ),
         )
 
@@ -182,7 +201,7 @@ class Runs:
 
     def _read_back(self, compiled: CompiledPlan, options: CollectOptions, read: Callable[[JobResult], T]) -> T:
         """Run a job, and read its output before that is deleted."""
-        job = Job.from_graph(compiled.graph, **select_options(TaskOptions, options))
+        job = job_from_graph(compiled.graph, **select_options(TaskOptions, options))
         with _with_output(options) as given:
             try:
                 if needs_cluster(self._node, options):
@@ -203,7 +222,7 @@ class Runs:
 
     def explain(self) -> str:
         if self._last is None:
-            plan = resolve(self._node, tolerated=UnreadableSourceError)
+            plan = resolve(self._node, default_settings(), tolerated=UnreadableSourceError)
             return Explanation("\n".join(_stage_lines(compile_plan(plan, "rows", "arrow"), None)))
         compiled, result = self._last
         advice = [f"advice: {one}" for one in result.status.advice]
@@ -251,11 +270,13 @@ def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobRe
 
 
 def _run(job: Job, options: dict[str, Any]) -> JobResult:
-    return job.run(**_run_options(job, options))
+    from jobrunner.client.launch.run import run_from_python  # Workers import this module too.
+
+    return run_from_python(job, _run_options(job, options))
 
 
 def _run_options(job: Job, options: dict[str, Any]) -> RunOptions:
-    if options.get("reducers") and not (job.graph.has_reduce or job.graph.logical_plan):
+    if options.get("reducers") and not (job._graph.has_reduce or job._graph.logical_plan):
         del options["reducers"]  # Whether a join needs a shuffle is not the caller's concern.
     return select_options(RunOptions, options)
 
@@ -295,7 +316,7 @@ def _unpickle(job: Job, writer: str | None, lines: list[str]) -> list[Any]:
         return []
     headers = [json.loads(line.rpartition(" ")[0]) for line in lines if line.startswith("[")]
     _, order, memo_size = max(headers, key=lambda header: (header[0] == writer, header[0]))
-    register_classes(snapshot_of(job.graph).classes)
+    register_classes(snapshot_of(job._graph).classes)
     order_classes(tuple(order), memo_size)
     sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])  # The name of this program on a worker.
     return load_rows(b"".join(base64.b64decode(line.rpartition(" ")[2]) for line in lines))
@@ -354,7 +375,7 @@ def notebook_html(node: Node, limited: LimitNode) -> str:
 
     parts = []
     try:
-        schema = resolve(node).schemas.get(node)
+        schema = resolve(node, default_settings()).schemas.get(node)
         if schema is not None:
             parts.append(
                 table_html(["column", "type"], zip(schema.names, map(str, schema.types), strict=True), "Schema")
@@ -377,7 +398,7 @@ def _preview_html(node: LimitNode) -> str:
         caption = (
             f"Preview: up to {PREVIEW_ROWS} rows, computed from the first {PREVIEW_INPUT_RECORDS:,} of each source"
         )
-    records = Runs(node).first_rows(node, options)
+    records = Runs(node).first_rows(node, {**options, "settings": default_settings()})
     if not isinstance(records, list):
         from jobrunner.dataset.tables.columns import shown_row
 

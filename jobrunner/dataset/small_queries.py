@@ -90,7 +90,7 @@ def _source_bytes(source: PrunedSource) -> int:
 
 def unscanned_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
     """Return the bytes that a planned job reads of its sources without a schema."""
-    is_scanned = [source.format.underlying is not source.format for source in job.graph.sources]
+    is_scanned = [source.format.underlying is not source.format for source in job._graph.sources]
     return sum(_input_bytes(one) for one in inputs if not is_scanned[one.source])
 
 

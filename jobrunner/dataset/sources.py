@@ -1,12 +1,4 @@
-"""The functions that create a Dataset. None of them opens a file.
-
-`urls` is a file, a directory, a glob or a URL, or a list of them, as for the `input` of `Job.run`. With
-`incremental=True`, a job that writes a Delta or Iceberg table reads only the files that no earlier job has loaded into
-it. A loaded file that has changed then fails the job, unless `on_changed` is "skip".
-
-CSV, JSON and Parquet sources read only `columns`, if given. `types` declares the types of some columns, including those
-of `name=value` directories. `include_file_paths` names an added text column with the path of each row's file.
-"""
+"""The functions that create a Dataset. None of them opens a file."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from os import PathLike
@@ -31,10 +23,10 @@ from jobrunner.dataset.plan import (
     ReadNode,
     called,
 )
-from jobrunner.dataset.spellings import explains_keywords
 from jobrunner.protocol.run_options import Urls, parse_urls
 from jobrunner.support.errors import SpecError
-from jobrunner.support.spec.plan_values import OnChanged
+from jobrunner.support.public_calls import public_call
+from jobrunner.support.spec.plan_values import BadRecordPolicy, OnChanged
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -44,22 +36,35 @@ T = TypeVar("T")
 _SHOWN_CHARS = 60
 
 
+@public_call
 def read(
-    urls: Urls, format: InputFormat | str, *, incremental: bool = False, on_changed: OnChanged = "fail"
+    urls: Urls,
+    format: InputFormat | str,
+    *,
+    on_error: BadRecordPolicy | None = None,
+    incremental: bool = False,
+    on_changed: OnChanged = "fail",
 ) -> Dataset[Any]:
     """Return the records of any `input_format` of `Job`, such as "avro" or an instance of your own format."""
-    return _read("read", urls, input_format(format), incremental=incremental, on_changed=on_changed)
+    return _read("read", urls, input_format(format), on_error=on_error, incremental=incremental, on_changed=on_changed)
 
 
-@explains_keywords
+@public_call
 def read_text(
-    urls: Urls, *, encoding: str = "", incremental: bool = False, on_changed: OnChanged = "fail"
+    urls: Urls,
+    *,
+    encoding: str = "",
+    on_error: BadRecordPolicy | None = None,
+    incremental: bool = False,
+    on_changed: OnChanged = "fail",
 ) -> Dataset[str]:
     """Return the lines of text files, without their terminators. For `encoding`, see `Text`."""
-    return _read("read_text", urls, Text(encoding=encoding), incremental=incremental, on_changed=on_changed)
+    return _read(
+        "read_text", urls, Text(encoding=encoding), on_error=on_error, incremental=incremental, on_changed=on_changed
+    )
 
 
-@explains_keywords
+@public_call
 def read_csv(
     urls: Urls,
     *,
@@ -76,6 +81,7 @@ def read_csv(
     multiline: bool = False,
     ragged: Literal["fail", "fill"] = "fail",
     encoding: str = "",
+    on_error: BadRecordPolicy | None = None,
     incremental: bool = False,
     on_changed: OnChanged = "fail",
 ) -> Dataset[Row]:
@@ -100,10 +106,10 @@ def read_csv(
         ragged=ragged,
         encoding=encoding,
     )
-    return _read("read_csv", urls, format, incremental=incremental, on_changed=on_changed)
+    return _read("read_csv", urls, format, on_error=on_error, incremental=incremental, on_changed=on_changed)
 
 
-@explains_keywords
+@public_call
 def read_json(
     urls: Urls,
     *,
@@ -112,6 +118,7 @@ def read_json(
     types: "Mapping[str, str | pa.DataType] | None" = None,
     include_file_paths: str | None = None,
     encoding: str = "",
+    on_error: BadRecordPolicy | None = None,
     incremental: bool = False,
     on_changed: OnChanged = "fail",
 ) -> Dataset[Any]:
@@ -126,10 +133,10 @@ def read_json(
         _path_column=include_file_paths,
         encoding=encoding,
     )
-    return _read("read_json", urls, format, incremental=incremental, on_changed=on_changed)
+    return _read("read_json", urls, format, on_error=on_error, incremental=incremental, on_changed=on_changed)
 
 
-@explains_keywords
+@public_call
 def read_parquet(
     urls: Urls,
     *,
@@ -150,6 +157,7 @@ def read_parquet(
     return _read("read_parquet", urls, format, incremental=incremental, on_changed=on_changed)
 
 
+@public_call
 def read_delta(
     url: Urls,
     *,
@@ -171,8 +179,9 @@ def read_delta(
     return _read("read_delta", url, format, incremental=incremental, on_changed=on_changed)
 
 
+@public_call
 def read_iceberg(
-    name: str,
+    table: str,
     *,
     catalog: str | PathLike[str] | Mapping[str, str] | None = None,
     snapshot: int | None = None,
@@ -188,9 +197,10 @@ def read_iceberg(
     from jobrunner.data.formats.lakehouse.formats import Iceberg
 
     format = Iceberg(catalog=catalog, snapshot=snapshot, columns=cast(tuple[str, ...], columns))
-    return _read("read_iceberg", name, format, incremental=incremental, on_changed=on_changed)
+    return _read("read_iceberg", table, format, incremental=incremental, on_changed=on_changed)
 
 
+@public_call
 def read_database(
     url: str,
     table: str | None = None,
@@ -211,11 +221,13 @@ def read_database(
     return _read("read_database", format.own_urls, format)
 
 
+@public_call
 def read_files(urls: Urls, *, incremental: bool = False, on_changed: OnChanged = "fail") -> Dataset[File]:
     """Return one `File` for each file. Its content is read only on request."""
     return _read("read_files", urls, Files(), incremental=incremental, on_changed=on_changed)
 
 
+@public_call
 def from_items(items: Iterable[T]) -> Dataset[T]:
     """Return the given values, which must be picklable. They are stored with the job when it is submitted."""
     if isinstance(items, list):
@@ -223,6 +235,7 @@ def from_items(items: Iterable[T]) -> Dataset[T]:
     return Dataset(ReadNode(called("from_items"), (), Input.from_items(items)))
 
 
+@public_call
 def from_arrow(data: object) -> Dataset[Row]:
     """Return the rows of anything with `__arrow_c_stream__`, such as a table of pyarrow, pandas, Polars or DuckDB.
 
@@ -233,9 +246,15 @@ def from_arrow(data: object) -> Dataset[Row]:
 
 
 def _read(
-    method: str, urls: Urls, format: InputFormat, *, incremental: bool = False, on_changed: OnChanged = "fail"
+    method: str,
+    urls: Urls,
+    format: InputFormat,
+    *,
+    on_error: BadRecordPolicy | None = None,
+    incremental: bool = False,
+    on_changed: OnChanged = "fail",
 ) -> Dataset[Any]:
-    parsed = parse_urls(method, urls)
+    parsed = parse_urls("urls", urls)
     if not parsed:
         raise SpecError(f"{method}: found no input, allowed: at least one file, glob, directory or URL")
     if type(format) is Csv and format.infer_types is None:  # Files that cannot be sampled must not silently give text.
@@ -247,5 +266,9 @@ def _read(
     if len(parsed) > 1:
         shown += ", ..."
     return Dataset(
-        ReadNode(called(method, shown), (), Input(parsed, format, incremental=incremental, on_changed=on_changed))
+        ReadNode(
+            called(method, shown),
+            (),
+            Input(parsed, format, on_error=on_error, incremental=incremental, on_changed=on_changed),
+        )
     )

@@ -1,14 +1,4 @@
-"""What to write instead of the methods and keywords that users know from pandas, Polars and Spark."""
-
-import functools
-import inspect
-from collections.abc import Callable
-from typing import ParamSpec, TypeVar
-
-from jobrunner.support.error_text import nearest
-
-Parameters = ParamSpec("Parameters")
-Result = TypeVar("Result")
+"""What to write instead of the methods that users know from pandas, Polars and Spark."""
 
 _REDUCE = 'aggregate(total=Sum("cents"), n=Count())'
 
@@ -43,18 +33,6 @@ GROUP_FIXES = {
     "apply": "map_groups(function)",
     **dict.fromkeys(("agg", "count", "max", "mean", "min", "size", "std", "sum"), _REDUCE),
 }
-_KEYWORDS = {
-    "ascending": "descending",
-    "by": "key",
-    "dtype": "types",
-    "left_on": "on",
-    "na_values": "null_values",
-    "sep": "delimiter",
-    "separator": "delimiter",
-    "subset": "key",
-    "suffixes": "suffix",
-    "usecols": "columns",
-}
 
 
 def no_attribute(owner: object, name: str, fixes: dict[str, str]) -> AttributeError:
@@ -63,20 +41,3 @@ def no_attribute(owner: object, name: str, fixes: dict[str, str]) -> AttributeEr
     if name in fixes:
         text += f"; use {fixes[name]}"
     return AttributeError(text, name=name, obj=owner)
-
-
-def explains_keywords(function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
-    """Make the TypeError for an unknown keyword argument name the right one."""
-    parameters = inspect.signature(function).parameters.values()
-    known = [one.name for one in parameters if one.name != "self" and one.kind is not one.VAR_POSITIONAL]
-
-    @functools.wraps(function)
-    def checked(*arguments: Parameters.args, **keywords: Parameters.kwargs) -> Result:
-        for name in keywords.keys() - known:
-            hint = nearest(name, known)
-            if _KEYWORDS.get(name) in known:
-                hint = f"; use {_KEYWORDS[name]}="
-            raise TypeError(f"{function.__name__}: unknown option {name!r}{hint}")
-        return function(*arguments, **keywords)
-
-    return checked

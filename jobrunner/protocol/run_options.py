@@ -1,14 +1,9 @@
 """The options of a run. Each is declared once, with its type, default, help text and validation.
 
-    DataOptions ─┬─► SubmitOptions ─┬─► Client.submit, `jobrunner submit`
-    JobOptions ──┘                  └─┬─► RunOptions ──► Job.run, `jobrunner run`
-    LaunchOptions ────────────────────┘
-
-The groups are TypedDicts, so that type checkers understand `**options: Unpack[RunOptions]`. Masters and workers import
-this module too, so it must stay cheap to import.
+The groups of options are TypedDicts, so that type checkers understand `**options: Unpack[RunOptions]`. Masters and
+workers import this module too, so it must stay cheap to import.
 """
 
-import inspect
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -33,15 +28,23 @@ import msgspec
 
 from jobrunner.data.storage.urls import plain_url
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority
+from jobrunner.support import spelling
 from jobrunner.support.errors import SpecError
+from jobrunner.support.public_calls import unknown_option
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.job_key import KEY_CHARS_MAX
 from jobrunner.support.spec.params import Params
 
 Urls = str | PathLike[str] | Iterable[str | PathLike[str]]
+OutputMode = Literal["error", "overwrite", "overwrite_all", "append", "overwrite_partitions", "merge"]
 Group = TypeVar("Group", bound=Mapping[str, object])
-Function = TypeVar("Function", bound=Callable[..., Any])
 
+# The places where a job can run, each with the options that cannot be combined with it.
+EXCLUDED_OPTIONS = {
+    "inline": ("cluster", "ray", "masters", "workers"),
+    "ray": ("cluster", "inline"),
+    "cluster": ("ray", "inline", "masters", "workers", "slots"),
+}
 _NAME_MAX = 200  # Maximum length of a user or queue name.
 _PARAMS_MAX = 1_000
 
@@ -55,10 +58,10 @@ class OptionType(msgspec.Struct, frozen=True):
 
 
 class Option(msgspec.Struct, frozen=True):
-    """The declaration of one option. `help` is shared by Python and the command line."""
+    """The declaration of one option. `help` is for the command line; `RunOptions` documents it for Python."""
 
     kind: OptionType
-    help: str
+    help: str = ""
     default: Any = None
     shown_default: str = ""  # Describes a default that is not a plain value.
     flag: str = ""  # Command-line flag, if it is not --option-name.
@@ -87,22 +90,22 @@ def typed(flag_type: Any, allowed: str, metavar: str = "") -> OptionType:
 
 def integer(low: int, high: int | None = None) -> OptionType:
     if high is None:
-        allowed = f"an integer, at least {low}"
+        allowed = f"an integer of at least {low}"
     else:
         allowed = f"an integer from {low} to {high}"
     return typed(Annotated[int, msgspec.Meta(ge=low, le=high)], allowed, "N")
 
 
 def choice(*names: str, metavar: str = "") -> OptionType:
-    separator = " or " if len(names) == 2 else ", "
-    return typed(Literal[names], separator.join(names), metavar or "|".join(names))
+    *others, last = map(repr, names)
+    return typed(Literal[names], f"{', '.join(others)} or {last}", metavar or "|".join(names))
 
 
 def parse_urls(name: str, value: object) -> tuple[str, ...]:
     """Normalize a path or URL, or an iterable of them. Raises SpecError."""
     values = (value,) if isinstance(value, str | PathLike) else value
     if isinstance(values, bytes) or not isinstance(values, Iterable):
-        raise _invalid(name, value, "a path or URL, or several")
+        raise _invalid(name, value, "a path, a URL or a list of them")
     urls = tuple(_parse_url(name, url) for url in values)
     check_utf8(name, urls)
     return urls
@@ -115,7 +118,7 @@ def check_utf8(name: str, texts: Iterable[str]) -> None:
         more = ""
         if len(bad) > 1:
             more = f" (and {len(bad) - 1} more)"
-        raise SpecError(f"{name}: found {bad[0]!r}{more}, allowed: names and text in UTF-8")
+        raise SpecError(f"{name}: {bad[0]!r}{more} is not valid UTF-8")
 
 
 @runtime_checkable
@@ -153,13 +156,13 @@ def _parse_items(name: str, value: object) -> object:
 
 def _parse_params(name: str, value: object) -> Params:
     if not isinstance(value, Mapping):
-        raise _invalid(name, value, "names with values, as a dict")
+        raise _invalid(name, value, "a dict of names and values")
     params = {str(key): _parameter(given) for key, given in value.items() if given is not None}
     if len(params) > _PARAMS_MAX:
-        raise SpecError(f"{name}: found {len(params)} parameters, allowed: at most {_PARAMS_MAX}")
+        raise SpecError(f"a job can have at most {_PARAMS_MAX} parameters, not {len(params)}")
     for key in params:
         if not re.fullmatch(r"[\w-]+", key):
-            raise _invalid(name, key, "a name made of letters, digits, _ and -")
+            raise SpecError(f"the parameter name {key!r} may contain only letters, digits, _ and -")
     check_utf8(name, map(str, params.values()))
     return params
 
@@ -197,7 +200,7 @@ def _parse_ray(name: str, value: object) -> object:
 
 
 def _invalid(name: str, value: object, allowed: str) -> SpecError:
-    return SpecError(f"{name}: found {value!r}, allowed: {allowed}")
+    return SpecError(f"{spelling.option(name)} must be {allowed}, not {value!r:.200}")
 
 
 _URL = OptionType(_parse_url, str, "URL")
@@ -205,7 +208,7 @@ _URLS = OptionType(parse_urls, tuple[str, ...], "URL")
 _PARAMS = OptionType(_parse_params, dict[str, str], "K=V")
 _NAME = OptionType(_parse_name, str, "NAME")
 _KEY = OptionType(_parse_key, str, "KEY")
-_OF_JOB = OptionType(lambda name, value: value)
+_UNCHECKED = Option(OptionType(lambda name, value: value))  # `Job` or `Dataset` validates it, and has its default.
 
 
 # --- declarations -----------------------------------------------------------------------------------------------------
@@ -231,17 +234,41 @@ class DataOptions(TypedDict, total=False):
             shown_default="fail",
         ),
     ]
-    items: Annotated[
-        Iterable[Any] | None,
+    items: Annotated[Iterable[Any] | None, Option(OptionType(_parse_items))]
+    output: Required[Annotated[str | PathLike[str], Option(_URL, "Output directory or table.")]]
+    mode: Annotated[
+        OutputMode,
         Option(
-            OptionType(_parse_items), "Picklable values for the map function, instead of `input`. Each is one record."
+            choice(*get_args(OutputMode), metavar="MODE"),
+            "What to do if the output exists: error or overwrite. Files also take overwrite_all, which may drop "
+            "partitions. Tables also take append, overwrite_partitions and merge.",
+            "error",
         ),
     ]
-    output: Required[Annotated[str | PathLike[str], Option(_URL, "Output directory to create.")]]
 
 
-class JobOptions(TypedDict, total=False):
-    """How a job runs, on any cluster."""
+class SchedulingOptions(TypedDict, total=False):
+    """How jobs use a cluster."""
+
+    checkpoint: Annotated[
+        str | PathLike[str] | None,
+        Option(_URL, "Also keep finished work on this shared storage, so that it outlives workers and the cluster."),
+    ]
+    queue: Annotated[str, Option(_NAME, "Queue whose share of the slots the job uses.", DEFAULT_QUEUE)]
+    priority: Annotated[
+        str,
+        Option(
+            choice(*map(str, Priority), metavar="LEVEL"),
+            "Priority among your jobs in the queue: very-high, high, normal, low or very-low.",
+            Priority.NORMAL.value,
+        ),
+    ]
+    slots_max: Annotated[int | None, Option(integer(1, 10**9), "Maximum slots used at once.", shown_default="no limit")]
+    user: Annotated[str, Option(_NAME, "Submit on behalf of another user, using their share of the slots.", "")]
+
+
+class JobOptions(SchedulingOptions, total=False):
+    """How one job runs, on any cluster."""
 
     mappers: Annotated[
         int | None,
@@ -257,14 +284,6 @@ class JobOptions(TypedDict, total=False):
     params: Annotated[
         Mapping[str, object] | None,
         Option(_PARAMS, "Job parameters, which functions read as strings with param(NAME).", flag="--param"),
-    ]
-    mode: Annotated[
-        Literal["error", "overwrite", "overwrite_all"],
-        Option(
-            choice("error", "overwrite", "overwrite_all"),
-            "Reject an existing output, or replace that of an earlier job. Only overwrite_all may drop partitions.",
-            "error",
-        ),
     ]
     limit: Annotated[
         int | None,
@@ -304,41 +323,18 @@ class JobOptions(TypedDict, total=False):
             False,
         ),
     ]
-    checkpoint: Annotated[
-        str | PathLike[str] | None,
-        Option(_URL, "Also keep finished work on this shared storage, so that it outlives workers and the cluster."),
-    ]
     name: Annotated[str, Option(typed(str, "text", "NAME"), "Name to show for the job, unless it has its own.", "")]
-    queue: Annotated[str, Option(_NAME, "Queue whose share of the slots the job uses.", DEFAULT_QUEUE)]
-    priority: Annotated[
-        str,
-        Option(
-            choice(*map(str, Priority), metavar="LEVEL"),
-            "Priority among your jobs in the queue: very-high, high, normal, low or very-low.",
-            Priority.NORMAL.value,
-        ),
-    ]
-    slots_max: Annotated[int | None, Option(integer(1, 10**9), "Maximum slots used at once.", shown_default="no limit")]
-    user: Annotated[str, Option(_NAME, "Submit on behalf of another user, using their share of the slots.", "")]
 
 
 class LaunchOptions(TypedDict, total=False):
     """Where a job runs: on an existing cluster, or on a temporary one of the given size."""
 
-    cluster: Annotated[
-        str | PathLike[str] | ClusterClient | None,
-        Option(
-            OptionType(_parse_cluster),
-            "A running cluster: its directory, `host:port,...` or a `Client`.",
-            shown_default="start a temporary local cluster",
-        ),
-    ]
+    cluster: Annotated[str | PathLike[str] | ClusterClient | None, Option(OptionType(_parse_cluster))]
     ray: Annotated[
         bool | str,
         Option(
             OptionType(_parse_ray, bool),
-            "Run on Ray: the program's, the local one, or else a new one. The job reserves what its tasks need. "
-            'In Python, "head:6379" names another Ray.',
+            "Run on Ray: the program's, the local one, or else a new one. The job reserves what its tasks need.",
             False,
         ),
     ]
@@ -360,10 +356,7 @@ class LaunchOptions(TypedDict, total=False):
             integer(1, 1024), "Concurrent tasks per worker. On Ray, an optional limit.", shown_default="CPUs / workers"
         ),
     ]
-    settings: Annotated[
-        Settings | Mapping[str, object] | None,
-        Option(OptionType(_parse_settings), 'Settings as {"section.key": value}. conf/local.toml lists all keys.'),
-    ]
+    settings: Annotated[Settings | Mapping[str, object] | None, Option(OptionType(_parse_settings))]
 
 
 class SubmitOptions(DataOptions, JobOptions):
@@ -371,34 +364,77 @@ class SubmitOptions(DataOptions, JobOptions):
 
 
 class RunOptions(SubmitOptions, LaunchOptions):
-    """The options for running a job to completion."""
+    """The `**options` of `Job.run`, `Client.submit` and the methods that run a dataset.
+
+    `configure` sets defaults for the first two groups. By default, a job runs on a temporary cluster on this machine.
+
+    Where:
+        - `cluster`: A running cluster, as its directory, "host:port,..." or a `Client`.
+        - `ray`: True runs on the program's Ray, the local one, or else a new one. "head:6379" names another.
+        - `inline`: Run all tasks in this process, one at a time, so that `breakpoint()` and profilers work.
+        - `masters`, `workers`, `slots`: The size of the temporary cluster. By default it has three masters, and one
+          worker with a slot for each CPU. A slot runs one task at a time. On Ray, `workers` and `slots` are limits.
+        - `queue`, `user`: The queue and the user whose share of a running cluster the job uses.
+        - `priority`: "very-high", "high", "normal", "low" or "very-low", among your own jobs in the queue.
+        - `slots_max`: The most slots that the job uses at once. By default there is no limit.
+        - `checkpoint`: Shared storage that keeps finished work, so that it outlives workers and the cluster.
+        - `settings`: A dict such as {"input.split_bytes": 1_000_000}. conf/local.toml lists all keys.
+
+    With what:
+        A `Job` takes these in its constructor, which describes them in full.
+
+        - `requirements`: A lock file, a requirements file, or a list of requirements, which workers install.
+        - `check_versions`: False only warns if a worker has another version of an imported package.
+        - `files`, `archives`: Paths to ship with the job. Tasks open them by name, and archives are unpacked.
+        - `depends_on`: Files or URLs whose change makes `resume` repeat all tasks.
+        - `cpus`, `gpus`, `memory`: What each task reserves, such as 2, 0.5 and "4GiB". The default is one slot.
+        - `reuse_processes`: Let a task see the state that earlier tasks have left in its process.
+
+    For one job:
+        - `name`: The name that `jobrunner jobs` and the web UI show.
+        - `params`: A dict of values, which functions read with `param`.
+        - `mappers`: The approximate number of map tasks. By default it follows the size of the input.
+        - `reducers`: The number of output files. By default there is one for each slot, or more for large input.
+        - `limit`: Read only this many records of each source, as a trial.
+        - `max_error_rate`: The share of records, from 0 to 1, that `on_error` may skip. By default 1,000 records.
+        - `job_id`: Any text that makes the run safe to repeat. If a job with this id has already committed to the
+          output, the run succeeds and changes nothing.
+        - `resume`: Reuse the finished tasks of the last failed or interrupted run with this output, as far as their
+          code, parameters and input are unchanged.
+        - `ignore_code_changes`: With `resume`, also reuse the tasks whose function has changed.
+
+    Input and output:
+        - `input`: For a `Job`, a file, directory, glob or URL, or a list of them.
+        - `items`: For a `Job`, picklable records instead of `input`.
+        - `incremental`, `on_changed`: For a `Job`, as in `Input`.
+        - `output`: For a `Job`, the directory or table to write. For `collect`, `count` and the like, a new directory
+          that keeps the result. Workers on other hosts need it, unless the setting `output.temporary_url` is set.
+        - `mode`: What to do if the output exists. "error" refuses it, and "overwrite" replaces it. For files, only
+          "overwrite_all" may drop partitions. Tables also take the modes of `Dataset.write_delta`.
+        - `checks`: For a dataset's write, a dict of named datasets. The job commits only if all of them are empty.
+        - `min_rows`: For a dataset's write, the job commits only if it has at least this many rows.
+    """
 
 
 class TaskOptions(TypedDict, total=False):
     """What the tasks of a dataset need. These are arguments of `Job`, which validates them."""
 
-    files: Annotated[Sequence[str | PathLike[str]], Option(_OF_JOB, "Files to ship, which tasks open by name.", ())]
-    archives: Annotated[Sequence[str | PathLike[str]], Option(_OF_JOB, "Archives to ship and unpack.", ())]
-    requirements: Annotated[
-        str | PathLike[str] | Sequence[str], Option(_OF_JOB, "A lock or requirements file, or a list of lines.", ())
-    ]
-    check_versions: Annotated[bool, Option(_OF_JOB, "Fail if workers have other versions of imported packages.", True)]
-    depends_on: Annotated[
-        Sequence[str | PathLike[str]], Option(_OF_JOB, "Files or URLs whose change makes `resume` rerun all tasks.", ())
-    ]
-    cpus: Annotated[float | None, Option(_OF_JOB, "CPUs per task.", shown_default="one slot's share")]
-    memory: Annotated[
-        int | str | None, Option(_OF_JOB, 'Memory per task, such as "4GiB".', shown_default="one slot's share")
-    ]
-    gpus: Annotated[float | None, Option(_OF_JOB, "GPUs per task. With 0.5, two tasks share one.")]
-    reuse_processes: Annotated[bool, Option(_OF_JOB, "Let tasks see the state that earlier ones have left.", False)]
+    files: Annotated[Sequence[str | PathLike[str]], _UNCHECKED]
+    archives: Annotated[Sequence[str | PathLike[str]], _UNCHECKED]
+    requirements: Annotated[str | PathLike[str] | Sequence[str], _UNCHECKED]
+    check_versions: Annotated[bool, _UNCHECKED]
+    depends_on: Annotated[Sequence[str | PathLike[str]], _UNCHECKED]
+    cpus: Annotated[float | None, _UNCHECKED]
+    memory: Annotated[int | str | None, _UNCHECKED]
+    gpus: Annotated[float | None, _UNCHECKED]
+    reuse_processes: Annotated[bool, _UNCHECKED]
 
 
 class CheckOptions(TypedDict, total=False):
     """The conditions for committing a dataset, which validates them."""
 
-    checks: Annotated[Mapping[str, Any] | None, Option(_OF_JOB, "Datasets by name. Commit only if all are empty.")]
-    min_rows: Annotated[int | None, Option(_OF_JOB, "Commit only if there are at least so many rows to write.")]
+    checks: Annotated[Mapping[str, Any] | None, _UNCHECKED]
+    min_rows: Annotated[int | None, _UNCHECKED]
 
 
 class WriteOptions(CheckOptions, JobOptions, LaunchOptions, TaskOptions):
@@ -408,14 +444,11 @@ class WriteOptions(CheckOptions, JobOptions, LaunchOptions, TaskOptions):
 class CollectOptions(JobOptions, LaunchOptions, TaskOptions, total=False):
     """The options for bringing a dataset's records into this process."""
 
-    output: Annotated[
-        str | PathLike[str] | None,
-        Option(
-            _URL,
-            "Directory to create for passing the result, which is kept. Needed if workers run on other hosts.",
-            shown_default="a temporary local directory",
-        ),
-    ]
+    output: Annotated[str | PathLike[str] | None, Option(_URL)]
+
+
+class DefaultOptions(SchedulingOptions, LaunchOptions, TaskOptions):
+    """The options of `configure`."""
 
 
 # --- what front ends derive from the declarations ---------------------------------------------------------------------
@@ -447,10 +480,10 @@ def check_names(group: Any, given: Mapping[str, object]) -> None:
     for name in given:
         if name not in declared(group) and name in declared(TaskOptions):
             raise TypeError(f"unknown option {name!r}; it is an argument of the job, as in Job({name}=...)")
+        if name not in declared(group) and name in declared(RunOptions) | declared(WriteOptions):
+            raise TypeError(f"unknown option {name!r}; it does not apply to this call")
         if name not in declared(group):
-            from jobrunner.support.error_text import nearest
-
-            raise TypeError(f"unknown option {name!r}{nearest(name, declared(group))}")
+            raise TypeError(unknown_option(name, declared(group)))
     for name in declared(group):
         if is_required(group, name) and name not in given:
             raise TypeError(f"missing required option {name!r}")
@@ -478,29 +511,9 @@ def resolve_options(group: type[Group], given: Mapping[str, object]) -> Group:
     return cast(Group, resolved)
 
 
-def takes_options(group: Any) -> Callable[[Function], Function]:
-    """Expand a function's `**options` into the options of `group`, in its signature and its docstring."""
-
-    def decorate(function: Function) -> Function:
-        signature = inspect.signature(function)
-        types = get_type_hints(group)
-        parameters = [one for one in signature.parameters.values() if one.kind is not one.VAR_KEYWORD]
-        lines = [inspect.cleandoc(function.__doc__ or ""), ""]
-        width = max(map(len, types)) + 1
-        for name, option in declared(group).items():
-            if is_required(group, name):
-                default = inspect.Parameter.empty
-            else:
-                default = option.default
-            parameters.append(
-                inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=types[name])
-            )
-            note = ""
-            if option.default_text:
-                note = f" Default: {option.default_text}."
-            lines.append(f"{name + ':':<{width}} {option.help}{note}")
-        function.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
-        function.__doc__ = "\n".join(lines)
-        return function
-
-    return decorate
+def check_combination(given: Mapping[str, object]) -> None:
+    """Raise SpecError if the options contradict each other about where a job runs."""
+    for place, excluded in EXCLUDED_OPTIONS.items():
+        for other in excluded:
+            if given.get(place) and given.get(other):
+                raise SpecError(f"{spelling.option(place)} cannot be combined with {spelling.option(other)}")

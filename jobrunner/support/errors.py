@@ -25,6 +25,7 @@
 Errors carry fields. An error is sent to another process as its class name and fields, and is re-raised there.
 """
 
+import sys
 from typing import Any, ClassVar
 
 from jobrunner.support.encoding.terminal import escape_controls
@@ -45,11 +46,11 @@ class JobrunnerError(Exception):
             setattr(self, name, value)
 
     def __str__(self) -> str:
-        return escape_controls(self.message)  # It may quote a stranger's file, and Python prints it as it is.
+        return escape_controls(self.message)  # The message may quote untrusted input.
 
 
 class SpecError(JobrunnerError):
-    """Invalid user input. The one-line message names the key, the value found, and the allowed values."""
+    """Invalid user input. The message names the problem and the fix."""
 
     exit_status = 2
 
@@ -69,10 +70,14 @@ class Fatal(TaskError):
 
 
 class JobKilled(JobrunnerError):
+    """The job was killed before it committed."""
+
     exit_status = 4
 
 
 class Refused(JobrunnerError):
+    """The cluster does not allow the request. Retrying it will not help."""
+
     exit_status = 2
 
 
@@ -148,6 +153,8 @@ class Denied(Refused):
 
 
 class Unavailable(JobrunnerError):
+    """A master or a store did not respond in time. A later attempt may succeed."""
+
     exit_status = 3
 
 
@@ -160,6 +167,8 @@ class ChangePending(Unavailable):
 
 
 class CorruptData(JobrunnerError):
+    """Stored data is damaged or incomplete, for example an output part whose checksum is wrong."""
+
     exit_status = 5
 
 
@@ -178,6 +187,8 @@ class LogTooNew(JobrunnerError):
 INTERRUPTED = 130  # Exit status after Ctrl-C.
 
 _BY_NAME = {name: kind for name, kind in vars().items() if isinstance(kind, type) and issubclass(kind, JobrunnerError)}
+for _name in _BY_NAME.keys() & sys.modules["jobrunner"].__all__:
+    _BY_NAME[_name].__module__ = "jobrunner"  # Tracebacks then show the name that users import.
 
 
 def error_from_wire(name: str, message: str, fields: dict[str, Any]) -> JobrunnerError:

@@ -3,7 +3,6 @@
 Lists of records replace the job's inputs. The parts are staged in a temporary directory, and never published.
 """
 
-import dataclasses
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -11,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.client.job import Job
+from jobrunner.client.job import Job, changed_job
 from jobrunner.client.launch.inline import LocalJob, plan_in_process
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.preparation import make_request
@@ -85,9 +84,9 @@ def run_inline(
         >>> run_inline(job, ["a b", "b"])
         [('a', 1), ('b', 2)]
     """
-    if job.graph.logical_plan is not None:
-        job = dataclasses.replace(job, _given_graph=job.graph.compiled(reducers=reducers))
-    graph = _with_records(job.graph, records, max(1, mappers))
+    if job._graph.logical_plan is not None:
+        job = changed_job(job, given_graph=job._graph.compiled(reducers=reducers))
+    graph = _with_records(job._graph, records, max(1, mappers))
     reduce_tasks = 2 if reducers is None else reducers
     request = make_request(
         job,

@@ -119,7 +119,7 @@ def _prepare(where: ClusterOptions, attempt: AttemptId, target: str | None, home
     submitted = Path(code_file).read_bytes()
     corrected = None
     if target:
-        corrected = load_target(target).job.graph
+        corrected = load_target(target).job._graph
     plan, code = plan_replay(plan, submitted, attempt, stores, corrected)
     new_plan_file = home.with_name("plan")
     new_plan_file.write_bytes(encode_plan(plan))

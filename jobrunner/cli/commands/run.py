@@ -198,15 +198,13 @@ def _load(arguments: JobArguments, *, output: object, prints: bool = False) -> "
 
 
 def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
-    if not overrides:
-        return job
-    from dataclasses import replace
+    from jobrunner.client.job import changed_job
 
     changes = dict(overrides)
     for name, value in overrides.items():
         if isinstance(value, list):  # Such as --file, which adds to the job's own files.
             changes[name] = [*getattr(job, name), *value]
-    return replace(job, **changes)
+    return changed_job(job, **changes)
 
 
 # --- its progress -----------------------------------------------------------------------------------------------------

@@ -29,10 +29,11 @@ from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.protocol.run_options import (
+    EXCLUDED_OPTIONS,
     LaunchOptions,
     RunOptions,
     SubmitOptions,
-    check_names,
+    check_combination,
     resolve_options,
     select_options,
 )
@@ -52,12 +53,6 @@ if TYPE_CHECKING:
     from jobrunner.engine.planner.request import JobRequest
     from jobrunner.support.spec.plan_values import PlannedInput
 
-# The options that cannot be given together with the first one.
-_EXCLUDED = {
-    "inline": ("cluster", "ray", "masters", "workers"),
-    "ray": ("cluster",),
-    "cluster": ("masters", "workers", "slots"),
-}
 _ADDRESSES = re.compile(r"[^/]+:\d+")
 _S3_MODULES = ("jobrunner.data.storage.s3", "jobrunner.commit.object_store.committer")
 
@@ -86,7 +81,7 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
     Raises SpecError if the job or the options are invalid, and Unavailable or Unknown if no master responds.
     """
     options = resolve_options(LaunchOptions, launch.options)
-    _check_combination(launch)
+    check_combination({**launch.options, "cluster": launch.connect})
     if launch.connect is not None:
         with launch.connect() as client:
             return _run_on_cluster(client, launch, progress)
@@ -101,8 +96,8 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
 
 
 def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
-    """Implement `Job.run`."""
-    urls = [source.urls for source in job.graph.sources]
+    """Run a job with options that already include the defaults of `configure`."""
+    urls = [source.urls for source in job._graph.sources]
     with expecting_run(given, urls=urls):
         return _result(run_job(_python_launch(job, given), _python_progress))
 
@@ -139,7 +134,7 @@ def expecting_run(
     if any("s3://" in str(url) for url in (given.get("input"), given.get("output"), *urls)):
         preload = [*preload, *_S3_MODULES]
     with ExitStack() as stack:
-        if not any(given.get(name) for name in _EXCLUDED):
+        if not any(given.get(name) for name in EXCLUDED_OPTIONS):
             from jobrunner.cluster.kept import keeper
             from jobrunner.cluster.prefork import Inheritance, head_start
 
@@ -168,7 +163,6 @@ def _python_launch(job: "JobDefinition", given: RunOptions) -> Launch:
     from jobrunner.client.submission.preparation import make_request
     from jobrunner.support.settings.loader import checked_settings
 
-    check_names(RunOptions, given)
     connect = None
     if given.get("cluster") is not None:
         connect = partial(open_cluster, given)
@@ -177,7 +171,7 @@ def _python_launch(job: "JobDefinition", given: RunOptions) -> Launch:
         load_settings=partial(checked_settings, given.get("settings")),
         connect=connect,
         load_job=lambda: make_request(job, **select_options(SubmitOptions, given)),
-        forks_tasks=partial(_needs_own_hash_seed, job.graph),
+        forks_tasks=partial(_needs_own_hash_seed, job._graph),
         keeps_cluster=True,
     )
 
@@ -218,16 +212,6 @@ def follow_on_cluster(
             f"interrupted; the job is still running: `jobrunner wait {job}` or `jobrunner kill {job}`"
         ) from None
     return Outcome(status, cluster_options=cluster_options, is_resumable=not limit_note_of(status))
-
-
-def _check_combination(launch: Launch) -> None:
-    given = {name for name, value in launch.options.items() if value}
-    if launch.connect is not None:
-        given.add("cluster")
-    for name, excluded in _EXCLUDED.items():
-        for other in excluded:
-            if name in given and other in given:
-                raise SpecError(f"{name}: given together with {other}, allowed: one of them")
 
 
 def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Outcome:

@@ -48,7 +48,7 @@ from jobrunner.protocol.cluster import (
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.tokens import claims_of
-from jobrunner.protocol.run_options import SubmitOptions, check_names, takes_options
+from jobrunner.protocol.run_options import SubmitOptions, check_names
 from jobrunner.protocol.status import (
     ClusterHistory,
     ClusterInfo,
@@ -60,6 +60,7 @@ from jobrunner.protocol.status import (
 )
 from jobrunner.support.errors import Refused, SpecError, Unavailable, UnknownJob
 from jobrunner.support.ids import JobId, is_job_prefix, parse_job_id
+from jobrunner.support.public_calls import public_call
 from jobrunner.support.settings.loader import checked_settings, resolve_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.clock import parse_rfc3339
@@ -150,7 +151,7 @@ class Client:
             self.connection.run(self.lock_sessions.close())
         self.connection.close()
 
-    @takes_options(SubmitOptions)
+    @public_call
     def submit(self, job: JobDefinition, **options: Unpack[SubmitOptions]) -> JobHandle:
         """Validate, plan and submit a job, and return its handle. Once this returns, the job survives master crashes.
 

@@ -22,10 +22,11 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Unpack, cast
+from typing import TYPE_CHECKING, Unpack, cast, get_args
 
 import msgspec
 
+from jobrunner.client.job import Job, changed_job
 from jobrunner.client.submission.pipes import pipe_name, store_pipe
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.trial import check_trial_output, trial_division
@@ -54,9 +55,11 @@ from jobrunner.support.ids import new_job_id
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import refuse_read_outside
 from jobrunner.support.spec.plan_values import (
+    FileMode,
     PlannedInput,
     files_among,
 )
+from jobrunner.support.spelling import option
 from jobrunner.support.system.portability import machine_bytes
 
 if TYPE_CHECKING:
@@ -79,18 +82,14 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
     `command` is the submitting command that `status` displays. It defaults to this program, without its arguments.
     """
     refuse_during_import()
-    if not isinstance(job, JobDefinition):
+    if not isinstance(job, Job):
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     options = resolve_options(SubmitOptions, given)
     refuse_read_outside(options["params"] or ())
-    graph = _with_incremental(_with_given_input(job.graph, options), options)
+    if "mode" in given:
+        job = _with_mode(job, options["mode"])
+    graph = _with_incremental(_with_given_input(job._graph, options), options)
     graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
-    if "mode" in given and is_table(graph.output_format):
-        allowed = "none with a table, whose format has a mode, as in Delta(mode='overwrite')"
-        raise SpecError(f"--mode: found {options['mode']}, allowed: {allowed}")
-    if "mode" in given and is_database(graph.output_format):
-        allowed = "none with a database, whose format has a mode, as in mode='overwrite'"
-        raise SpecError(f"--mode: found {options['mode']}, allowed: {allowed}")
     _check_reducers(graph, options["reducers"])
     output = os.fspath(options["output"])
     if not output:
@@ -201,6 +200,21 @@ def _now_ms() -> int:
 
 
 # --- the request ------------------------------------------------------------------------------------------------------
+
+
+def _with_mode(job: Job, mode: str) -> Job:
+    """Check the option `mode`, and pass it to the format if the output is a table. Raises SpecError."""
+    format = job._graph.output_format
+    if is_table(format) or is_database(format):
+        assert isinstance(format, msgspec.Struct)
+        arguments = msgspec.structs.asdict(format) | {"mode": mode}
+        return changed_job(job, output_format=type(format)(**arguments))
+    if mode not in get_args(FileMode):
+        raise SpecError(
+            f"{option('mode', mode)} needs a Delta, Iceberg or database table as the output; "
+            "the modes for files are error, overwrite and overwrite_all"
+        )
+    return job
 
 
 def _with_given_input(graph: JobGraph, options: SubmitOptions) -> JobGraph:
@@ -318,7 +332,7 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
             others += [(url, format) for url in urls]
     wanted = OutputRequest(
         url=request.output,
-        mode=request.options["mode"],
+        mode=request.file_mode,
         inputs=files,
         format=graph.output_format,
         sources=tuple(others),
@@ -355,7 +369,7 @@ def _check_table_is_alone(graph: JobGraph, settings: Settings) -> None:
         return
     if len(formats) > 1:
         raise SpecError(f"outputs: found {', '.join(formats)}, allowed: no named outputs together with a database")
-    if graph.keeps_bad_records or settings.input.bad_records == "keep":
+    if graph.keeps_bad_records or graph.keeps_unreadable_records(settings.input.bad_records):
         allowed = "fail or skip, because a database has no place for kept records"
         raise SpecError(f"input.bad_records, on_error: found keep, allowed: {allowed}")
 

@@ -25,7 +25,7 @@ def check_trial_output(request: JobRequest, target: OutputTarget) -> None:
     """Raise SpecError if a trial would replace the result of a full run."""
     from jobrunner.commit.reader import NoOutput, open_output
 
-    if request.options["mode"] == "error":  # Also for a table, whose committer lets a trial only create one.
+    if request.file_mode == "error":  # Also for a table, whose committer lets a trial only create one.
         return
     try:
         is_trial = bool(open_output(target.url).manifest.limit)

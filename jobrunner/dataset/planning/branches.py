@@ -211,6 +211,7 @@ class Stages:
                 function,
                 format=format,
                 incremental=branch.read.incremental,
+                on_error=branch.read.source.on_error,
                 is_for_checks=branch.read.is_for_checks,
                 broadcasts=broadcasts,
                 label=label,

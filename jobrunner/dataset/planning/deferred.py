@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.client.job import Job
+from jobrunner.client.job import Job, job_from_graph
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.outputs import OutputFormat
@@ -64,9 +64,10 @@ class _UncompiledFunction(msgspec.Struct, frozen=True):
 class DeferredPlan:
     """The `LogicalPlan` of a dataset. `compiled` is the result for the latest submission."""
 
-    def __init__(self, root: Node, *, min_rows: int = 0) -> None:
+    def __init__(self, root: Node, *, min_rows: int = 0, compression: str | None = None) -> None:
         self._root = root
         self._min_rows = min_rows
+        self._settings = {"output.compression": compression} if compression else {}
         self.compiled: CompiledPlan | None = None
 
     def to_job(self, format: OutputFormat | str, **options: Any) -> Job:
@@ -76,7 +77,11 @@ class DeferredPlan:
         written = reads_of(output_of(self._root))
         for node in reads_of(self._root):
             source = Source(
-                node.source.urls, input_format(node.source.format), function, is_for_checks=node not in written
+                node.source.urls,
+                input_format(node.source.format),
+                function,
+                on_error=node.source.on_error,
+                is_for_checks=node not in written,
             )
             if node.source.incremental:
                 source = replace(source, incremental=IncrementalOptions(node.source.on_changed))
@@ -86,7 +91,7 @@ class DeferredPlan:
             format = replace(format, _checked=checked_columns(self._root))
         outputs = {MAIN_OUTPUT: format}
         graph = JobGraph(stages=tuple(stages), outputs=outputs, recipe=summary(self._root), logical_plan=self)
-        return Job.from_graph(replace(graph, min_rows=self._min_rows), **options)
+        return job_from_graph(replace(graph, min_rows=self._min_rows, settings=self._settings), **options)
 
     def _as_submitted(self, graph: JobGraph) -> Node:
         sources = dict(zip(reads_of(self._root), graph.sources, strict=True))

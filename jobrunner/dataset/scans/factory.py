@@ -56,7 +56,8 @@ def open_scan(
     expected = expected or ExpectedColumns()
     if source.incremental and isinstance(format, ColumnOptions):
         expected = replace(expected, optional=expected.optional.union(format.types))
-    context = replace(local_context(resolved.input), expected=expected)
+    section = replace(resolved.input, bad_records=source.on_error or resolved.input.bad_records)
+    context = replace(local_context(section), expected=expected)
     if isinstance(format, FileInputFormat) and incremental is not None:
         return files.open_new_files(urls, format, incremental.files, context)
     if isinstance(format, FileInputFormat):
@@ -71,7 +72,7 @@ def open_scan(
         from jobrunner.dataset.scans.database import open_database
 
         return open_database(urls or format.own_urls, format)
-    return splits.open_splits(urls, format, resolved.input)
+    return splits.open_splits(urls, format, section)
 
 
 def begin_listing(source: Input, settings: Settings | Mapping[str, object] | None) -> BackgroundCall[Listing]:

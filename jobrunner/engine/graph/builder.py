@@ -4,7 +4,7 @@
     orders = builder.read("orders", "orders/", by_customer, format="jsonl")
     customers = builder.read("customers", "customers.csv", by_id, format="csv")
     builder.write(builder.reduce("join", join, orders, customers))
-    Job.from_graph(builder.build()).run(output="joined")
+    job_from_graph(builder.build()).run(output="joined")
 
 A stage stores its output in a single form: partitioned for one reduce stage, unpartitioned for one-to-one and broadcast
 edges, or as part files. Where a stage would need several forms, the builder stores it unpartitioned and inserts map
@@ -30,6 +30,7 @@ from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import BadRecordPolicy
 
 if TYPE_CHECKING:
     from jobrunner.protocol.run_options import Urls
@@ -76,12 +77,15 @@ class GraphBuilder:
         *,
         format: InputFormat | str = "text",
         incremental: IncrementalOptions | None = None,
+        on_error: BadRecordPolicy | None = None,
         is_for_checks: bool = False,
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:
         """Add a stage that applies `map` to the records of files, with one task for each split."""
-        source = Source(urls, input_format(format), map, incremental=incremental, is_for_checks=is_for_checks)
+        source = Source(
+            urls, input_format(format), map, incremental=incremental, on_error=on_error, is_for_checks=is_for_checks
+        )
         label = label or label_of(map)
         return self.add(Stage(name, StageFunctions(map), sources=(source,), broadcasts=tuple(broadcasts), label=label))
 

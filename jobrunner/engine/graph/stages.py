@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from os import PathLike
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -52,6 +52,7 @@ class Source(msgspec.Struct, frozen=True):
     map: Callable[..., Any]
     format_name: str = ""  # Set if the format was given by name. Each such source has its own format object.
     incremental: IncrementalOptions | None = None
+    on_error: BadRecordPolicy | None = None  # For records that cannot be parsed. It overrides `input.bad_records`.
     is_for_checks: bool = False  # None of its rows reach the output, so it is never recorded and may be the output.
 
     def __post_init__(self) -> None:
@@ -60,7 +61,7 @@ class Source(msgspec.Struct, frozen=True):
 
     def is_like(self, other: "Source") -> bool:
         """Return whether two sources have the same format, map function and options."""
-        if self.map is not other.map or self.incremental != other.incremental:
+        if self.map is not other.map or self.incremental != other.incremental or self.on_error != other.on_error:
             return False
         if self.format_name and self.format_name == other.format_name:
             return True
@@ -253,6 +254,10 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
         """True if any function has `on_error="keep"`. The setting `input.bad_records` may keep records too."""
         return any(map(self.keeps_failed_records, self.stages))
 
+    def keeps_unreadable_records(self, default: BadRecordPolicy) -> bool:
+        """Return whether a source keeps the records that it cannot parse. `default` is `input.bad_records`."""
+        return any((source.on_error or default) == "keep" for source in self.sources)
+
     @property
     def has_timeouts(self) -> bool:
         policies = [policy for stage in self.stages for policy in traits_of(stage.function).policies]
@@ -290,6 +295,4 @@ class JobDefinition:
 
     __slots__ = ()
 
-    graph: JobGraph
-    # The attributes that hold a user's functions. The object in `job = Job(map=Model())` has no name but `job.map`.
-    function_attributes: ClassVar[tuple[str, ...]] = ()
+    _graph: JobGraph

@@ -160,7 +160,10 @@ def input_plans(graph: JobGraph, section: InputSection) -> list[InputPlan]:
         max_error_rate=graph.max_error_rate,
         **asdict(section),
     )
-    return [replace(first, format=source.format) for source in graph.sources]
+    return [
+        replace(first, format=source.format, bad_records=source.on_error or section.bad_records)
+        for source in graph.sources
+    ]
 
 
 def _stage_splits(graph: JobGraph, division: InputDivision) -> tuple[Splits, dict[str, int], dict[int, int]]:
@@ -222,7 +225,7 @@ def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget
         extension += _COMPRESSED[compression]
     return OutputPlan(
         target.url,
-        request.options["mode"],
+        request.file_mode,
         format,
         extension,
         commit=target.commit,
@@ -257,7 +260,7 @@ class _StagePlanner:
         self._settings = settings
         self._shuffling = shuffling
         self._has_given_reducers = bool(request.options["reducers"])
-        self._keeps_unread_records = division.section.bad_records == "keep"
+        self._keeps_unread_records = request.graph.keeps_unreadable_records(division.section.bad_records)
         self._is_in_memory = 0 <= division.bytes * _IN_MEMORY_FACTOR < shuffling.host_bytes
         self._resources = _default_resources(request.graph, settings)
         limits = [stage.resources.with_defaults(self._resources).memory_bytes for stage in self._graph.stages]

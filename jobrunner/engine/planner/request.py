@@ -1,17 +1,18 @@
 """JobRequest: one run of a stage graph. `client.submission.preparation.make_request` validates and creates it."""
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.registry import is_database, is_table
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.job_key import JobKey
-from jobrunner.support.spec.plan_values import NewFiles, PlannedInput
+from jobrunner.support.spec.plan_values import FileMode, NewFiles, PlannedInput
 
 if TYPE_CHECKING:
     from jobrunner.protocol.run_options import SubmitOptions
@@ -44,6 +45,13 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     def params(self) -> "Params":
         params: Params = self.options["params"] or {}  # type: ignore[assignment]  # Validation has converted the values.
         return params
+
+    @property
+    def file_mode(self) -> FileMode:
+        """The option `mode` for an output of files. For a table it is "error", because its format holds the mode."""
+        if is_table(self.graph.output_format) or is_database(self.graph.output_format):
+            return "error"
+        return cast(FileMode, self.options["mode"])
 
     @property
     def limit(self) -> int:

@@ -388,7 +388,7 @@ def summary(error: BaseException) -> str:
         return "\n".join([error.report.message, *getattr(error, "__notes__", ())])
     try:
         text = "".join(traceback.format_exception_only(error)).strip()
-        if type(error).__module__.startswith("jobrunner."):
+        if type(error).__module__.partition(".")[0] == "jobrunner":
             text = text.removeprefix(f"{type(error).__module__}.")
         if text == "StopIteration":
             text += ": next() found nothing; next(items, None) would return None"

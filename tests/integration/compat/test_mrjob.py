@@ -49,8 +49,8 @@ def run(
 
     with SideFiles() as files:
         job = mrjob_job(str(script), ["--no-conf", *arguments], files, output=None)
-        graph = msgspec.structs.replace(job.graph, settings=settings or job.graph.settings)
-        handle = cluster.client.submit(dataclasses.replace(job, _given_graph=graph), output=output)
+        graph = msgspec.structs.replace(job._graph, settings=settings or job._graph.settings)
+        handle = cluster.client.submit(dataclasses.replace(job, given_graph=graph), output=output)
     result = handle.wait()
     assert {path.name for path in output.glob("part-*")} >= {"part-00000"}
     return sorted(b"".join(map(Path.read_bytes, output.glob("part-*"))).split(b"\n")), result.counters

@@ -29,7 +29,7 @@ from jobrunner import Job, Step, task
 
 def submit(job, name="out"):
     settings = {"input.split_files_max": 1, "limits.job_bytes_max": 200_000}
-    job.run(input="in", output=name, cluster=os.environ["CLUSTER"], reducers=2 if job.graph.has_reduce else None, settings=settings)
+    job.run(input="in", output=name, cluster=os.environ["CLUSTER"], reducers=2 if job._graph.has_reduce else None, settings=settings)
 """  # noqa: E501
 
 

@@ -23,7 +23,7 @@ def submit(cluster: LocalCluster, case: Case, home: Path) -> JobHandle:
     (home / "in").mkdir(parents=True)
     for number, split in enumerate(case.splits):
         (home / "in" / f"{number}.txt").write_text("\n".join(split))
-    reducers = case.reducers if case.job.graph.has_reduce else None
+    reducers = case.reducers if case.job._graph.has_reduce else None
     return cluster.client.submit(
         case.job, input=home / "in", output=home / "out", reducers=reducers, params=case.params
     )

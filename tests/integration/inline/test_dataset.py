@@ -51,7 +51,7 @@ def write(path: Path, text: str) -> Path:
 
 
 def stage_names(dataset: jr.Dataset[Any]) -> list[str]:
-    return [stage.name for stage in dataset.to_job().graph.compiled().stages]
+    return [stage.name for stage in dataset.to_job()._graph.compiled().stages]
 
 
 @dataclass
@@ -111,7 +111,7 @@ def test_small_local_side_is_broadcast_by_default(tmp_path: Path) -> None:
 def test_stage_functions_do_not_depend_on_lines_or_later_steps() -> None:
     first = jr.read_text("a").map(parse).groupby(is_odd).map_groups(max)
     second = jr.read_text("a").map(parse).groupby(is_odd).map_groups(min).map(str)
-    one, other = (dataset.to_job().graph.compiled().stages[0].functions for dataset in (first, second))
+    one, other = (dataset.to_job()._graph.compiled().stages[0].functions for dataset in (first, second))
     assert pickle_code(one.map) == pickle_code(other.map)
     assert not may_leave_state([one.map, one.reduce])
 
@@ -145,7 +145,7 @@ def test_class_is_set_up_once_per_slot_and_closed_after_a_limit(tmp_path: Path) 
     scaled = jr.from_items(range(9)).map(Scale()).limit(2)
     result = scaled.write_text(tmp_path / "out", inline=True, mappers=3)
     assert (list(result.results()), result.counters["loads"], result.counters["closes"]) == (["0", "10"], 1, 3)
-    (workload,) = workloads_of(jr.read_text("a").map(parse).map(Scale).to_job().graph.compiled())
+    (workload,) = workloads_of(jr.read_text("a").map(parse).map(Scale).to_job()._graph.compiled())
     assert workload.fills_slots
 
 
@@ -506,7 +506,7 @@ def test_resume_sees_a_change_in_exactly_the_stage_that_has_it() -> None:
             .aggregate(n=jr.Count())
             .map(last)
             .to_job("jsonl")
-            .graph.compiled()
+            ._graph.compiled()
         )
         snapshot = snapshot_of(job)
         code = pack_job(job, BlobSpools(1 << 20), snapshot=snapshot, bytes_max=1 << 20)

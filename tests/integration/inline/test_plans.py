@@ -48,7 +48,7 @@ def test_stages_grow_linearly_with_rounds_of_split_and_union() -> None:
         rows = rows.filter(c("n") == round).union(rows.filter(c("n") != round))
         if round == 4:
             assert [row["n"] for row in collect(rows)] == [4, 3, 2, 1, 0, 5]
-    assert len(rows.to_job().graph.compiled().stages) < 15 * 30
+    assert len(rows.to_job()._graph.compiled().stages) < 15 * 30
 
 
 @pytest.mark.parametrize(

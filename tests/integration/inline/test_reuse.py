@@ -408,10 +408,10 @@ def test_dependency_of_a_dataset_is_compared_and_must_exist(project: Project) ->
 
 def test_files_of_a_dataset_are_found_beside_its_functions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert directory_of(read_text("in").to_job().graph.compiled()) is None
-    assert directory_of(read_text("in").map(len).map(write_lookup_tables).to_job().graph.compiled()) == os.path.dirname(
-        __file__
-    )
+    assert directory_of(read_text("in").to_job()._graph.compiled()) is None
+    assert directory_of(
+        read_text("in").map(len).map(write_lookup_tables).to_job()._graph.compiled()
+    ) == os.path.dirname(__file__)
 
 
 def write_lookup_tables(number: int) -> None:
@@ -736,7 +736,8 @@ graph = GraphBuilder()
 small = graph.read("small", "in/0.txt", left)
 joined = graph.reduce("join", join, graph.read("a", "in", left), graph.read("b", "in", right), broadcasts=[small])
 graph.write(graph.map("last", last, joined))
-job = Job.from_graph(graph.build())
+from jobrunner.client.job import job_from_graph
+job = job_from_graph(graph.build())
 """
 
 

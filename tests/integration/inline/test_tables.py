@@ -62,7 +62,7 @@ def failure(dataset: jr.Dataset[Any]) -> str:
 
 
 def stage_names(dataset: jr.Dataset[Any]) -> list[str]:
-    return [stage.name for stage in dataset.to_job("parquet").graph.compiled().stages]
+    return [stage.name for stage in dataset.to_job("parquet")._graph.compiled().stages]
 
 
 # --- types -----------------------------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from typing import Any
 import pyarrow as pa
 
 from jobrunner import Job, Output, batch, open_output
+from jobrunner.client.job import job_from_graph
 from jobrunner.client.launch.inline import LocalJob
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.commit.registry import committer_for
@@ -53,4 +54,4 @@ def write_batches(directory: Path, tasks: list[list[Any]], schema: Any, format: 
 
     builder = GraphBuilder()
     builder.write(builder.read("give", (), give), format=format, schema=schema)
-    return run_locally(Job.from_graph(builder.build()), directory, list(map(str, range(len(tasks)))), name)
+    return run_locally(job_from_graph(builder.build()), directory, list(map(str, range(len(tasks)))), name)

@@ -111,7 +111,7 @@ class Project:
         self.unload()
         job = importlib.import_module("flow").job
         given = (
-            {"output": "out"} | ({} if job.graph.sources[0].urls or "items" in options else {"input": "in"}) | options
+            {"output": "out"} | ({} if job._graph.sources[0].urls or "items" in options else {"input": "in"}) | options
         )
         request, resolved = (
             make_request(job, **given),

@@ -16,6 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner import Job, named_output, param, task
+from jobrunner.client.job import job_from_graph
 from jobrunner.data.columns.arrow import number_column, numbers_of
 from jobrunner.engine.functions.context import StoredBatches
 from jobrunner.engine.functions.decorators import stage_function
@@ -70,7 +71,7 @@ def batch_job(*, numbers: Any = "numbers", factor: Any = "factor", tasks: int = 
     first = graph.reduce("first", by_tens, source, tasks=3)
     second = graph.reduce("second", gated, first, tasks=tasks)
     graph.write(graph.map("scaled", scale, second, broadcasts=[broadcast]), format="parquet")
-    return Job.from_graph(graph.build(), **options)
+    return job_from_graph(graph.build(), **options)
 
 
 def batch_job_in(directory: Path, **options: Any) -> Job:
@@ -98,7 +99,7 @@ def tiny_job(numbers: Path) -> Job:
     first = graph.reduce("first", by_tens, graph.read("numbers", numbers, parse), tasks=1)
     second = graph.reduce("second", by_tens, first, tasks=1)
     graph.write(graph.reduce("third", unchanged, second, tasks=1), format="parquet")
-    return Job.from_graph(graph.build())
+    return job_from_graph(graph.build())
 
 
 @stage_function("records", "partitioned")
@@ -127,4 +128,4 @@ def large_job(count: Path, **options: Any) -> Job:
     graph = GraphBuilder()
     passed = graph.reduce("pass_on", pass_on, graph.read("generate", count, generate), tasks=2)
     graph.write(graph.reduce("measure", measure, passed, tasks=1), format="parquet")
-    return Job.from_graph(graph.build(settings={"shuffle.compression": "none"}), **options)
+    return job_from_graph(graph.build(settings={"shuffle.compression": "none"}), **options)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from jobrunner import Job, Sum, open_output, param
+from jobrunner.client.job import job_from_graph
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.graph.builder import GraphBuilder
 
@@ -65,7 +66,7 @@ def sales_job(directory: Path, *, files: int = 4) -> Job:
     graph.write(graph.reduce("join", join, *branches), format="jsonl")
     converted = graph.map("converted", Convert, sales, broadcasts=[rates])
     graph.write(graph.reduce("totals", Sum(), converted, tasks=2), "totals", "parquet")
-    return Job.from_graph(graph.build(), name="sales")
+    return job_from_graph(graph.build(), name="sales")
 
 
 def check_sales_output(url: str | Path) -> None:

@@ -50,7 +50,7 @@ def test_edit_that_keeps_size_and_time_takes_effect(tmp_path: Path, monkeypatch:
     for value in (3, 4):
         path.write_text(GOOD.replace("HERE = 3", f"HERE = {value}"))
         os.utime(path, (1_000_000_000, 1_000_000_000))
-        assert load_target("edited.py").job.graph.first_map("a") == [("a", value)]
+        assert load_target("edited.py").job._graph.first_map("a") == [("a", value)]
         del sys.modules["edited"]
 
 
@@ -60,14 +60,14 @@ def test_job_loads_from_module(tmp_path: Path) -> None:
     (tmp_path / "pack_of_jobs" / "__init__.py").touch()
     (tmp_path / "pack_of_jobs" / "count.py").write_text(GOOD)
     assert load_target("pack_of_jobs.count").name == "count"
-    assert load_target("pack_of_jobs.count:job").job.graph.first_map("a") == [("a", 3)]
+    assert load_target("pack_of_jobs.count:job").job._graph.first_map("a") == [("a", 3)]
 
 
 def test_job_file_ships_as_it_was_submitted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker must run what was submitted, even if the file is changed or deleted before it starts."""
     path = tmp_path / "travelling.py"
     path.write_text(GOOD)
-    bundle = open_code(pack_job(load_target(str(path)).job.graph))
+    bundle = open_code(pack_job(load_target(str(path)).job._graph))
     path.unlink()
     del sys.modules["travelling"]
     monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
@@ -81,7 +81,7 @@ def test_shipped_function_keeps_its_file_name(tmp_path: Path) -> None:
     """Otherwise tracebacks would show `<dynamic-code>`, and `replay --pdb` would have no source lines."""
     path = tmp_path / "nested.py"
     path.write_text("from jobrunner import Job\ndef split(line):\n    return lambda: 1 / 0\njob = Job(map=split)\n")
-    step = open_code(pack_job(load_target(str(path)).job.graph)).load().stages["map"]
+    step = open_code(pack_job(load_target(str(path)).job._graph)).load().stages["map"]
     assert step.map.__code__.co_filename == step.map("a").__code__.co_filename == str(path)
 
 

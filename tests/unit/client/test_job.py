@@ -47,7 +47,7 @@ def test_all_public_names_resolve() -> None:
 def test_job_is_immutable() -> None:
     """A job modified after planning would differ from the one that runs."""
     job = Job(map=words, reduce=Sum())
-    assert job == Job(map=words, reduce=Sum()) and job.graph.stages[0].functions == StageFunctions(words, Sum())
+    assert job == Job(map=words, reduce=Sum()) and job._graph.stages[0].functions == StageFunctions(words, Sum())
     with pytest.raises(AttributeError):
         job.name = "x"  # type: ignore[misc]
 
@@ -77,7 +77,7 @@ def test_invalid_job_is_rejected_on_construction(arguments: dict[str, Any], line
 
 
 def test_single_step_is_equivalent_to_plain_job() -> None:
-    assert Job(steps=[Step(map=words, reduce=Sum())]).graph == Job(map=words, reduce=Sum()).graph
+    assert Job(steps=[Step(map=words, reduce=Sum())])._graph == Job(map=words, reduce=Sum())._graph
 
 
 def test_map_of_the_only_input_replaces_that_of_the_job() -> None:
@@ -86,7 +86,7 @@ def test_map_of_the_only_input_replaces_that_of_the_job() -> None:
 
 
 def test_functions_round_trip_through_bundle() -> None:
-    bundle = open_code(pack_job(Job(map=words, reduce=Sum()).graph))
+    bundle = open_code(pack_job(Job(map=words, reduce=Sum())._graph))
     step = bundle.load().stages["map"]
     assert list(step.map("a b")) == [("a", 1), ("b", 1)] and step.reduce == Sum() and step.combine is None
     assert bundle.python == f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -95,7 +95,7 @@ def test_functions_round_trip_through_bundle() -> None:
 
 def test_lambdas_and_closures_are_supported() -> None:
     least = 2
-    step = open_code(pack_job(Job(map=lambda line: [(line, least)]).graph)).load().stages["map"]
+    step = open_code(pack_job(Job(map=lambda line: [(line, least)])._graph)).load().stages["map"]
     assert step.map("x") == [("x", 2)]
 
 
@@ -108,7 +108,7 @@ def test_pickling_error_names_function_and_variable() -> None:
             yield line, 1
 
     with pytest.raises(SpecError) as caught:
-        pack_job(Job(map=words, reduce=Sum(), combine=holding).graph)
+        pack_job(Job(map=words, reduce=Sum(), combine=holding)._graph)
     assert "combine: function " in str(caught.value) and "holding" in str(caught.value)
     assert "refers to 'held'" in str(caught.value) and "lock" in str(caught.value)
 

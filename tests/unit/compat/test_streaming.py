@@ -188,7 +188,7 @@ def test_remote_side_file_is_shipped_and_output_is_compressed(tmp_path: Path) ->
 
 
 def test_timeout_and_speculation_can_be_disabled() -> None:
-    settings = job_of("-mapper cat -D mapred.task.timeout=0 -D mapreduce.map.speculative=false").graph.settings
+    settings = job_of("-mapper cat -D mapred.task.timeout=0 -D mapreduce.map.speculative=false")._graph.settings
     assert settings == {"attempt.timeout_ms": 1 << 40, "attempt.speculation_percent": 0}
 
 

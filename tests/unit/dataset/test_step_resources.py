@@ -18,7 +18,7 @@ def whole_group(key, rows):
 
 
 def gpus_by_stage(dataset: jr.Dataset) -> list[int | None]:
-    return [stage.resources.milli_gpus for stage in dataset.to_job("jsonl").graph.compiled().stages]
+    return [stage.resources.milli_gpus for stage in dataset.to_job("jsonl")._graph.compiled().stages]
 
 
 def test_only_functions_with_different_requests_are_separated() -> None:

@@ -39,7 +39,7 @@ import cloudpickle
 import msgspec
 
 from jobrunner.engine.functions.random_numbers import global_generator, global_generator_name
-from jobrunner.engine.graph.stages import JobDefinition
+from jobrunner.engine.graph.stages import ROLES, JobDefinition
 from jobrunner.engine.shipping.bundle import (
     CachedFunction,
     CodePickler,
@@ -252,7 +252,7 @@ class JobSnapshot(Fingerprinter):
             value = namespace[key]
             self._globals.setdefault(id(value), []).append((name, key))
             if issubclass(type(value), JobDefinition):
-                for part in value.function_attributes:
+                for part in ROLES:  # The object in `job = Job(map=Model())` has no other name than `job.map`.
                     self._globals.setdefault(id(getattr(value, part)), []).append((name, f"{key}.{part}"))
 
     def _add_function(self, function: FunctionType) -> None:

@@ -155,7 +155,7 @@ def registered(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_named_format_ships_with_state_from_splits(tmp_path: Path) -> None:
     job = jr.Job(map=str.split, input_format="stateful")
     prepare(make_request(job, input="db", output=tmp_path / "out"), resolve_settings({}), slots=lambda: 1)
-    assert _custom_formats(job.graph)[0].rows == 3
+    assert _custom_formats(job._graph)[0].rows == 3
 
 
 @pytest.mark.usefixtures("registered")

@@ -192,7 +192,7 @@ def lines_by_file(directory: Path, function: Any, settings: dict[str, object]) -
     for number in range(len(plan.splits)):
         with running(Task(ATTEMPT, {}, "/nowhere")) as current:
             split = SplitInput(plan, plan.split(number), current, BadRecords(plan.input))
-            runner = MapRunner(split, prepare_map(job.graph.stages[0].functions), current)
+            runner = MapRunner(split, prepare_map(job._graph.stages[0].functions), current)
             pairs = runner.results()
             if runner.gives == "tables":
                 pairs = (pair for table in pairs for pair in table_pairs(table))

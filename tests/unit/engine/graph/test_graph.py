@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from jobrunner import Count, Job, SpecError, Sum, counter
+from jobrunner.client.job import job_from_graph
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.graph.builder import GraphBuilder
@@ -42,7 +43,7 @@ def test_join_orders_values_by_parent_then_by_task() -> None:
     first, second = graph.read("first", "a", fields), graph.read("second", "b", fields)
     graph.write(graph.reduce("join", collect, second, first))
     records = [["x 4", "y 3", "x 2", "x 1"], ["x b", "x a"]]
-    assert run_inline(Job.from_graph(graph.build()), records) == [("x", ["b", "a", "4", "2", "1"]), ("y", ["3"])]
+    assert run_inline(job_from_graph(graph.build()), records) == [("x", ["b", "a", "4", "2", "1"]), ("y", ["3"])]
 
 
 def test_shared_stage_runs_once_and_reduces_can_follow_each_other() -> None:
@@ -52,7 +53,7 @@ def test_shared_stage_runs_once_and_reduces_can_follow_each_other() -> None:
     graph.write(graph.reduce("both", collect, sums, counts))
     graph.write(sums, "sums")
     counters: dict[str, int] = {}
-    assert sorted(run_inline(Job.from_graph(graph.build()), ["a b", "b"], counters=counters)) == [
+    assert sorted(run_inline(job_from_graph(graph.build()), ["a b", "b"], counters=counters)) == [
         ("a", [1, 2]),
         ("b", [2, 4]),
     ]
@@ -70,7 +71,7 @@ def test_broadcast_gives_whole_parent_to_map_and_reduce() -> None:
         yield key, sum(values) / sum(count for _, count in task().broadcasts["small"]())
 
     graph.write(graph.reduce("share", share, large, broadcasts=[small]))
-    assert run_inline(Job.from_graph(graph.build()), [["a b c", "b"], ["b", "c"]]) == [("b", 0.5), ("c", 0.25)]
+    assert run_inline(job_from_graph(graph.build()), [["a b c", "b"], ["b", "c"]]) == [("b", 0.5), ("c", 0.25)]
 
 
 def test_stages_that_write_one_output_number_its_parts_consecutively(tmp_path: Path) -> None:
@@ -78,7 +79,7 @@ def test_stages_that_write_one_output_number_its_parts_consecutively(tmp_path: P
     for name, output in (("a", "main"), ("empty", "side"), ("b", "main")):
         (tmp_path / name).write_text("" if name == "empty" else "x\n")
         graph.write(graph.read(name, tmp_path / name, words), output)
-    plan = planned(Job.from_graph(graph.build()), tmp_path).plan
+    plan = planned(job_from_graph(graph.build()), tmp_path).plan
     assert [(one.first_split, one.first_partition, one.first_part) for one in plan.stages] == [
         (0, 0, 0), (1, 1, 0), (2, 2, 1),
     ]  # fmt: skip
@@ -98,7 +99,7 @@ def test_input_argument_is_refused_with_several_reading_stages(tmp_path: Path) -
     graph = GraphBuilder()
     graph.write(graph.reduce("sums", Sum(), graph.read("a", "a", words), graph.read("b", "b", words)))
     with pytest.raises(SpecError, match="input: found c"):
-        planned(Job.from_graph(graph.build()), tmp_path, input="c")
+        planned(job_from_graph(graph.build()), tmp_path, input="c")
 
 
 @pytest.mark.parametrize(
@@ -121,7 +122,7 @@ def test_error_names_invalid_part_of_graph(mistake: Callable[[GraphBuilder], obj
         graph = GraphBuilder()
         graph.write(graph.read("source", "a", words))
         mistake(graph)
-        run_inline(Job.from_graph(graph.build()), ["a"])
+        run_inline(job_from_graph(graph.build()), ["a"])
 
     with pytest.raises(SpecError, match=message):
         build_and_run()

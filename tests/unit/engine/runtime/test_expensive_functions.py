@@ -353,7 +353,7 @@ def test_rate_limit_spans_the_tasks_of_an_inline_run(function: Any) -> None:
 
 def test_rate_limit_of_a_job_applies_to_its_async_maps() -> None:
     job = Job(steps=[Step(map=lambda number: [(number, 0)]), Step(map=yields)], rate_limit=5)
-    assert [stage.functions.limits.is_async_only for stage in job.graph.stages] == [True, True]
+    assert [stage.functions.limits.is_async_only for stage in job._graph.stages] == [True, True]
 
     async def keep(pair: Any) -> Any:
         return [pair]
@@ -386,7 +386,7 @@ def test_invalid_limits_are_refused(arguments: dict[str, Any], word: str) -> Non
     "make", [partial(Job, map=yields), lambda **limits: jr.read_text("in").flat_map(yields, **limits).to_job()]
 )
 def test_new_limits_keep_finished_work(make: Any) -> None:
-    jobs = make().graph.compiled(), make(concurrency=2, rate_limit=5).graph.compiled()
+    jobs = make()._graph.compiled(), make(concurrency=2, rate_limit=5)._graph.compiled()
     before, after = (JobCodeFingerprints(job, snapshot_of(job), pack_job(job)).stages for job in jobs)
     assert before == after and not any(one.doubts for one in after.values())
 

@@ -10,7 +10,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from jobrunner import Job, SpecError, Sum
+from jobrunner import SpecError, Sum
+from jobrunner.client.job import job_from_graph
 from jobrunner.engine.functions.decorators import stage_function
 from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.engine.shuffle.files.batch_blocks import StoredRuns
@@ -256,7 +257,7 @@ def test_batches_are_compressed_like_pairs(tmp_path: Path) -> None:
 
 def test_reduce_stages_feed_shuffles_directly() -> None:
     job = batch_job(outputs={"notes": "jsonl"})
-    assert [stage.name for stage in job.graph.stages] == ["numbers", "factor", "first", "second", "scaled"]
+    assert [stage.name for stage in job._graph.stages] == ["numbers", "factor", "first", "second", "scaled"]
     outputs: dict[str, Any] = {}
     records = [list(map(str, NUMBERS)), [str(FACTOR)]]
     assert run_inline(job, records, params={"notes": True}, outputs=outputs) == expected_rows()
@@ -280,7 +281,7 @@ def test_pairs_and_batches_can_alternate() -> None:
     sums = graph.reduce("sums", sums_to_batches, graph.read("words", "a", lambda line: [(line, 1)]))
     both = [graph.reduce(name, to_pairs, sums, tasks=2, keeps_order=True) for name in ("one", "other")]
     graph.write(graph.reduce("total", Sum(), *both))
-    assert run_inline(Job.from_graph(graph.build()), ["a", "b", "a"]) == [("a", 4), ("b", 2)]
+    assert run_inline(job_from_graph(graph.build()), ["a", "b", "a"]) == [("a", 4), ("b", 2)]
 
 
 def test_stage_must_take_what_its_parents_give() -> None:

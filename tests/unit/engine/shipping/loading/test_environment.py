@@ -31,7 +31,7 @@ def test_requirements_files_are_inlined_with_local_packages(tmp_path: Path, monk
     (tmp_path / "more" / "own-1.0-py3-none-any.whl").write_bytes(b"wheel")
     (tmp_path / "more" / "base.txt").write_text("b==2 \\\n --hash=x\nown-1.0-py3-none-any.whl[all]\n")
     (tmp_path / "all.txt").write_text("# ours\na>=1  # why\n\n-r more/base.txt\nc @ https://host/c.whl#sha256=1\n")
-    found = read_requirements(Job(map=str.split, requirements="all.txt").graph)
+    found = read_requirements(Job(map=str.split, requirements="all.txt")._graph)
     lines = ["a>=1", "b==2   --hash=x", "./own-1.0-py3-none-any.whl[all]", "c @ https://host/c.whl#sha256=1"]
     assert found.text.splitlines() == lines
     assert [(package.name, package.data) for package in found.packages] == [("own-1.0-py3-none-any.whl", b"wheel")]
@@ -63,11 +63,11 @@ def test_requirements_that_cannot_be_installed_are_rejected(
     (tmp_path / "pyproject.toml").write_text("[project]")
     (tmp_path / "pylock.toml").write_text('[[packages]]\nname = "pyarrow"\nversion = "16.0"')
     with pytest.raises(SpecError, match=line):
-        read_requirements(Job(map=str.split, requirements=lines).graph)
+        read_requirements(Job(map=str.split, requirements=lines)._graph)
 
 
 def test_jobrunner_is_never_installed_by_name() -> None:
-    assert read_requirements(Job(map=str.split, requirements=["jobrunner>=0", "a"]).graph).text == "a"
+    assert read_requirements(Job(map=str.split, requirements=["jobrunner>=0", "a"])._graph).text == "a"
     with pytest.raises(SpecError, match="unrelated project"):
         check_section(RaySection(runtime_env='{"pip": {"packages": ["a", "jobrunner[ray]"]}}'))
 
@@ -76,7 +76,7 @@ def test_export_loses_only_projects_and_jobrunner(tmp_path: Path) -> None:
     kept = ["numpy==1.0 ; python_version < '3'", "A_b==2 ; python_version >= '3'", "c==1.*"]
     dropped = ["-e .", f"file://{tmp_path} ; os_name == 'posix'", "jobrunner @ git+https://host/x", "./jobrunner-1.whl"]
     reader = RequirementsReader()
-    assert reader.read(Job(map=str.split, requirements=dropped + kept).graph).text.splitlines() == kept
+    assert reader.read(Job(map=str.split, requirements=dropped + kept)._graph).text.splitlines() == kept
     assert reader.pins == {"a-b": "2"}
 
 
@@ -88,7 +88,7 @@ def test_only_complete_environment_is_shared(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(sys, "dont_write_bytecode", sys.dont_write_bytecode)
     wheel = write_wheel(tmp_path, "greeting", "1.0", {"greeting.py": ""}, requires="jobrunner")
     code = tmp_path / "code"
-    code.write_bytes(pack_job(Job(map=str.split, requirements=[str(wheel)]).graph))
+    code.write_bytes(pack_job(Job(map=str.split, requirements=[str(wheel)])._graph))
     installations = []
 
     def enter() -> None:

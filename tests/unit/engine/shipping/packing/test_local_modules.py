@@ -38,7 +38,7 @@ def bundle_of(job: str, **files: str) -> Bundle:
         path = Path(*name.split("__")).with_suffix(".py")
         path.parent.mkdir(exist_ok=True)
         path.write_text(text)
-    return open_code(pack_job(load_target("the_job.py").job.graph))
+    return open_code(pack_job(load_target("the_job.py").job._graph))
 
 
 def names(bundle: Bundle) -> set[str]:
@@ -51,7 +51,7 @@ def test_file_with_a_made_up_name_is_not_imported(name: str, is_imported: bool, 
     path = tmp_path / "daily.py"
     path.write_text(
         "from jobrunner import Job\nopen('imports', 'a').write('x')\nRATE = 2\n"
-        "def submit(pack):\n    return pack(Job(map=lambda n: [(n, n * RATE)]).graph)\n"
+        "def submit(pack):\n    return pack(Job(map=lambda n: [(n, n * RATE)])._graph)\n"
     )
     spec = importlib.util.spec_from_file_location(name, path)
     assert spec is not None and spec.loader is not None
@@ -78,9 +78,9 @@ def test_file_that_the_job_loads_by_its_path_exists_once(is_submitter: bool, tmp
     loader = importlib.import_module("loader")
     loader.rules.RATE = 5
     if is_submitter:
-        bundle = open_code(loader.rules.call(pack_job, loader.job.graph))
+        bundle = open_code(loader.rules.call(pack_job, loader.job._graph))
     else:
-        bundle = open_code(pack_job(loader.job.graph))
+        bundle = open_code(pack_job(loader.job._graph))
     del sys.modules["loader"], sys.modules["rules"]
     serve_modules(bundle)
     assert bundle.load().stages["map"].map(1) == [(5, 5)]
@@ -88,7 +88,7 @@ def test_file_that_the_job_loads_by_its_path_exists_once(is_submitter: bool, tmp
 
 def test_job_file_is_imported_under_any_name() -> None:
     Path("daily-job.py").write_text("from jobrunner import Job\njob = Job(map=lambda n: [(n, 1)])\n")
-    assert names(open_code(pack_job(load_target("daily-job.py").job.graph))) == {"jobrunner_target_daily-job"}
+    assert names(open_code(pack_job(load_target("daily-job.py").job._graph))) == {"jobrunner_target_daily-job"}
 
 
 def test_imports_are_followed_and_installed_modules_are_skipped() -> None:

@@ -27,7 +27,7 @@ def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def names(*files: str) -> list[str]:
     return [
         file.name
-        for file in read_side_files(Job(map=str.split, files=files).graph, BlobSpools(1 << 20), bytes_max=1000)
+        for file in read_side_files(Job(map=str.split, files=files)._graph, BlobSpools(1 << 20), bytes_max=1000)
     ]
 
 
@@ -61,7 +61,7 @@ def test_large_files_and_archives_stay_out_of_bundle() -> None:
         archive.write("noise")
     spools = BlobSpools(1 << 20)
     bundle = pack_job(
-        Job(map=str.split, files=["data", "noise"], archives=["packed.zip"]).graph, spools, bytes_max=65_536
+        Job(map=str.split, files=["data", "noise"], archives=["packed.zip"])._graph, spools, bytes_max=65_536
     )
     os.unlink("noise")
     with files_here(open_code(bundle).files):

@@ -1,0 +1,130 @@
+"""`configure`: the default options of a program, or of one `with` block."""
+
+import itertools
+import threading
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from typing import Unpack, cast
+
+from jobrunner.protocol.run_options import (
+    EXCLUDED_OPTIONS,
+    DefaultOptions,
+    Group,
+    RunOptions,
+    WriteOptions,
+    check_combination,
+    check_names,
+    declared,
+    resolve_options,
+    select_options,
+)
+from jobrunner.support.errors import SpecError
+from jobrunner.support.public_calls import public_call
+
+_ENTER_TIMEOUT_S = 1.0
+_call_numbers = itertools.count()
+
+
+class _Layer:
+    """The options of one call of `configure`. They apply to the whole program unless a `with` statement enters them."""
+
+    def __init__(self, options: Mapping[str, object]) -> None:
+        self.options = options
+        self.number = next(_call_numbers)
+        self.thread = threading.get_ident()
+        self.scope_known = threading.Event()
+
+
+_program_layers: set[_Layer] = set()
+_block_layers: ContextVar[frozenset[_Layer]] = ContextVar("block_layers", default=frozenset())
+
+
+class _Configuration(AbstractContextManager[None]):
+    def __init__(self, layer: _Layer) -> None:
+        self._layer = layer
+
+    def __enter__(self) -> None:
+        _program_layers.discard(self._layer)
+        _block_layers.set(_block_layers.get() | {self._layer})
+        self._layer.scope_known.set()
+
+    def __exit__(self, *exception: object) -> None:
+        _block_layers.set(_block_layers.get() - {self._layer})
+
+    def __del__(self) -> None:
+        self._layer.scope_known.set()
+
+    def __repr__(self) -> str:
+        return f"<configured: {', '.join(self._layer.options)}>"
+
+
+@public_call
+def configure(**options: Unpack[DefaultOptions]) -> AbstractContextManager[None]:
+    """Set default options for datasets and `Job.run`: where jobs run, and with what.
+
+    A plain call applies to the rest of the program. In a `with` statement, it applies only to the block, and only to
+    the current thread or asyncio task. Later calls take precedence, and so do a job's or a run's own options.
+
+    Args:
+        **options: The options that `RunOptions` lists under "Where" and "With what". None removes a default.
+            `cluster`, `ray` and `inline` replace each other. `settings` are merged key by key.
+
+    Returns:
+        A context manager, which a plain call can ignore.
+
+    Raises:
+        SpecError: An option is invalid, or belongs to a single job, as `job_id` and `mode` do.
+
+    Examples:
+        >>> with jr.configure(inline=True):
+        ...     jr.from_items([1, 2]).map(str).collect()
+        ['1', '2']
+    """
+    for name in options:
+        if name not in declared(DefaultOptions) and name in declared(RunOptions) | declared(WriteOptions):
+            raise SpecError(f"{name}= belongs to a single job, so it has no default; pass it to the call that runs it")
+    check_names(DefaultOptions, options)
+    resolve_options(DefaultOptions, {name: value for name, value in options.items() if value is not None})
+    check_combination(options)
+    layer = _Layer(options)
+    _program_layers.add(layer)
+    return _Configuration(layer)
+
+
+def configured_options() -> DefaultOptions:
+    """Return the defaults that apply to the current thread or task."""
+    layers = _program_layers.copy()
+    for layer in layers:
+        # Another thread may be between its call of `configure` and the `with` statement that makes the layer its own.
+        if layer.thread != threading.get_ident():
+            layer.scope_known.wait(_ENTER_TIMEOUT_S)
+            layer.scope_known.set()
+    visible = (layers & _program_layers) | _block_layers.get()
+    defaults: dict[str, object] = {}
+    for layer in sorted(visible, key=lambda layer: layer.number):
+        defaults = _override(defaults, layer.options)
+    changed = {name: value for name, value in defaults.items() if value is not None}
+    for place in EXCLUDED_OPTIONS:
+        if changed.get(place) is False:
+            del changed[place]
+    return cast(DefaultOptions, changed)
+
+
+def with_defaults(group: type[Group], given: Mapping[str, object]) -> Group:
+    """Return the options of a call, completed by those of `configure`. Raises TypeError for an unknown name."""
+    check_names(group, given)
+    return select_options(group, _override(configured_options(), given))
+
+
+def _override(defaults: Mapping[str, object], given: Mapping[str, object]) -> dict[str, object]:
+    options = dict(defaults)
+    for place, excluded in EXCLUDED_OPTIONS.items():
+        if given.get(place):
+            options = {name: value for name, value in options.items() if name not in excluded}
+    options.update(given)
+    default_settings = defaults.get("settings")
+    given_settings = given.get("settings")
+    if isinstance(default_settings, Mapping) and isinstance(given_settings, Mapping):
+        options["settings"] = {**default_settings, **given_settings}
+    return options

@@ -1,0 +1,88 @@
+"""The boundary between a user's code and jobrunner, at which errors lose the details that concern only jobrunner."""
+
+import functools
+import inspect
+import traceback
+from collections.abc import Callable, Iterable
+from typing import ParamSpec, TypeVar
+
+from jobrunner.support.error_text import nearest
+from jobrunner.support.errors import JobrunnerError, SpecError
+
+Parameters = ParamSpec("Parameters")
+Result = TypeVar("Result")
+Class = TypeVar("Class", bound=type)
+
+# Our names for the keywords that users know from pandas, Polars and Spark.
+_KEYWORDS = {
+    "ascending": "descending",
+    "by": "key",
+    "dtype": "types",
+    "if_exists": "mode",
+    "left_on": "on",
+    "na_values": "null_values",
+    "on_bad_lines": "on_error",
+    "sep": "delimiter",
+    "separator": "delimiter",
+    "subset": "key",
+    "suffixes": "suffix",
+    "usecols": "columns",
+}
+_INTERNAL_PACKAGES = ("jobrunner", "contextlib", "functools", "concurrent", "asyncio", "threading")
+
+
+def public_call(function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
+    """Shorten the tracebacks of a function's JobrunnerErrors, and suggest the right name for an unknown keyword."""
+
+    @functools.wraps(function)
+    def call(*arguments: Parameters.args, **keywords: Parameters.kwargs) -> Result:
+        try:
+            return function(*arguments, **keywords)
+        except JobrunnerError as error:
+            _hide_internals(error)
+            raise
+        except TypeError:
+            _check_keywords(function, keywords)
+            raise
+
+    return call
+
+
+def public_methods(cls: Class) -> Class:
+    """Apply `public_call` to all public methods of a class."""
+    for name, member in list(vars(cls).items()):
+        if inspect.isfunction(member) and not name.startswith("_"):
+            setattr(cls, name, public_call(member))
+    return cls
+
+
+def unknown_option(name: str, known: Iterable[str]) -> str:
+    """Return the message for an unknown keyword argument."""
+    if _KEYWORDS.get(name) in known:
+        return f"unknown option {name!r}; use {_KEYWORDS[name]}="
+    return f"unknown option {name!r}{nearest(name, known)}"
+
+
+def _check_keywords(function: Callable[..., object], keywords: Iterable[str]) -> None:
+    signature = inspect.getfullargspec(inspect.unwrap(function))
+    known = [name for name in (*signature.args, *signature.kwonlyargs) if name != "self"]
+    for name in keywords:
+        if name not in known and signature.varkw is None:
+            raise TypeError(f"{function.__name__}: {unknown_option(name, known)}") from None
+
+
+def _hide_internals(error: JobrunnerError) -> None:
+    """Drop the frames and causes that are only ours. A traceback that passes through a user's function stays whole."""
+    if isinstance(error, SpecError) and type(error).__module__.startswith("jobrunner."):
+        error.__class__ = SpecError  # Its subclasses are not public.
+    if _is_internal(error):
+        error.__traceback__ = None
+    cause = error.__cause__
+    while isinstance(cause, JobrunnerError) and _is_internal(cause) and cause.message in error.message:
+        cause = cause.__cause__
+        error.__cause__ = cause
+
+
+def _is_internal(error: BaseException) -> bool:
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__))
+    return all(module.partition(".")[0] in _INTERNAL_PACKAGES for module in modules)

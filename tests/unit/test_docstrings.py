@@ -1,0 +1,56 @@
+"""`help()` is enough to use the public API: every argument is explained, and every example runs."""
+
+import doctest
+import inspect
+import pydoc
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import jobrunner as jr
+from jobrunner import testing
+from jobrunner.protocol.run_options import WriteOptions, declared
+
+NEEDED_MODULES = {"delta": "deltalake", "iceberg": "pyiceberg", "pandas": "pandas", "sqlite": "adbc_driver_sqlite"}
+
+
+def public_objects() -> Iterator[tuple[str, Any]]:
+    column = jr.col("a")
+    clause = jr.when(column)
+    parts = [column.str, column.dt, column.struct, column.list, clause, clause.then(1)]
+    exported = [getattr(module, name) for module in (jr, testing) for name in module.__all__]
+    for value in [*exported, *map(type, parts)]:
+        yield value.__name__, value
+        for name, member in vars(value).items():
+            is_method = inspect.isfunction(member) or isinstance(member, property | classmethod | staticmethod)
+            if is_method and not name.startswith("_"):
+                yield f"{value.__name__}.{name}", getattr(value, name)
+
+
+PUBLIC = dict(public_objects())
+
+
+@pytest.mark.parametrize("name", [name for name, value in PUBLIC.items() if ">>>" in (value.__doc__ or "")])
+def test_example_runs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    namespace = {"jr": jr, "Path": Path, "__name__": "example"}
+    test = doctest.DocTestParser().get_doctest(PUBLIC[name].__doc__, namespace, name, None, 0)
+    for word, module in NEEDED_MODULES.items():
+        if any(word in example.source.lower().replace("timedelta", "") for example in test.examples):
+            pytest.importorskip(module)
+    monkeypatch.chdir(tmp_path)
+    report: list[str] = []
+    with jr.configure(inline=True, slots=1):
+        result = doctest.DocTestRunner(verbose=False, optionflags=doctest.ELLIPSIS).run(test, out=report.append)
+    assert not result.failed, "".join(report)
+
+
+def test_run_options_explains_every_option() -> None:
+    documented = set(re.findall(r"`(\w+)`[,:]", str(jr.RunOptions.__doc__)))
+    assert documented >= {*declared(jr.RunOptions), *declared(WriteOptions)}
+
+
+def test_help_of_count_is_short() -> None:
+    assert len(pydoc.render_doc(jr.Dataset.count).splitlines()) <= 25
