@@ -120,17 +120,17 @@ class MapKeywords(FilterKeywords, StepKeywords):
 class Dataset(Generic[T]):
     """A lazy sequence of records, which may be any Python values. Create one with `read_json`, `from_items` and so on.
 
-        orders = read_json("orders/").filter(lambda order: order["cents"] > 0)
-        totals = orders.groupby("day").aggregate(total=Sum("cents"), orders=Count())
-        totals.write_parquet("sales")
-
     Nothing runs until `take`, `collect`, `count` or a `write` method is called. The whole chain then runs as one job,
-    in which a dataset that is used twice is computed once. Methods return a new dataset, and raise SpecError for
-    invalid arguments. Those that run the job also raise the errors of `Job.run`.
+    in which a dataset that is used twice is computed once. The other methods return a new dataset, and raise SpecError
+    for an invalid argument.
 
-    A key is a field name, an expression, a list of those, or a function of a record. A row is a dict, a dataclass or a
-    pydantic model. Rows with a `schema` stay in Arrow, and their names and types are checked before the job starts.
-    Otherwise a row that lacks a field has None there, but the job fails if no record has the field.
+    A row is a dict, a dataclass or a pydantic model. Rows with a `schema` stay in Arrow, and their names and types are
+    checked before the job starts. Otherwise a missing field is None, but the job fails if no record has the field.
+
+    Examples:
+        >>> orders = jr.from_items([{"day": 1, "cents": 5}, {"day": 1, "cents": -2}])
+        >>> orders.filter(jr.col("cents") > 0).groupby("day").aggregate(total=jr.Sum("cents")).collect()
+        [{'day': 1, 'total': 5}]
     """
 
     def __init__(self, node: Node) -> None:
@@ -149,8 +149,14 @@ class Dataset(Generic[T]):
     def schema(self) -> "pa.Schema | None":
         """The names and types of the columns, or None if they are unknown, as after a `map` without `schema=`.
 
-        It reads footers, table logs or a sample of CSV, but runs no job and none of your functions. Raises SpecError
-        if those cannot be read, or if an operation has a wrong name or type.
+        It reads footers, table logs or a sample of CSV, but runs no job and none of your functions.
+
+        Raises:
+            SpecError: A source cannot be read, or a step uses a wrong name or type.
+
+        Examples:
+            >>> jr.from_items([1]).map(lambda n: {"n": n}, schema={"n": "int32"}).schema
+            n: int32
         """
         return resolve(self._node, results.default_settings(), tolerated=()).schemas.get(self._node)
 
@@ -192,21 +198,27 @@ class Dataset(Generic[T]):
         gpus: float | None = None,
         memory: int | str | None = None,
     ) -> "Dataset[Any]":
-        """Replace each record by `fn(record)`.
+        """Return a dataset with `fn(record)` in place of each record.
 
-        Here and in `flat_map`, `filter` and `map_batches`, `fn` may be async, and it may be a callable object or a
-        class, with the methods `setup_slot`, `setup` and `close`. See `Step` for these, and for `concurrency` and
-        `rate_limit`. With `schema`, the results are rows of that schema, and one that does not fit fails the
-        job. Later operations then run on columns, and are checked before the job starts.
+        Args:
+            fn: A function, which may be async, or a class or object with `__call__`. Its optional method `setup_slot`
+                runs once in each process, which suits loading a model. `setup` and `close` run once in each task.
+            schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
+                before the job starts, and run on columns. A result that does not fit fails the job.
+            on_error: What happens to a record whose call raises, times out or crashes its process twice. "fail" fails
+                the job, "skip" drops it, and "keep" also stores it for `open_output(url, name="bad_records")`.
+            concurrency: Calls in flight in each task. The default is 16 if `fn` is async, and otherwise 1.
+            rate_limit: Calls per second in the whole job, including retries.
+            retries: How often a failed call is repeated.
+            retry_delay: Seconds before the first retry, by default 1. The delay doubles each time, up to 60.
+            timeout: Seconds after which a call counts as failed, even in native code. Inline runs ignore it.
+            cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.
+            gpus: GPUs for each such task. With 0.5, two tasks share a device.
+            memory: Memory for each such task, in bytes or as text such as "8GiB".
 
-        `on_error`, `retries` and `retry_delay` handle the exceptions of `fn`, here and in `flat_map` and `filter`: see
-        `Job`. Kept records need an output, so `collect`, `count` and the like only skip and count them, unless given
-        `output=`. A call that ends its process twice counts as one that raised, and so does one that takes more than
-        `timeout` seconds, even in native code. Inline runs have no such protection.
-
-        `cpus`, `gpus` and `memory` (bytes, or text such as "8GiB") are reserved for each task that calls `fn`, here and
-        in `flat_map`, `map_batches` and `map_groups`. They default to those of the run. `gpus=0.5` lets two tasks share
-        a device. Functions with different requests run in different stages, and the records keep their order.
+        Examples:
+            >>> jr.from_items(["1", "x", "3"]).map(int, on_error="skip").collect()
+            [1, 3]
         """
         policy = error_policy(on_error, retries, timeout)
         delay_s = read_retry_delay(retry_delay, retries=retries)
@@ -242,7 +254,27 @@ class Dataset(Generic[T]):
         gpus: float | None = None,
         memory: int | str | None = None,
     ) -> "Dataset[Any]":
-        """Replace each record by the records that `fn(record)` yields or returns. None means no records."""
+        """Return a dataset of all records that `fn(record)` yields or returns. None means no records.
+
+        Args:
+            fn: A function, which may be async, or a class or object as in `map`.
+            schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
+                before the job starts, and run on columns. A result that does not fit fails the job.
+            on_error: What happens to a record whose call raises, times out or crashes its process twice. "fail" fails
+                the job, "skip" drops it, and "keep" also stores it for `open_output(url, name="bad_records")`.
+            concurrency: Calls in flight in each task. The default is 16 if `fn` is async, and otherwise 1.
+            rate_limit: Calls per second in the whole job, including retries.
+            retries: How often a failed call is repeated.
+            retry_delay: Seconds before the first retry, by default 1. The delay doubles each time, up to 60.
+            timeout: Seconds after which a call counts as failed, even in native code. Inline runs ignore it.
+            cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.
+            gpus: GPUs for each such task. With 0.5, two tasks share a device.
+            memory: Memory for each such task, in bytes or as text such as "8GiB".
+
+        Examples:
+            >>> jr.from_items(["a b", "c"]).flat_map(str.split).collect()
+            ['a', 'b', 'c']
+        """
         policy = error_policy(on_error, retries, timeout)
         delay_s = read_retry_delay(retry_delay, retries=retries)
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
@@ -274,10 +306,22 @@ class Dataset(Generic[T]):
         retry_delay: float | None = None,
         timeout: float | None = None,
     ) -> "Dataset[T]":
-        """Keep the records for which an expression, or `fn(record)`, is true. None does not count as true.
+        """Return a dataset of the records for which a condition is true. None does not count as true.
 
-        An expression, such as `col("day") >= date(2026, 12, 1)`, is much faster, and lets the job skip files. A
-        function must not change its record.
+        Args:
+            fn: An expression, or a function that does not change its record. An expression is much faster, and lets the
+                job skip files. The other arguments apply only to a function.
+            on_error: What happens to a record whose call raises, times out or crashes its process twice. "fail" fails
+                the job, "skip" drops it, and "keep" also stores it for `open_output(url, name="bad_records")`.
+            concurrency: Calls in flight in each task. The default is 16 if `fn` is async, and otherwise 1.
+            rate_limit: Calls per second in the whole job, including retries.
+            retries: How often a failed call is repeated.
+            retry_delay: Seconds before the first retry, by default 1. The delay doubles each time, up to 60.
+            timeout: Seconds after which a call counts as failed, even in native code. Inline runs ignore it.
+
+        Examples:
+            >>> jr.from_items([{"n": 1}, {"n": 5}]).filter(jr.col("n") > 2).collect()
+            [{'n': 5}]
         """
         policy = error_policy(on_error, retries, timeout)
         delay_s = read_retry_delay(retry_delay, retries=retries)
@@ -303,17 +347,37 @@ class Dataset(Generic[T]):
         gpus: float | None = None,
         memory: int | str | None = None,
     ) -> "Dataset[Row]":
-        """Pass the records to `fn` in batches, and continue with the rows that it returns or yields.
+        """Pass the records to `fn` in batches, and return a dataset of the rows that it returns or yields.
 
-        A batch has a column for each field; lines of text are in the column `line`. `fn` returns anything with
-        `__arrow_c_stream__`, such as a pyarrow table or a pandas or Polars frame, or a dict of arrays, or None. The
-        data stays in Arrow and keeps its types up to the output, or without `schema` up to the next shuffle.
+        A batch has a column for each field; lines of text are in the column `line`. A batch that still fails after its
+        retries fails the job.
 
-        batch_size:   The rows of each batch but a task's last, unless they are too large for memory. By default as
-                      many as the input has at once, or up to 4,096 records.
-        batch_format: "arrow" for a `pyarrow.RecordBatch`, "pandas" for a data frame, or "numpy" for a dict of arrays.
-        schema:       The columns of the results, as for `map`.
-        retries, timeout: As for `map`, for each batch. A batch that still fails, fails the job.
+        Args:
+            fn: A function, or a class whose `setup_slot` method runs once in each process. It returns a dict of arrays,
+                a pyarrow table, a pandas or Polars frame, or None.
+            batch_size: The rows in each batch but a task's last, unless they are too large for memory. By default, as
+                many as the input delivers at once.
+            batch_format: "arrow" for a `pyarrow.RecordBatch`, "pandas" for a frame, or "numpy" for a dict of arrays.
+            schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
+                before the job starts, and run on columns. A result that does not fit fails the job.
+            concurrency: Calls in flight in each task. The default is 16 if `fn` is async, and otherwise 1.
+            rate_limit: Calls per second in the whole job, including retries.
+            retries: How often a failed call is repeated.
+            retry_delay: Seconds before the first retry, by default 1. The delay doubles each time, up to 60.
+            timeout: Seconds after which a call counts as failed, even in native code. Inline runs ignore it.
+            cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.
+            gpus: GPUs for each such task. With 0.5, two tasks share a device.
+            memory: Memory for each such task, in bytes or as text such as "8GiB".
+
+        Examples:
+            >>> class Model:
+            ...     def setup_slot(self):
+            ...         self.weight = 10
+            ...
+            ...     def __call__(self, batch):
+            ...         return {"score": batch["x"] * self.weight}
+            >>> jr.from_items([{"x": 1}, {"x": 2}]).map_batches(Model, 64, batch_format="numpy").collect()
+            [{'score': 10}, {'score': 20}]
         """
         if batch_size is not None:
             _check_count("batch_size", batch_size, least=1)
@@ -356,9 +420,13 @@ class Dataset(Generic[T]):
     # --- columns -----------------------------------------------------------------------------------------------------
 
     def select(self, /, *names: str, **expressions: Expression | str) -> "Dataset[Row]":
-        """Keep only the columns `names`, followed by the named expressions: `select("id", net=col("price") * 0.8)`.
+        """Return a dataset with only the columns `names`, followed by the named `expressions`.
 
         A string among the expressions is the name of a column.
+
+        Examples:
+            >>> jr.from_items([{"a": 1, "b": 2}]).select("a", twice=jr.col("b") * 2).collect()
+            [{'a': 1, 'twice': 4}]
         """
         kept = _column_names("select", names)
         columns = [(name, col(name)) for name in kept] + _named_expressions("select", expressions)
@@ -367,30 +435,55 @@ class Dataset(Generic[T]):
         return self._project(Projection(dict(columns), keeps_others=False), "select", ", ".join(arguments))
 
     def with_columns(self, /, **expressions: Expression | str) -> "Dataset[Row]":
-        """Add columns, or replace them in place. All expressions see the row as it was before."""
+        """Return a dataset with the named `expressions` as new or replaced columns. All of them see the original row.
+
+        Examples:
+            >>> jr.from_items([{"a": 1, "b": 2}]).with_columns(c=jr.col("a") + jr.col("b")).collect()
+            [{'a': 1, 'b': 2, 'c': 3}]
+        """
         columns = _named_expressions("with_columns", expressions)
         arguments = ", ".join(f"{name}={expression}" for name, expression in columns)
         return self._project(Projection(dict(columns)), "with_columns", arguments)
 
     def drop(self, *names: str) -> "Dataset[Row]":
-        """Remove columns, which must exist."""
+        """Return a dataset without the columns `names`, which must exist.
+
+        Examples:
+            >>> jr.from_items([{"a": 1, "b": 2}]).drop("a").collect()
+            [{'b': 2}]
+        """
         dropped = _column_names("drop", names)
         return self._project(Projection(dropped=dropped), "drop", ", ".join(map(repr, dropped)))
 
     def rename(self, names: Mapping[str, str]) -> "Dataset[Row]":
-        """Rename columns, given as `{old: new}`. They keep their places."""
+        """Return a dataset with renamed columns, in the same order. `names` maps each old name to its new one.
+
+        Examples:
+            >>> jr.from_items([{"a": 1, "b": 2}]).rename({"a": "id"}).collect()
+            [{'id': 1, 'b': 2}]
+        """
         if not isinstance(names, Mapping):
             raise SpecError(f"rename: found {names!r:.200}, allowed: a dict such as {{'old': 'new'}}")
         pairs = zip(_column_names("rename", list(names)), _column_names("rename", list(names.values())), strict=True)
         return self._project(Projection(renamed=dict(pairs)), "rename", repr(dict(names)))
 
     def explode(self, name: str) -> "Dataset[Row]":
-        """Replace each row by one for each item of its list `name`. Rows whose list is empty or None are dropped."""
+        """Return a dataset with a row for each item of the list column `name`. An empty list or None gives no row.
+
+        Examples:
+            >>> jr.from_items([{"id": 1, "tag": ["a", "b"]}]).explode("tag").collect()
+            [{'id': 1, 'tag': 'a'}, {'id': 1, 'tag': 'b'}]
+        """
         (name,) = _column_names("explode", [name])
         return Dataset(ExplodeNode(called("explode", repr(name)), (self._node,), name))
 
     def unnest(self, name: str) -> "Dataset[Row]":
-        """Replace the struct or dict `name` by a column for each of its fields. Their names must not be taken."""
+        """Return a dataset in which the fields of the struct or dict `name` are columns. Their names must be unused.
+
+        Examples:
+            >>> jr.from_items([{"id": 1, "point": {"x": 2, "y": 3}}]).unnest("point").collect()
+            [{'id': 1, 'x': 2, 'y': 3}]
+        """
         names = _column_names("unnest", [name])
         return self._project(Projection(unnested=names), "unnest", repr(names[0]))
 
@@ -401,18 +494,28 @@ class Dataset(Generic[T]):
     # --- with a shuffle ----------------------------------------------------------------------------------------------
 
     def groupby(self, key: KeyOf[T], *more: str | Expression) -> "GroupedDataset[T]":
-        """Group the records by a key, for `aggregate` or `map_groups`. None is a key like any other.
+        """Return the records grouped by a key, for `aggregate` or `map_groups`. None is a key like any other.
 
-        `groupby("a", "b")` means `groupby(["a", "b"])`.
+        Args:
+            key: A column name, an expression, a list of those, or a function of a record.
+            *more: Further parts of the key: `groupby("a", "b")` means `groupby(["a", "b"])`.
+
+        Examples:
+            >>> jr.from_items([{"day": 1}, {"day": 1}]).groupby("day").aggregate(orders=jr.Count()).collect()
+            [{'day': 1, 'orders': 2}]
         """
         if more:
             return GroupedDataset(self._node, parse_key("groupby", [key, *more]))
         return GroupedDataset(self._node, parse_key("groupby", key))
 
     def aggregate(self, /, **reducers: Reducer) -> "Dataset[Row]":
-        """Return one row with the result of each reducer for all records, even if there are none.
+        """Return a dataset of exactly one row, with the named `reducers` applied to all records.
 
-        See `GroupedDataset.aggregate` for the reducers.
+        `GroupedDataset.aggregate` describes the reducers.
+
+        Examples:
+            >>> jr.from_items([{"n": 1}, {"n": 5}]).aggregate(total=jr.Sum("n"), rows=jr.Count()).collect()
+            [{'total': 6, 'rows': 2}]
         """
         if not reducers:
             raise SpecError('aggregate: found no reducer, allowed: at least one, such as total=Sum("cents")')
@@ -430,22 +533,29 @@ class Dataset(Generic[T]):
         left_fields: Sequence[str] | None = None,
         right_fields: Sequence[str] | None = None,
     ) -> "Dataset[Any]":
-        """Combine each record with every record of `other` that has an equal key.
+        """Return a dataset that combines each record with every record of `other` that has an equal key.
 
         Two rows become one dict with the fields of both, in which a key field of the same name appears once. Other
-        records become the tuple (left, right). Keys match as in a dict, and one that is or contains None matches
+        records become the tuple (left, right). Keys match as in a dict, but a key that is or contains None matches
         nothing. The job fails if the keys have types that cannot match, such as text and numbers.
 
-        on:        The key of this dataset, and of `other` unless `right_on` is given.
-        right_on:  The key of `other`.
-        how:       "left" also keeps the unmatched records of this dataset, and "outer" those of both. They have None in
-                   the other side's fields. "semi" keeps each record of this dataset that has a match, unchanged, and
-                   "anti" each that has none.
-        broadcast: True gives each task all of `other`, which must fit in its memory, so that this dataset needs no
-                   shuffle. By default, that happens to a side that is known to be small. An outer join always shuffles.
-        suffix:    Appended to the field names of `other` that this dataset has too. Without it, they fail the job.
-        left_fields, right_fields: The fields of a side if it turns out to have no records at all. They are needed only
-                   for a side without a schema that your own function computes; without them, the job then warns.
+        Args:
+            other: The right side.
+            on: The key. A column name, an expression, a list of those, or a function of a record.
+            right_on: The key of `other`, if it differs from `on`.
+            how: "inner" keeps only matches. "left" also keeps this dataset's unmatched records, and "outer" those of
+                both, with None in the other side's fields. "semi" keeps this dataset's records that have a match,
+                unchanged, and "anti" those that have none.
+            broadcast: True gives each task all of `other`, which must fit in its memory, and so avoids a shuffle. By
+                default, a side is broadcast if it is known to be small. An outer join always shuffles.
+            suffix: Appended to the field names of `other` that both sides have. Without it, such names fail the job.
+            left_fields: The field names of this dataset, in case it has neither a schema nor any records.
+            right_fields: The same for `other`.
+
+        Examples:
+            >>> users = jr.from_items([{"id": 1, "name": "Ada"}])
+            >>> jr.from_items([{"id": 1, "cents": 5}, {"id": 2, "cents": 7}]).join(users, on="id").collect()
+            [{'id': 1, 'cents': 5, 'name': 'Ada'}]
         """
         _check_dataset("join", other)
         left = parse_key("join", on)
@@ -473,9 +583,15 @@ class Dataset(Generic[T]):
         return Dataset(JoinNode(call, (self._node, other._node), spec, broadcast))
 
     def distinct(self, key: KeyOf[T] | None = None, *more: str | Expression) -> "Dataset[T]":
-        """Keep the first record for each key, or by default one of each set of equal records.
+        """Return a dataset with only the first record for each key.
 
-        `distinct("a", "b")` means `distinct(["a", "b"])`.
+        Args:
+            key: A column name, an expression, a list of those, or a function of a record. By default, the record.
+            *more: Further parts of the key: `distinct("a", "b")` means `distinct(["a", "b"])`.
+
+        Examples:
+            >>> jr.from_items([{"id": 1, "n": 5}, {"id": 1, "n": 7}]).distinct("id").collect()
+            [{'id': 1, 'n': 5}]
         """
         if more:
             parsed = parse_key("distinct", [key, *more])
@@ -486,9 +602,15 @@ class Dataset(Generic[T]):
         return Dataset(DistinctNode(called("distinct", str(parsed)), (self._node,), parsed))
 
     def sort(self, key: KeyOf[T] | None = None, descending: bool | Sequence[bool] = False) -> "Dataset[T]":
-        """Sort the records by a key, or by default by themselves. The sort is stable, and None is always last.
+        """Return a dataset that is sorted by a key. The sort is stable, and None is always last.
 
-        With a list of fields, `descending` may be a list with the direction of each.
+        Args:
+            key: A column name, an expression, a list of those, or a function of a record. By default, the record.
+            descending: True puts the greatest first. If `key` is a list, this may be a list of the same length.
+
+        Examples:
+            >>> jr.from_items([{"n": 1}, {"n": None}, {"n": 5}]).sort("n", descending=True).collect()
+            [{'n': 5}, {'n': 1}, {'n': None}]
         """
         if key is None:
             parsed = _whole_record("sort")
@@ -500,14 +622,23 @@ class Dataset(Generic[T]):
     # --- others ------------------------------------------------------------------------------------------------------
 
     def union(self, other: "Dataset[U]") -> "Dataset[T | U]":
-        """Append the records of `other`. Duplicates are kept."""
+        """Return a dataset of these records, followed by those of `other`. Duplicates are kept.
+
+        Examples:
+            >>> jr.from_items([1, 2]).union(jr.from_items([2])).collect()
+            [1, 2, 2]
+        """
         _check_dataset("union", other)
         return Dataset(UnionNode(called("union"), (self._node, other._node)))
 
     def limit(self, n: int, offset: int = 0) -> "Dataset[T]":
-        """Skip `offset` records, and keep the next `n`. Which they are does not depend on the number of tasks.
+        """Return a dataset of the `n` records after the first `offset`, however many tasks read them.
 
         The steps that follow run in a single task, up to the next shuffle.
+
+        Examples:
+            >>> jr.from_items(range(10)).limit(2, offset=5).collect()
+            [5, 6]
         """
         _check_count("limit", n, least=0)
         _check_count("offset", offset, least=0)
@@ -520,10 +651,14 @@ class Dataset(Generic[T]):
         return LimitNode(called("limit", arguments), (self._node,), n, offset)
 
     def sample(self, fraction: float, seed: int = 0) -> "Dataset[T]":
-        """Keep each record with the probability `fraction`, from 0 to 1.
+        """Return a dataset that keeps each record with the probability `fraction`, from 0 to 1.
 
         The choice depends only on `seed` and on the record's position in the dataset, not on the number of tasks. To
         find those positions, the job stores the records before it samples them.
+
+        Examples:
+            >>> 50 < jr.from_items(range(1000)).sample(0.1, seed=7).count() < 150
+            True
         """
         if isinstance(fraction, bool) or not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
             raise SpecError(f"sample: found {fraction!r}, allowed: a fraction from 0 to 1; for a count, add limit()")
@@ -531,19 +666,27 @@ class Dataset(Generic[T]):
         return Dataset(SampleNode(called("sample", f"{fraction}, seed={seed}"), (self._node,), float(fraction), seed))
 
     def explain(self) -> str:
-        """Return a description of the job's stages, with the functions in each, for `print`.
+        """Return a description of the job's stages, with the functions in each.
 
-        For a table, it has the columns that are read, the filters, and the number of files that these rule out. After a
-        run it describes that run, with the rows and bytes that each stage read and wrote, the seconds in each of your
-        functions, and advice if it was slow.
+        For a table, it shows the columns that are read, the filters, and how many files they rule out. After a run, it
+        adds the rows and bytes of each stage, the seconds in each of your functions, and advice if the run was slow.
+
+        Examples:
+            >>> "(shuffle)" in jr.from_items([2, 1]).sort().explain()
+            True
         """
         return self._runs.explain()
 
     def to_job(self, output_format: OutputFormat | str = "text", **options: Unpack[JobKeywords]) -> Job:
         """Return the job that writes this dataset, for `jobrunner run`, `jobrunner submit` and `Client.submit`.
 
-        `options` are `checks` and `min_rows`, as for `write`, and arguments of `Job`, such as `name`, `files`,
-        `requirements`, `memory` and `gpus`. No source is opened until the job is submitted.
+        Args:
+            output_format: A name such as "parquet", or a format such as `Delta(mode="append")`.
+            **options: `name` and `outputs` as in `Job`, and from `RunOptions`: `checks`, `min_rows` and "With what".
+
+        Examples:
+            >>> job = jr.from_items([{"n": 1}]).to_job("parquet", name="numbers")
+            >>> result = job.run(output="numbers")
         """
         plan = self._deferred(options.pop("checks", None), options.pop("min_rows", None))
         return plan.to_job(output_format, **options)
@@ -568,45 +711,136 @@ class Dataset(Generic[T]):
     # --- running the job ---------------------------------------------------------------------------------------------
 
     def take(self, n: int, **options: Unpack[CollectOptions]) -> list[T]:
-        """Run the job and return the first `n` records, as `limit(n).collect()` does."""
+        """Run the job and return the first records as a list, as `limit(n).collect()` does.
+
+        Args:
+            n: The maximum number of records.
+            **options: Where and how the job runs. See `RunOptions`.
+
+        Raises:
+            SpecError: An argument, the input or a column name is invalid. No job has started.
+            TaskError: The job failed.
+
+        Examples:
+            >>> jr.from_items(range(10)).take(3)
+            [0, 1, 2]
+        """
         _check_count("take", n, least=0)
         return self._runs.collect(self._limited(n), options)
 
     def collect(self, **options: Unpack[CollectOptions]) -> list[T]:
-        """Run the job and return all records, which must be picklable and fit in this process's memory."""
+        """Run the job and return all records as a list. They must be picklable and fit in this process's memory.
+
+        Args:
+            **options: Where and how the job runs. See `RunOptions`.
+
+        Raises:
+            SpecError: An argument, the input or a column name is invalid. No job has started.
+            TaskError: The job failed.
+
+        Examples:
+            >>> jr.from_items("a b".split()).map(str.upper).collect()
+            ['A', 'B']
+        """
         return self._runs.collect(self._node, options)
 
     def show(self, n: int = 10, **options: Unpack[CollectOptions]) -> None:
-        """Print the first `n` records as a table, with the types of its columns.
+        """Print the first records as a table, with the types of its columns.
 
         A source with only filters and selections of columns is read in this process, unless options are given.
+
+        Args:
+            n: The maximum number of records.
+            **options: Where and how the job runs. See `RunOptions`.
+
+        Raises:
+            SpecError: An argument, the input or a column name is invalid. No job has started.
+            TaskError: The job failed.
+
+        Examples:
+            >>> jr.from_items([{"a": 1, "b": 2}]).show()
+            a      b
+            int64  int64
+            -----  -----
+                1      2
         """
         _check_count("show", n, least=0)
         options = results.collect_options(options)
         print(results.as_text(self._runs.first_rows(self._limited(n), options)))
 
     def to_arrow(self, **options: Unpack[CollectOptions]) -> "pa.Table":
-        """Run the job and return all rows as a `pyarrow.Table`, which must fit in this process's memory."""
+        """Run the job and return all rows as a `pyarrow.Table`, which must fit in this process's memory.
+
+        Args:
+            **options: Where and how the job runs. See `RunOptions`.
+
+        Raises:
+            SpecError: An argument, the input or a column name is invalid. No job has started.
+            TaskError: The job failed.
+
+        Examples:
+            >>> jr.from_items([{"a": 1, "b": 2}]).to_arrow().to_pydict()
+            {'a': [1], 'b': [2]}
+        """
         return self._runs.to_arrow(options)
 
     def to_pandas(self, **options: Unpack[CollectOptions]) -> "pd.DataFrame":
-        """Like `to_arrow`, as a pandas data frame. An integer column with nulls gets a nullable dtype such as Int64."""
+        """Run the job and return all rows as a pandas frame. Integers with nulls get a nullable dtype such as Int64.
+
+        Args:
+            **options: Where and how the job runs. See `RunOptions`.
+
+        Raises:
+            SpecError: An argument, the input or a column name is invalid. No job has started.
+            TaskError: The job failed.
+
+        Examples:
+            >>> jr.from_items([{"a": 1, "b": 2}]).to_pandas()
+               a  b
+            0  1  2
+        """
         from jobrunner.dataset.tables.frames import to_frame
 
         _check_pandas("to_pandas")
         return to_frame(self._runs.to_arrow(options))
 
     def count(self, **options: Unpack[CollectOptions]) -> int:
-        """Run the job and return the number of records."""
+        """Run the job and return the number of records.
+
+        Args:
+            **options: Where and how the job runs. See `RunOptions`.
+
+        Raises:
+            SpecError: An argument, the input or a column name is invalid. No job has started.
+            TaskError: The job failed.
+
+        Examples:
+            >>> jr.from_items(["a", "b"]).count()
+            2
+        """
         return self._runs.count(options)
 
     def write(
         self, url: Url, format: OutputFormat | str, *, mode: OutputMode | None = None, **options: Unpack[WriteOptions]
     ) -> "JobResult":
-        """Run the job and write the records to a new directory, in any `output_format` of `Job`.
+        """Run the job and write the records in any format. The parts of a sorted dataset are in order.
 
-        Rows become columns, and tuples of two are written as (key, value) pairs. The parts of a sorted dataset are in
-        order.
+        Args:
+            url: The directory or table to write.
+            format: A name such as "avro", or an `OutputFormat`. Tuples of two are written as (key, value) pairs.
+            mode: What to do if the output exists, as in `write_parquet` or `write_delta`. By default, the mode of a
+                table's `format`, or else "error".
+            **options: Where and how the job runs, and `checks`. See `RunOptions`.
+
+        Returns:
+            The finished job, with its counters and its report.
+
+        Raises:
+            SpecError: An argument or the input is invalid, or `mode` refuses the output. No job has started.
+            TaskError: The job failed, and has committed nothing.
+
+        Examples:
+            >>> result = jr.from_items([{"n": 1}]).write("numbers", "arrow")
         """
         return self._write(url, format, mode, options)
 
@@ -634,7 +868,28 @@ class Dataset(Generic[T]):
         max_file_bytes: int | None = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
-        """Run the job and write the rows as Parquet. See `Parquet` for the options of the format."""
+        """Run the job and write the rows as Parquet files.
+
+        Args:
+            url: The directory to create, as a path or URL. It is complete once it contains `_SUCCESS`.
+            mode: "error" refuses an existing output, and "overwrite" replaces that of an earlier job. Only
+                "overwrite_all" may drop partitions for which this job has no rows.
+            partition_by: The columns whose values name subdirectories, as in `day=2026-12-20/`.
+            schema: The columns of the files. A row that does not fit fails the job. By default, the types of the rows.
+            compression: "snappy", "zstd", "gzip", "lz4", "brotli" or "none".
+            max_file_bytes: The size in bytes at which a task starts its next file.
+            **options: Where and how the job runs, and `checks`. See `RunOptions`.
+
+        Returns:
+            The finished job, with its counters and its report.
+
+        Raises:
+            SpecError: An argument or the input is invalid, or `mode` refuses the output. No job has started.
+            TaskError: The job failed, and has committed nothing.
+
+        Examples:
+            >>> result = jr.from_items([{"day": "mon", "n": 1}]).write_parquet("sales", partition_by=["day"])
+        """
         format = Parquet(
             partition_by=partition_by, schema=schema, compression=compression, max_file_bytes=max_file_bytes
         )
@@ -654,7 +909,34 @@ class Dataset(Generic[T]):
         schema: SchemaLike = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
-        """Run the job and commit the rows to a Delta table, in one transaction. See `Delta` for the options."""
+        """Run the job and commit the rows to a Delta Lake table, in one transaction. It needs the extra `delta`.
+
+        Args:
+            url: The path or URL of the table, which is created if it does not exist.
+            mode: What to do if the table exists: "error", "append", "overwrite", "overwrite_partitions" (only those for
+                which the job has rows), or "merge" (replace the rows with the same key, and insert the others).
+            on: For "merge", the key columns. A key must not contain None, or occur twice without `sequence_by`.
+            sequence_by: For "merge", a column such as a timestamp. For each key, the row with the greatest value wins.
+            delete_if: For "merge", a boolean column, which is not stored. Where it is true, the key is deleted.
+            schema_mode: "merge" adds new columns to the table. "overwrite" replaces its schema, and needs that `mode`.
+            on_error: What happens to a row that does not fit the table or has no key: "fail", "skip" or "keep".
+            schema: The columns of a new table. By default, the types of the rows.
+            partition_by: The partition columns of a new table.
+            **options: Where and how the job runs, and `checks`. See `RunOptions`.
+
+        Returns:
+            The finished job, with its counters and its report.
+
+        Raises:
+            SpecError: An argument or the input is invalid, or `mode` refuses the output. No job has started.
+            TaskError: The job failed, and has committed nothing.
+
+        Examples:
+            >>> result = jr.from_items([{"id": 1, "plan": "free"}]).write_delta("users")
+            >>> result = jr.from_items([{"id": 1, "plan": "paid"}]).write_delta("users", mode="merge", on="id")
+            >>> jr.read_delta("users").collect()
+            [{'id': 1, 'plan': 'paid'}]
+        """
         format = Delta(
             mode=mode,
             on=on,
@@ -682,7 +964,33 @@ class Dataset(Generic[T]):
         schema: SchemaLike = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
-        """Run the job and commit the rows to an Iceberg table, in one transaction. See `Iceberg` for the options."""
+        """Run the job and commit the rows to an Iceberg table, in one transaction. It needs the extra `iceberg`.
+
+        Args:
+            table: An identifier such as "shop.sales". The table is created if it does not exist.
+            catalog: A catalog's name in pyiceberg's configuration, its URI or properties, or a local directory. By
+                default, pyiceberg's default catalog, or else the directory "./warehouse".
+            mode: What to do if the table exists: "error", "append", "overwrite", "overwrite_partitions" (only those for
+                which the job has rows), or "merge" (replace the rows with the same key, and insert the others).
+            on: For "merge", the key columns. A key must not contain None, or occur twice without `sequence_by`.
+            sequence_by: For "merge", a column such as a timestamp. For each key, the row with the greatest value wins.
+            delete_if: For "merge", a boolean column, which is not stored. Where it is true, the key is deleted.
+            schema_mode: "merge" adds new columns to the table. "overwrite" replaces its schema, and needs that `mode`.
+            on_error: What happens to a row that does not fit the table or has no key: "fail", "skip" or "keep".
+            schema: The columns of a new table. By default, the types of the rows.
+            partition_by: The partition columns of a new table, or transforms such as "day(time)".
+            **options: Where and how the job runs, and `checks`. See `RunOptions`.
+
+        Returns:
+            The finished job, with its counters and its report.
+
+        Raises:
+            SpecError: An argument or the input is invalid, or `mode` refuses the output. No job has started.
+            TaskError: The job failed, and has committed nothing.
+
+        Examples:
+            >>> result = jr.from_items([{"id": 1}]).write_iceberg("shop.users", catalog="./lake", mode="append")
+        """
         format = Iceberg(
             catalog=catalog,
             mode=mode,
@@ -707,9 +1015,27 @@ class Dataset(Generic[T]):
         delete_if: str | None = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
-        """Run the job and write the rows to a table in PostgreSQL or SQLite, in one transaction and exactly once.
+        """Run the job and write the rows to PostgreSQL or SQLite, in one transaction. It needs the extra of that name.
 
-        See `Database` for the options.
+        Args:
+            url: "postgresql://USER@HOST/DATABASE" or "sqlite:///PATH". A password belongs in PGPASSWORD or ~/.pgpass.
+            table: "NAME" or "SCHEMA.NAME", in its exact case. The table is created if it does not exist.
+            mode: What to do if the table exists: "error", "append", "overwrite" (its rows, not its definition), or
+                "merge" (update the rows with the same key, and insert the others; it needs a schema or a `select`).
+            on: For "merge", the columns of a unique index, or the primary key of a new table.
+            sequence_by: For "merge", a column such as a timestamp. For each key, the row with the greatest value wins.
+            delete_if: For "merge", a boolean column, which is not stored. Where it is true, the key is deleted.
+            **options: Where and how the job runs, and `checks`. See `RunOptions`.
+
+        Returns:
+            The finished job, with its counters and its report.
+
+        Raises:
+            SpecError: An argument or the input is invalid, or `mode` refuses the output. No job has started.
+            TaskError: The job failed, and has committed nothing.
+
+        Examples:
+            >>> result = jr.from_items([{"id": 1}]).write_database("sqlite:///shop.db", "users", mode="append")
         """
         from jobrunner.data.formats.database.format import Database
 
@@ -727,7 +1053,28 @@ class Dataset(Generic[T]):
         header: bool = True,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
-        """Run the job and write the rows as CSV, with a header in each part unless `header` is false."""
+        """Run the job and write the rows as CSV files.
+
+        Args:
+            url: The directory to create, as a path or URL. It is complete once it contains `_SUCCESS`.
+            mode: "error" refuses an existing output, and "overwrite" replaces that of an earlier job. Only
+                "overwrite_all" may drop partitions for which this job has no rows.
+            compression: "gzip", "zstd" or "none". By default, the setting `output.compression`.
+            partition_by: The columns whose values name subdirectories, as in `day=2026-12-20/`.
+            delimiter: The character between fields.
+            header: Whether each file starts with the column names.
+            **options: Where and how the job runs, and `checks`. See `RunOptions`.
+
+        Returns:
+            The finished job, with its counters and its report.
+
+        Raises:
+            SpecError: An argument or the input is invalid, or `mode` refuses the output. No job has started.
+            TaskError: The job failed, and has committed nothing.
+
+        Examples:
+            >>> result = jr.from_items([{"n": 1}]).write_csv("numbers", mode="overwrite", compression="gzip")
+        """
         format = Csv(partition_by=partition_by, delimiter=delimiter, header=None if header else False)
         return self._write(url, format, mode, options, compression)
 
@@ -740,7 +1087,26 @@ class Dataset(Generic[T]):
         partition_by: Sequence[str] = (),
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
-        """Run the job and write the rows as JSON lines."""
+        """Run the job and write the rows as JSON Lines files.
+
+        Args:
+            url: The directory to create, as a path or URL. It is complete once it contains `_SUCCESS`.
+            mode: "error" refuses an existing output, and "overwrite" replaces that of an earlier job. Only
+                "overwrite_all" may drop partitions for which this job has no rows.
+            compression: "gzip", "zstd" or "none". By default, the setting `output.compression`.
+            partition_by: The columns whose values name subdirectories, as in `day=2026-12-20/`.
+            **options: Where and how the job runs, and `checks`. See `RunOptions`.
+
+        Returns:
+            The finished job, with its counters and its report.
+
+        Raises:
+            SpecError: An argument or the input is invalid, or `mode` refuses the output. No job has started.
+            TaskError: The job failed, and has committed nothing.
+
+        Examples:
+            >>> result = jr.from_items([{"n": 1}]).write_json("numbers")
+        """
         return self._write(url, JsonLines(partition_by=partition_by), mode, options, compression)
 
     def write_text(
@@ -751,7 +1117,25 @@ class Dataset(Generic[T]):
         compression: TextCompression | None = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
-        """Run the job and write one line for each record: a string as it is, and a pair with a tab in between."""
+        """Run the job and write one line for each record: a string as it is, and a pair with a tab in between.
+
+        Args:
+            url: The directory to create, as a path or URL. It is complete once it contains `_SUCCESS`.
+            mode: "error" refuses an existing output, and "overwrite" replaces that of an earlier job. Only
+                "overwrite_all" may drop partitions for which this job has no rows.
+            compression: "gzip", "zstd", "bz2", "deflate", "snappy" or "none". By default, `output.compression`.
+            **options: Where and how the job runs, and `checks`. See `RunOptions`.
+
+        Returns:
+            The finished job, with its counters and its report.
+
+        Raises:
+            SpecError: An argument or the input is invalid, or `mode` refuses the output. No job has started.
+            TaskError: The job failed, and has committed nothing.
+
+        Examples:
+            >>> result = jr.from_items(["first line", "second line"]).write_text("lines")
+        """
         return self._write(url, "text", mode, options, compression)
 
 
@@ -772,14 +1156,19 @@ class GroupedDataset(Generic[T]):
             raise no_attribute(self, name, GROUP_FIXES)
 
     def aggregate(self, /, **reducers: Reducer) -> Dataset[Row]:
-        """Return one row for each group, with the key's fields and the result of each reducer under its name.
+        """Return a dataset with one row for each group: the key's fields, and the result of each reducer.
 
-            orders.groupby(["day", "country"]).aggregate(total=Sum("cents"), orders=Count())
+        A key that is a function or an expression is in the field `key`, or for a list in `key_0`, `key_1` and so on.
 
-        The key of a function or of an expression is in the field `key`, or in a list `key_0`, `key_1` and so on.
-        Every reducer takes a field name or an expression. All but `First` and `Collect` then skip None; if nothing is
-        left, `Count` and `Distinct` give 0, `TopK` an empty list, and the others None. Without a field, reducers
-        receive whole records. Each task combines its records before the shuffle.
+        Args:
+            **reducers: Built-in reducers, by the names of their results. Each takes a column name or an expression, or
+                else receives whole records. All but `First` and `Collect` skip None. If no value is left, `Count` and
+                `Distinct` give 0, `TopK` an empty list, and the others None.
+
+        Examples:
+            >>> orders = jr.from_items([{"day": 1, "cents": 5}, {"day": 1, "cents": 7}])
+            >>> orders.groupby("day").aggregate(total=jr.Sum("cents"), largest=jr.Max("cents")).collect()
+            [{'day': 1, 'total': 12, 'largest': 7}]
         """
         key_names = self._key.names
         for name, reducer in reducers.items():
@@ -838,10 +1227,23 @@ class GroupedDataset(Generic[T]):
         gpus: float | None = None,
         memory: int | str | None = None,
     ) -> Dataset[Any]:
-        """Replace each group by the records that `fn(key, records)` yields or returns. It may return a single row.
+        """Return a dataset of the records that `fn(key, records)` yields or returns for each group.
 
-        `records` is a single-pass iterator, so a group need not fit in memory. With `sort_by` and `descending`, it is
-        in the order of `Dataset.sort`. The key of a list of fields is a tuple. For `schema`, see `Dataset.map`.
+        Args:
+            fn: A function or class. `records` is a single-pass iterator, so a group need not fit in memory. A key of
+                several fields is a tuple. It may also return a single row, a pyarrow table or a data frame.
+            sort_by: The key by which the records of a group are ordered, as in `Dataset.sort`.
+            descending: With `sort_by`, True puts the greatest first.
+            schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
+                before the job starts, and run on columns. A result that does not fit fails the job.
+            cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.
+            gpus: GPUs for each such task. With 0.5, two tasks share a device.
+            memory: Memory for each such task, in bytes or as text such as "8GiB".
+
+        Examples:
+            >>> visits = jr.from_items([{"user": "a", "time": 9}, {"user": "a", "time": 4}])
+            >>> visits.groupby("user").map_groups(lambda user, rows: next(rows), sort_by="time").collect()
+            [{'user': 'a', 'time': 4}]
         """
         _check_function("map_groups", fn)
         schema = declared_schema("map_groups", schema)

@@ -45,7 +45,24 @@ def read(
     incremental: bool = False,
     on_changed: OnChanged = "fail",
 ) -> Dataset[Any]:
-    """Return the records of any `input_format` of `Job`, such as "avro" or an instance of your own format."""
+    """Return a dataset of the records in any format.
+
+    Args:
+        urls: A file, directory, glob or URL, or a list of them.
+        format: A name such as "avro", "orc", "arrow" or "warc", or an `InputFormat`, which may be your own.
+        on_error: What happens to a record that cannot be parsed. "fail" fails the job, "skip" drops it, and "keep" also
+            stores it for `open_output(output, name="bad_records")`. By default, the setting `input.bad_records`.
+        incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
+        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+
+    Raises:
+        SpecError: An argument is invalid. The input itself is checked when the dataset runs.
+
+    Examples:
+        >>> result = jr.from_items([{"n": 1}]).write("numbers", "arrow")
+        >>> jr.read("numbers", "arrow").collect()
+        [{'n': 1}]
+    """
     return _read("read", urls, input_format(format), on_error=on_error, incremental=incremental, on_changed=on_changed)
 
 
@@ -58,7 +75,24 @@ def read_text(
     incremental: bool = False,
     on_changed: OnChanged = "fail",
 ) -> Dataset[str]:
-    """Return the lines of text files, without their terminators. For `encoding`, see `Text`."""
+    r"""Return a dataset of the lines of text files, without their terminators. The files may be compressed.
+
+    Args:
+        urls: A file, directory, glob or URL, or a list of them.
+        encoding: The name of a codec. By default, the setting `input.encoding`, which is UTF-8.
+        on_error: What happens to a record that cannot be parsed. "fail" fails the job, "skip" drops it, and "keep" also
+            stores it for `open_output(output, name="bad_records")`. By default, the setting `input.bad_records`.
+        incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
+        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+
+    Raises:
+        SpecError: An argument is invalid. The input itself is checked when the dataset runs.
+
+    Examples:
+        >>> _ = Path("poem.txt").write_text("to be\nor not\n")
+        >>> jr.read_text("*.txt").collect()
+        ['to be', 'or not']
+    """
     return _read(
         "read_text", urls, Text(encoding=encoding), on_error=on_error, incremental=incremental, on_changed=on_changed
     )
@@ -85,11 +119,35 @@ def read_csv(
     incremental: bool = False,
     on_changed: OnChanged = "fail",
 ) -> Dataset[Row]:
-    """Return the rows of CSV files as dicts. Numbers, booleans, dates and times are inferred from a sample.
+    r"""Return a dataset of the rows of CSV files, as dicts. The files may be compressed.
 
-        read_csv("orders/", null_values=["NA"], types={"zip": "string"})
+    Args:
+        urls: A file, directory, glob or URL, or a list of them.
+        columns: The columns to read. By default, all of them.
+        delimiter: The character between fields. By default a tab for files named *.tsv, and otherwise a comma.
+        names: The column names, for files without a header.
+        header: Whether the first row is a header. By default it is, unless `names` is given.
+        types: The types of some columns, also of `name=value` directories, as in {"zip": "string"}.
+        include_file_paths: The name of an additional column with the path of each row's file.
+        infer_types: Infer numbers, booleans, dates and times from a sample. If False, columns without `types` are text.
+        null_values: The spellings of None besides an empty field, such as ["NA"].
+        quote: The quote character. "" disables quoting.
+        escape: The character that escapes the next one.
+        multiline: Read each file in one task, which large files with line breaks in quoted fields need.
+        ragged: "fill" sets missing trailing fields to None, and drops extra fields that are empty.
+        encoding: The name of a codec. By default, the setting `input.encoding`, which is UTF-8.
+        on_error: What happens to a record that cannot be parsed. "fail" fails the job, "skip" drops it, and "keep" also
+            stores it for `open_output(output, name="bad_records")`. By default, the setting `input.bad_records`.
+        incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
+        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
 
-    `Csv` describes the options of the format. Raises SpecError if one is invalid.
+    Raises:
+        SpecError: An argument is invalid. The input itself is checked when the dataset runs.
+
+    Examples:
+        >>> _ = Path("orders.csv").write_text("zip,cents\n10115,5\ntoo,many,fields\n")
+        >>> jr.read_csv("orders.csv", types={"zip": "string"}, on_error="skip").collect()
+        [{'zip': '10115', 'cents': 5}]
     """
     format = Csv(
         columns=columns,
@@ -122,9 +180,27 @@ def read_json(
     incremental: bool = False,
     on_changed: OnChanged = "fail",
 ) -> Dataset[Any]:
-    """Return the value on each line of JSON Lines files, or the items of files that hold one JSON array.
+    """Return a dataset of the values in JSON Lines files, or of the items in files that hold one JSON array.
 
-    `JsonLines` describes the options of the format. Raises SpecError if one is invalid.
+    Args:
+        urls: A file, directory, glob or URL, or a list of them.
+        schema: The fields of the objects. A missing field is None. Another field or type makes the record a bad one.
+        columns: The columns to read. By default, all of them.
+        types: The types of some columns, also of `name=value` directories, as in {"zip": "string"}.
+        include_file_paths: The name of an additional column with the path of each row's file.
+        encoding: The name of a codec. By default, the setting `input.encoding`, which is UTF-8.
+        on_error: What happens to a record that cannot be parsed. "fail" fails the job, "skip" drops it, and "keep" also
+            stores it for `open_output(output, name="bad_records")`. By default, the setting `input.bad_records`.
+        incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
+        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+
+    Raises:
+        SpecError: An argument is invalid. The input itself is checked when the dataset runs.
+
+    Examples:
+        >>> _ = Path("events.jsonl").write_text('{"id": 1, "tags": ["a"]}')
+        >>> jr.read_json("events.jsonl").collect()
+        [{'id': 1, 'tags': ['a']}]
     """
     format = JsonLines(
         schema=schema,
@@ -147,7 +223,26 @@ def read_parquet(
     incremental: bool = False,
     on_changed: OnChanged = "fail",
 ) -> Dataset[Row]:
-    """Return the rows of Parquet files as dicts. Only `columns` are read, if given. See also `Parquet`."""
+    """Return a dataset of the rows of Parquet files, as dicts.
+
+    Args:
+        urls: A file, directory, glob or URL, or a list of them.
+        columns: The columns to read. By default, all of them.
+        types: The types of some columns, also of `name=value` directories, as in {"zip": "string"}.
+        include_file_paths: The name of an additional column with the path of each row's file.
+        nanoseconds: "fail" refuses to pass nanoseconds to a function of rows, since Python's times cannot hold them.
+            "drop" truncates them to microseconds.
+        incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
+        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+
+    Raises:
+        SpecError: An argument is invalid. The input itself is checked when the dataset runs.
+
+    Examples:
+        >>> result = jr.from_items([{"a": 1, "b": 2}]).write_parquet("rows")
+        >>> jr.read_parquet("rows", columns=["b"]).collect()
+        [{'b': 2}]
+    """
     format = Parquet(
         columns=cast(tuple[str, ...], columns),
         nanoseconds=nanoseconds,
@@ -166,12 +261,23 @@ def read_delta(
     incremental: bool = False,
     on_changed: OnChanged = "fail",
 ) -> Dataset[Row]:
-    """Return the rows of a Delta Lake table. It needs the extra `delta`.
+    """Return a dataset of the rows of a Delta Lake table. It needs the extra `delta`.
 
-    `version` defaults to the one that is current when the job is submitted. Only `columns` are read, if given.
+    Args:
+        url: The path or URL of the table.
+        version: The version to read. By default, the latest one when the job is submitted.
+        columns: The columns to read. By default, all of them.
+        incremental: Read only the rows that no earlier job has loaded into the table being written.
+        on_changed: With `incremental`, "fail" fails the job if rows were changed or deleted. "skip" ignores deletions
+            that have added no data file.
 
-    With `incremental`, a job that writes another table reads only the rows that were appended since its last commit.
-    Deleted or changed rows then fail the job. `on_changed="skip"` ignores deletions that have added no data file.
+    Raises:
+        SpecError: An argument is invalid. The input itself is checked when the dataset runs.
+
+    Examples:
+        >>> result = jr.from_items([{"id": 1}]).write_delta("users")
+        >>> jr.read_delta("users", version=0).collect()
+        [{'id': 1}]
     """
     from jobrunner.data.formats.lakehouse.formats import Delta
 
@@ -181,7 +287,7 @@ def read_delta(
 
 @public_call
 def read_iceberg(
-    table: str,
+    name: str,
     *,
     catalog: str | PathLike[str] | Mapping[str, str] | None = None,
     snapshot: int | None = None,
@@ -189,15 +295,30 @@ def read_iceberg(
     incremental: bool = False,
     on_changed: OnChanged = "fail",
 ) -> Dataset[Row]:
-    """Return the rows of an Iceberg table such as "shop.sales". It needs the extra `iceberg`.
+    """Return a dataset of the rows of an Iceberg table. It needs the extra `iceberg`.
 
-    For `catalog`, see `Iceberg`. `snapshot` defaults to the one that is current when the job is submitted. The
-    other options are those of `read_delta`.
+    Args:
+        name: An identifier such as "shop.sales".
+        catalog: A catalog's name in pyiceberg's configuration, its URI or properties, or a local directory. By default,
+            pyiceberg's default catalog, or else the directory "./warehouse".
+        snapshot: The id of the snapshot to read. By default, the latest one when the job is submitted.
+        columns: The columns to read. By default, all of them.
+        incremental: Read only the rows that no earlier job has loaded into the table being written.
+        on_changed: With `incremental`, "fail" fails the job if rows were changed or deleted. "skip" ignores deletions
+            that have added no data file.
+
+    Raises:
+        SpecError: An argument is invalid. The input itself is checked when the dataset runs.
+
+    Examples:
+        >>> result = jr.from_items([{"id": 1}]).write_iceberg("shop.users", catalog="./lake")
+        >>> jr.read_iceberg("shop.users", catalog="./lake").collect()
+        [{'id': 1}]
     """
     from jobrunner.data.formats.lakehouse.formats import Iceberg
 
     format = Iceberg(catalog=catalog, snapshot=snapshot, columns=cast(tuple[str, ...], columns))
-    return _read("read_iceberg", table, format, incremental=incremental, on_changed=on_changed)
+    return _read("read_iceberg", name, format, incremental=incremental, on_changed=on_changed)
 
 
 @public_call
@@ -209,10 +330,23 @@ def read_database(
     partition_on: str | None = None,
     columns: Sequence[str] = (),
 ) -> Dataset[Row]:
-    """Return the rows of a table, or of a SELECT, in PostgreSQL or SQLite. It needs the extra of that name.
+    """Return a dataset of the rows of a table or query in PostgreSQL or SQLite. It needs the extra of that name.
 
-    With `partition_on`, a column of numbers, dates or times, each slot reads one range of its values in a transaction
-    of its own. Otherwise one task reads all rows. For the other parameters, see `Database`. Raises SpecError.
+    Args:
+        url: "postgresql://USER@HOST/DATABASE" or "sqlite:///PATH". A password belongs in PGPASSWORD or ~/.pgpass.
+        table: "NAME" or "SCHEMA.NAME", in its exact case.
+        query: One SELECT statement, instead of `table`.
+        partition_on: A column of numbers, dates or times. Each task then reads one range of its values, in its own
+            transaction. By default, a single task reads all rows.
+        columns: The columns to read. By default, all of them.
+
+    Raises:
+        SpecError: An argument is invalid. The input itself is checked when the dataset runs.
+
+    Examples:
+        >>> result = jr.from_items([{"id": 1}]).write_database("sqlite:///shop.db", "users")
+        >>> jr.read_database("sqlite:///shop.db", "users").collect()
+        [{'id': 1}]
     """
     names = cast(tuple[str, ...], columns)
     format = Database(url, table=table, query=query, partition_on=partition_on, columns=names)
@@ -223,13 +357,35 @@ def read_database(
 
 @public_call
 def read_files(urls: Urls, *, incremental: bool = False, on_changed: OnChanged = "fail") -> Dataset[File]:
-    """Return one `File` for each file. Its content is read only on request."""
+    """Return a dataset with one `File` for each file. Its content is read only on request.
+
+    Args:
+        urls: A file, directory, glob or URL, or a list of them.
+        incremental: Read only the files that no earlier job has loaded into the Delta or Iceberg table being written.
+        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+
+    Raises:
+        SpecError: An argument is invalid. The input itself is checked when the dataset runs.
+
+    Examples:
+        >>> _ = Path("page.html").write_text("<p>Hello</p>")
+        >>> jr.read_files("*.html").map(lambda file: file.read()).collect()
+        [b'<p>Hello</p>']
+    """
     return _read("read_files", urls, Files(), incremental=incremental, on_changed=on_changed)
 
 
 @public_call
 def from_items(items: Iterable[T]) -> Dataset[T]:
-    """Return the given values, which must be picklable. They are stored with the job when it is submitted."""
+    """Return a dataset of the `items`, which must be picklable. They are stored with the job when it is submitted.
+
+    Raises:
+        SpecError: `items` is not a collection of records.
+
+    Examples:
+        >>> jr.from_items(range(3)).collect()
+        [0, 1, 2]
+    """
     if isinstance(items, list):
         items = items.copy()  # The caller may refill the list before the job runs.
     return Dataset(ReadNode(called("from_items"), (), Input.from_items(items)))
@@ -237,10 +393,19 @@ def from_items(items: Iterable[T]) -> Dataset[T]:
 
 @public_call
 def from_arrow(data: object) -> Dataset[Row]:
-    """Return the rows of anything with `__arrow_c_stream__`, such as a table of pyarrow, pandas, Polars or DuckDB.
+    """Return a dataset of the rows of a table in memory. They are read now, and stored with the job at its submission.
 
-    The data is read now, and is stored with the job when that is submitted. A pandas index is kept only if it has a
-    name. Raises SpecError.
+    Args:
+        data: Anything with `__arrow_c_stream__`, such as a table of pyarrow, pandas, Polars or DuckDB. A pandas index
+            is kept only if it has a name.
+
+    Raises:
+        SpecError: `data` cannot be converted to Arrow.
+
+    Examples:
+        >>> import pyarrow as pa
+        >>> jr.from_arrow(pa.table({"n": [1, 2]})).collect()
+        [{'n': 1}, {'n': 2}]
     """
     return Dataset(ReadNode(called("from_arrow"), (), Input(ARROW_URL, ArrowData.read_from(data))))
 

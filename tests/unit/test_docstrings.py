@@ -14,7 +14,7 @@ import jobrunner as jr
 from jobrunner import testing
 from jobrunner.protocol.run_options import WriteOptions, declared
 
-NEEDED_MODULES = {"delta": "deltalake", "iceberg": "pyiceberg", "pandas": "pandas", "sqlite": "adbc_driver_sqlite"}
+NEEDED_MODULES = {"delta": "deltalake", "iceberg": "pyiceberg", "pandas": "pandas"}
 
 
 def public_objects() -> Iterator[tuple[str, Any]]:

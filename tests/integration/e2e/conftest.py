@@ -1,16 +1,16 @@
 """Fixtures for the tests that run documentation pages."""
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from jobrunner import Job
+from jobrunner import configure
 
 
 @pytest.fixture(params=["inline", pytest.param("cluster", marks=pytest.mark.extended)])
-def either_way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def either_way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Run the jobs of a page's Python blocks in this process, or each on its own cluster, at two CPU seconds."""
     monkeypatch.chdir(tmp_path)
-    if request.param == "inline":
-        run = Job.run
-        monkeypatch.setattr(Job, "run", lambda job, **options: run(job, **options | {"inline": True}))
+    with configure(inline=request.param == "inline"):
+        yield

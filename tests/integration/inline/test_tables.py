@@ -394,7 +394,7 @@ def test_expressions_keep_batches_without_a_schema_in_arrow(source: Source) -> N
 def test_show_runs_no_job_for_a_plain_scan(
     source: Source, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr(jr.Job, "run")
+    monkeypatch.delattr("jobrunner.dataset.results.Runs._read_back")
     rows = source(day=[date(2026, 1, day) for day in (1, 2, 3)], at=[datetime(2026, 1, 1, tzinfo=UTC)] * 3)
     rows.filter(c("day") > date(2026, 1, 1)).select("day").show(1)
     text = capsys.readouterr().out

@@ -72,7 +72,7 @@ def test_job_and_dataset_get_default_files_unless_they_have_their_own() -> None:
     for text, own in (("default", {}), ("own", {"files": ["own#side"]})):
         assert jr.from_items([1]).flat_map(read).collect(**own) == [{"text": text}]
         result = jr.Job(map=read, output_format="jsonl", **own).run(items=[1], output="out", mode="overwrite")
-        assert list(result.results()) == [{"text": text}]
+        assert list(jr.open_output(result.output)) == [{"text": text}]
 
 
 def test_each_source_has_its_own_policy_for_bad_records() -> None:
