@@ -20,7 +20,6 @@ import logging
 import os
 import select
 import shlex
-import shutil
 import signal
 import socket
 import tempfile
@@ -53,6 +52,7 @@ from jobrunner.support.errors import JobrunnerError, Unavailable
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import ResumeSection, Settings
 from jobrunner.support.system import portability
+from jobrunner.support.system.files import remove_tree
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.signals import signal_handler
 from jobrunner.worker.process.forkserver import ForkServerHandle, open_stdio, start_fork_server
@@ -239,7 +239,7 @@ class EmbeddedCluster:
                 self._watcher.join(_CHECK_S)  # A process with threads cannot fork its next cluster.
             self._settle_finished_work()
             if not self._kept:
-                shutil.rmtree(self.directory, ignore_errors=True)
+                remove_tree(str(self.directory))
             os.close(self._held)
 
     def _settle_finished_work(self) -> None:
@@ -295,7 +295,7 @@ class EmbeddedLauncher:
                 cluster.ray_workers = RayWorkers(directory, ray)
         except BaseException as error:
             self.discard()
-            shutil.rmtree(path, ignore_errors=True)
+            remove_tree(str(path))
             os.close(held)
             if isinstance(error, OSError) and not isinstance(error, JobrunnerError):
                 raise Unavailable(f"cannot start a cluster in {path}: {error}") from error

@@ -176,7 +176,7 @@ def delete_killed_run(path: Path, *, keep_record: bool = False) -> bool:
                 age_s = time.time() - (path / TEMPORARY).stat().st_mtime
                 if age_s < _KEPT_S:
                     return False
-            shutil.rmtree(path, ignore_errors=True)
+            remove_tree(str(path))
     return not path.exists()
 
 
@@ -249,5 +249,5 @@ def held_directory() -> Iterator[Path]:
         mark_temporary(directory)
         yield directory
     finally:
-        shutil.rmtree(directory, ignore_errors=True)
+        remove_tree(str(directory))
         os.close(held)

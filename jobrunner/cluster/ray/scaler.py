@@ -7,7 +7,6 @@ In a long-running cluster the actors are detached, and a restarted scaler adopts
 import asyncio
 import contextlib
 import logging
-import shutil
 import threading
 import time
 import uuid
@@ -41,6 +40,7 @@ from jobrunner.protocol.worker import LeaveCluster
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import JobrunnerError, Refused
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.files import remove_tree
 
 logger = logging.getLogger(__name__)
 
@@ -168,7 +168,7 @@ class Scaler:
             logs |= files
         for actor in self._actors.values():
             ray.kill(actor)
-        shutil.rmtree(self._cluster.path, ignore_errors=True)
+        remove_tree(str(self._cluster.path))
         return logs
 
     async def _follow(self, demand: SlotDemand, masters: MasterClient) -> None:
