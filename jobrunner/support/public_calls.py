@@ -3,7 +3,7 @@
 import functools
 import inspect
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import ParamSpec, TypeVar
 
 from jobrunner.support.error_text import nearest
@@ -56,7 +56,7 @@ def public_methods(cls: Class) -> Class:
     return cls
 
 
-def unknown_option(name: str, known: Iterable[str]) -> str:
+def unknown_option(name: str, known: Collection[str]) -> str:
     """Return the message for an unknown keyword argument."""
     if _KEYWORDS.get(name) in known:
         return f"unknown option {name!r}; use {_KEYWORDS[name]}="
