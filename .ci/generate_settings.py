@@ -59,7 +59,7 @@ _PAGE_HEAD = """\
 # Settings
 
 Name a setting by its section and key, as in `--set output.compression=gzip`. [Configuration](configuration.md) shows
-the other ways to set one, and which ones you are most likely to need.
+the other ways to set one, and which ones you are most likely to need. An invalid value is refused with the valid range.
 
 <!-- Do not edit: `python .ci/generate_settings.py` writes this page from jobrunner/support/settings/models.py. -->"""
 _READABLE_UNITS = {  # For each unit of a setting, the larger ones with their sizes, largest first.
@@ -105,10 +105,13 @@ def _page_text() -> str:
     sections["notify.NAME"] = SinkSection.model_fields
     lines = [_PAGE_HEAD]
     for section, fields in sections.items():
-        lines += ["", f"## {section}", "", "| Setting | Default | Meaning | Values |", "|---|---|---|---|"]
+        lines += ["", f"## {section}", "", "| Setting | Default | Meaning |", "|---|---|---|"]
         for name, field in fields.items():
             default = _page_default(name, field.default)
-            lines.append(f"| `{section}.{name}` | {default} | {field.description} | {allowed_values(name, field)} |")
+            meaning = field.description
+            if field.annotation not in (int, float, str, bool):
+                meaning = f"{meaning}; {allowed_values(name, field)}"
+            lines.append(f"| `{section}.{name}` | {default} | {meaning} |")
     return "\n".join([*lines, ""])
 
 

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
+import jobrunner
 from jobrunner.cli.app import make_app
 from tests.support.docs.documentation import NOT_RUN, PAGES, RECIPES, ROOT, blocks, commands, is_run
 
@@ -53,10 +54,16 @@ def test_reference_index_lists_every_page() -> None:
     assert sorted([*listed, index.name]) == sorted(page.name for page in index.parent.glob("*.md"))
 
 
+def test_api_page_links_every_public_name_to_its_source() -> None:
+    links = dict(re.findall(r"\[`(\w+)`\]\(\.\./\.\./(\S+)\.py\)", (ROOT / "docs/reference/api.md").read_text()))
+    modules = {name: path.replace("/", ".") for name, path in links.items() if "/testing/" not in path}
+    assert modules == jobrunner._HOME
+
+
 def test_reference_stays_short() -> None:
     """To make room, remove repetition and the rare cases that an error message already explains."""
     words = sum(len(page.read_text().split()) for page in (ROOT / "docs/reference").glob("*.md"))
-    assert words <= 45_000
+    assert words <= 42_000
 
 
 @pytest.mark.parametrize("page", [page for page in RECIPES if page.name != "index.md"], ids=lambda page: page.name)
