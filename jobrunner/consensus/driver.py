@@ -275,10 +275,10 @@ class Driver:
         self._running = False
         self._cycle_due = False
         self._counted_until = 0.0  # Clock time up to which the engine has been advanced.
-        self._current_at = -math.inf  # All that was committed by this time is applied.
+        self._current_at = -math.inf  # Every entry that was committed by this time has been applied.
         self._goal_index = 0  # The group's commit index at the time `_goal_at`.
         self._goal_at = -math.inf
-        self._doubts_until = -math.inf
+        self._unconfirmed_until = -math.inf  # After a long pause, the engine's view is not trusted before this time.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
         self._proposals = PendingProposals(self._engine)
@@ -424,13 +424,17 @@ class Driver:
         return self._clock.now() - self._current_at
 
     def _note_current(self) -> None:
-        """A busy member may always be a little behind, so note when the commit index was one that it has applied."""
+        """Update `_current_at`.
+
+        A busy member may always lag slightly, so it samples the group's commit index. Once it has applied that index,
+        its state is current as of the time of the sample.
+        """
         now = self._clock.now()
         applied = self._engine.applied_index
         if applied >= self._goal_index:
             self._current_at = self._goal_at
             commit = current_commit(self._engine)
-            if commit is not None and now >= self._doubts_until:
+            if commit is not None and now >= self._unconfirmed_until:
                 self._goal_index = commit
                 self._goal_at = now
                 if applied >= commit:
@@ -560,10 +564,10 @@ class Driver:
         """Take a snapshot if one is due, and write it in a background thread."""
         engine = self._engine
         settings = self._settings
-        last = self._engine.snapshot
+        previous = self._engine.snapshot
         bytes_min = settings.snapshot_bytes
-        if last:  # Snapshot a large state less often.
-            bytes_min = max(bytes_min, last.size // 2)
+        if previous:  # Snapshot a large state less often.
+            bytes_min = max(bytes_min, previous.size // 2)
         if self._applied_bytes < bytes_min and self._applied_entries < settings.snapshot_entries:
             return
         if self._snapshotting is not None or engine.installing or engine.applied_index > engine.log.durable_index:
@@ -605,10 +609,10 @@ class Driver:
                 logger.info("leading epoch %d", engine.term)
                 self._machine.on_leading(engine.term)
             return
-        now = (engine.term, engine.leader)
-        if self._leading_term or now != self._reported_leader:
+        leadership = (engine.term, engine.leader)
+        if self._leading_term or leadership != self._reported_leader:
             self._leading_term = 0
-            self._reported_leader = now
+            self._reported_leader = leadership
             logger.info("epoch %d, leader %s", engine.term, engine.leader)
             self._machine.on_following(engine.term, engine.leader)
 
@@ -618,9 +622,9 @@ class Driver:
             leaving = tuple(engine.role.leaving)
         else:
             leaving = ()
-        now = (engine.membership, engine.membership.index <= engine.commit_index, leaving)
-        if now != self._reported_members:
-            self._reported_members = now
+        members = (engine.membership, engine.membership.index <= engine.commit_index, leaving)
+        if members != self._reported_members:
+            self._reported_members = members
             logger.info("members: %s", engine.membership)
             self._on_members(members_of(engine))
 
@@ -633,9 +637,9 @@ class Driver:
             self._counted_until = self._clock.now()
             logger.warning("the process was paused or blocked for %d ms", elapsed_ms)
             self._engine.skip_gap(elapsed_ms)
-            doubt_ms = 2 * self._settings.election_ms
-            if elapsed_ms > doubt_ms:  # The engine needs this long to notice that its leader or quorum has gone.
-                self._doubts_until = self._clock.now() + doubt_ms / 1000
+            detection_ms = 2 * self._settings.election_ms
+            if elapsed_ms > detection_ms:  # The engine needs this long to notice that its leader or quorum has gone.
+                self._unconfirmed_until = self._clock.now() + detection_ms / 1000
         elif elapsed_ms > 0:
             self._counted_until += elapsed_ms / 1000
             self._engine.advance(elapsed_ms)

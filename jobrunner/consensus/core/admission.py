@@ -3,7 +3,7 @@
 Consensus is safe only if members remember their votes and acknowledgements. A directory that has lost its state must
 therefore never vote under its old UUID, regardless of the command line.
 
-    new directory ─► queries the other masters ─┬─ they are new as well ──► BOOTSTRAP: found the group and vote
+    new directory ─► queries the other masters ─┬─ they are new as well ──► BOOTSTRAP: form the group and vote
                                                 ├─ one knows of a group ──► JOIN: as a learner, under a new UUID
                                                 └─ too few responded ─────► WAIT
 
@@ -45,7 +45,7 @@ def admit_new(directory: str, peer_statuses: Collection[PeerStatus], *, others: 
     `others` is the number of other masters. With `wait_for_all`, used when all are expected to start soon, all of them
     must respond. Otherwise a majority, not counting the new directory itself, is enough.
     """
-    if any(not one.new and one.heard != directory for one in peer_statuses):
+    if any(not status.new and status.heard != directory for status in peer_statuses):
         return Admission.JOIN
     if wait_for_all:
         needed = others
@@ -63,10 +63,10 @@ def check_not_outdated(
 
     A log that ends in a later term supersedes the acknowledgement.
     """
-    for one in peer_statuses:
-        if (one.term, one.index) > (term, last_index):
+    for status in peer_statuses:
+        if (status.term, status.index) > (term, last_index):
             raise CorruptData(
                 f"{directory} is an older copy: its log ends at entry {last_index} of term {term}, and master "
-                f"{master_id} had acknowledged entry {one.index} in term {one.term}. It must not vote again; to "
+                f"{master_id} had acknowledged entry {status.index} in term {status.term}. It must not vote again; to "
                 f"replace it: jobrunner masters add --replace {master_id}"
             )

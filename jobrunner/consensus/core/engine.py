@@ -85,7 +85,7 @@ class Engine(MemberState, ABC):
 
     @abstractmethod
     def on_saved(self, *, installed: bool) -> None:
-        """Handle a durable save, which `installed` a snapshot or not, on a member that is not the leader."""
+        """Handle a completed save on a member that is not the leader. `installed` is true if it saved a snapshot."""
 
     @abstractmethod
     def on_election_message(self, sender: MemberId, message: ConsensusMessage) -> None:
@@ -364,20 +364,18 @@ class Engine(MemberState, ABC):
         of one segment. A member that lags further receives the snapshot, which is faster, and a restart has less to
         read. The leader retains more for a member that is catching up.
         """
-        before = 0
-        if self.snapshot is not None:
-            before = self.snapshot.index
-        if self.received_snapshot is None and (self.snapshot is None or snapshot.index > before):
+        previous_index = 0 if self.snapshot is None else self.snapshot.index
+        if self.received_snapshot is None and (self.snapshot is None or snapshot.index > previous_index):
             self.snapshot = snapshot
             bytes_max = max(snapshot.size, self.settings.segment_bytes_max)
             index = self.log.index_before_last(snapshot.index, entries_max=trailing, bytes_max=bytes_max)
             index = min(index, self.log.durable_index, self.applied_index)
             if isinstance(self.role, Leader):
                 # Sending a large snapshot can take longer than several snapshot intervals.
-                held = self.log.index_before_last(
+                retained_from = self.log.index_before_last(
                     snapshot.index, entries_max=snapshot.index, bytes_max=HELD_SNAPSHOTS * bytes_max
                 )
-                first = min(held, snapshot.index - HELD_SNAPSHOTS * (snapshot.index - before))
+                first = min(retained_from, snapshot.index - HELD_SNAPSHOTS * (snapshot.index - previous_index))
                 index = leader.limit_compaction(self, self.role, index, first=first)
             self.log.compact(index)
 
@@ -394,7 +392,7 @@ def members_of(engine: Engine) -> MemberList:
         committed=membership.index <= engine.commit_index,
         voters=tuple(membership.voters.values()),
         learners=tuple(membership.learners.values()),
-        leaving=tuple(one.member for id, one in leaving if id not in membership.members),
+        leaving=tuple(removed.member for id, removed in leaving if id not in membership.members),
     )
 
 
@@ -408,7 +406,7 @@ def status_of(engine: Engine) -> ConsensusStatus:
         last_index=engine.log.last_index,
         members=members_of(engine),
         followers=_followers_of(engine),
-        behind=_behind(engine),
+        behind=_unapplied_count(engine),
         disk_hangs=engine.is_save_stalled(),
     )
 
@@ -419,13 +417,13 @@ def current_commit(engine: Engine) -> int | None:
     has_leader = isinstance(role, Leader)
     if isinstance(role, Follower) and role.leader is not None:
         has_leader = engine.now_ms - role.heard_ms < engine.settings.election_ms
-    # A new leader knows what is committed only once an entry of its own term is.
+    # A new leader knows the commit index only after it has committed an entry of its own term.
     if not has_leader or engine.log.term_at(engine.commit_index) != engine.term:
         return None
-    return engine.applied_index + _behind(engine)
+    return engine.applied_index + _unapplied_count(engine)
 
 
-def _behind(engine: Engine) -> int:
+def _unapplied_count(engine: Engine) -> int:
     leader_commit = 0
     if isinstance(engine.role, Follower):
         leader_commit = engine.role.leader_commit

@@ -121,14 +121,14 @@ def begin_transfer(me: MemberState, role: Leader, target: MemberId | None) -> Me
     refusal = Refused if target is not None else Unavailable  # Without an explicit target, a retry may succeed.
     if target is None:
         others = [voter for voter in me.voters if voter != me.member]
-        target = max(others, key=lambda one: (*_readiness(me, role.progress[one]), one), default=None)
+        target = max(others, key=lambda voter: (*_readiness(me, role.progress[voter]), voter), default=None)
     if target is None or target not in me.voters:
         raise Refused("there is no other voting master to transfer leadership to")
     if target == me.member:
         role.transfer = None
     elif role.transfer is None or role.transfer.target != target:
-        known = role.progress[target]
-        if me.now_ms >= role.quorum_due_ms and not _is_responsive(me, known):
+        progress = role.progress[target]
+        if me.now_ms >= role.quorum_due_ms and not _is_responsive(me, progress):
             raise refusal(f"master {me.voters[target].master_id} does not respond, so it cannot become the leader")
         role.transfer = LeadershipTransfer(target, me.now_ms + me.settings.election_ms)
     return target
@@ -174,9 +174,9 @@ def change_members(me: MemberState, role: Leader, change: Change) -> Entry:
         _check_quorum_after(me, role, change.member, after)
     entry = config_entry(me.log.last_index + 1, me.term, after)
     me.log.append(entry)
-    for gone in before.members.keys() - me.members.keys():
-        if gone in role.progress:
-            role.leaving[gone] = LeavingMember(before.members[gone], entry.index)
+    for removed in before.members.keys() - me.members.keys():
+        if removed in role.progress:
+            role.leaving[removed] = LeavingMember(before.members[removed], entry.index)
     track_all_members(me, role)
     return entry
 
@@ -198,7 +198,7 @@ def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, after: 
     voters = [voter.id for voter in after.voters]
     commit_quorum = me.settings.commit_quorum
     since_ms = me.now_ms - me.settings.election_ms
-    heard = {me.member, *(one for one, progress in role.progress.items() if progress.heard_ms >= since_ms)}
+    heard = {me.member, *(peer for peer, progress in role.progress.items() if progress.heard_ms >= since_ms)}
     responsive = len(heard.intersection(voters))
     removes_responsive = member in heard and member not in voters
     needed = voters_needed_for_change(len(me.voters), len(voters), commit_quorum, removes_responsive=removes_responsive)
@@ -215,7 +215,7 @@ def retire_if_removed(me: MemberState, role: Leader) -> None:
     """Step down and hand over to another voter if a committed configuration removes this leader."""
     if me.membership.index > me.commit_index or me.member in me.voters:
         return
-    successor = max(me.voters, key=lambda one: (role.progress[one].match, one))
+    successor = max(me.voters, key=lambda voter: (role.progress[voter].match, voter))
     me.send(successor, TimeoutNow(me.term))
     me.become_follower(None)
 
@@ -236,8 +236,8 @@ def _drop_removed_members(me: MemberState, role: Leader) -> None:
 
 def advance_commit(me: MemberState, role: Leader) -> None:
     """Commit up to the highest index durable on a commit quorum, if that entry is from this term (thesis, 3.6.2)."""
-    held = [me.log.durable_index if voter == me.member else role.progress[voter].match for voter in me.voters]
-    index = quorum_index(held, me.quorums.commit)
+    matches = [me.log.durable_index if voter == me.member else role.progress[voter].match for voter in me.voters]
+    index = quorum_index(matches, me.quorums.commit)
     if index <= me.commit_index or me.log.term_at(index) != me.term:
         return
     me.commit_index = index
@@ -314,11 +314,11 @@ def limit_compaction(me: MemberState, role: Leader, index: int, *, first: int) -
     for progress in role.progress.values():
         if _is_responsive(me, progress):
             if progress.snapshot is None:
-                has = progress.match
+                stored_index = progress.match
             else:
-                has = progress.snapshot.index
-            if first <= has < index:
-                index = has
+                stored_index = progress.snapshot.index
+            if first <= stored_index < index:
+                index = stored_index
     return index
 
 

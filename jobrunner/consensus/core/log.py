@@ -36,7 +36,7 @@ class Log:
         # Term of the entry before `first_index`, if known. A snapshot covers that entry.
         self._before_term: int | None = 0
         self.memberships = Memberships()  # The configurations in this log.
-        self.durable_index = 0  # Written and synced by this member.
+        self.durable_index = 0  # The last entry that this member has written and synced.
         self._unsaved_first = 1
         self._saving_last = 0
 
@@ -76,9 +76,9 @@ class Log:
         index = min(index, self.last_index)
         position = bisect_right(self._runs, index, key=_first_of_run) - 1
         while position >= 0 and index >= self.first_index:
-            first, its_term = self._runs[position]
-            if its_term <= term:
-                return index, its_term
+            first, run_term = self._runs[position]
+            if run_term <= term:
+                return index, run_term
             index = first - 1
             position -= 1
         before = self.first_index - 1
@@ -132,14 +132,14 @@ class Log:
         assert self.first_index <= first <= last <= self.last_index, (first, last, self.last_index)
         if first < self._cached_first:
             return self._read_older(first, min(last, self._cached_first - 1), bytes_max)
-        taken: list[Entry] = []
+        entries: list[Entry] = []
         for position in range(first - self._cached_first, last - self._cached_first + 1):
             entry = self._cached[position]
             bytes_max -= entry.size
-            if taken and bytes_max < 0:
+            if entries and bytes_max < 0:
                 break
-            taken.append(entry)
-        return taken
+            entries.append(entry)
+        return entries
 
     @property
     def has_unsaved(self) -> bool:

@@ -56,8 +56,8 @@ class Membership(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, index: int, configuration: Configuration) -> "Membership":
-        voters = {one.id: one for one in configuration.voters}
-        learners = {one.id: one for one in configuration.learners}
+        voters = {voter.id: voter for voter in configuration.voters}
+        learners = {learner.id: learner for learner in configuration.learners}
         return cls(index, voters, learners, voters | learners)
 
     @property
@@ -80,7 +80,7 @@ class Memberships:
 
     def at(self, index: int) -> Membership:
         """Return the configuration in effect at `index`, or NO_MEMBERS before the first known one."""
-        return next((one for one in reversed(self._known) if one.index <= index), NO_MEMBERS)
+        return next((membership for membership in reversed(self._known) if membership.index <= index), NO_MEMBERS)
 
     def add(self, entry: Entry) -> None:
         """Add the configuration from a new CONFIG entry. Raises CorruptData if it cannot be decoded."""
@@ -89,16 +89,16 @@ class Memberships:
     def truncate(self, index: int) -> None:
         """Drop the configurations at or after `index`."""
         if self._known and self._known[-1].index >= index:
-            self._replace([one for one in self._known if one.index < index])
+            self._replace([membership for membership in self._known if membership.index < index])
 
     def compact(self, index: int) -> None:
         """Drop the configurations older than the one in effect at `index`."""
-        at = self.at(index)
-        self._replace([one for one in self._known if one.index >= at.index])
+        in_effect = self.at(index)
+        self._replace([membership for membership in self._known if membership.index >= in_effect.index])
 
     def start_after_snapshot(self, index: int, membership: Membership) -> None:
         """Replace all configurations up to `index` with a snapshot's `membership`."""
-        self._replace([membership, *(one for one in self._known if one.index > index)])
+        self._replace([membership, *(later for later in self._known if later.index > index)])
 
     def _replace(self, known: list[Membership]) -> None:
         self._known = known

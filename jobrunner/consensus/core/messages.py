@@ -34,14 +34,14 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
         return len(self.data) + ENTRY_OVERHEAD_BYTES
 
     def __str__(self) -> str:
-        shown = ""
+        payload = ""
         if self.kind == EntryKind.DATA and len(self.data) <= 24:
-            shown = f" {repr(self.data).removeprefix('b')}"
+            payload = f" {repr(self.data).removeprefix('b')}"
         elif self.kind == EntryKind.DATA:
-            shown = f" {len(self.data)} bytes"
+            payload = f" {len(self.data)} bytes"
         elif self.kind == EntryKind.CONFIG:
-            shown = f" {decode_configuration(self)}"
-        return f"{self.term}/{self.index} {self.kind.name}{shown}"
+            payload = f" {decode_configuration(self)}"
+        return f"{self.term}/{self.index} {self.kind.name}{payload}"
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

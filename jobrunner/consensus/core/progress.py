@@ -38,7 +38,7 @@ class Progress(msgspec.Struct):
     loss_checked_ms: int = -(1 << 30)  # Time of the last probe for lost messages.
     heartbeat_round: int = 0  # The highest heartbeat round acknowledged.
     heard_ms: int = -(1 << 30)  # Time of the last response of any kind.
-    catch_up_index: int = 0  # A learner catches up in rounds, each to the index that was last when it started.
+    catch_up_index: int = 0  # The goal of the current catch-up round: the leader's last index at its start.
     catch_up_begun_ms: int = 0  # Start time of the current round.
     catch_up_ms: int | None = None  # Duration of the previous round.
 
@@ -52,12 +52,12 @@ class Progress(msgspec.Struct):
         """Return whether the follower has the whole log, or completes catch-up rounds within `within_ms`."""
         if self.state is not ProgressState.REPLICATE or now_ms - self.heard_ms >= within_ms:
             return False
-        quick = (
+        rounds_are_short = (
             self.catch_up_ms is not None
             and self.catch_up_ms < within_ms
             and now_ms - self.catch_up_begun_ms < within_ms
         )
-        return quick or self.match >= last_index
+        return rounds_are_short or self.match >= last_index
 
     def sent(self, last_index: int, *, bytes: int, bulk: bool, now_ms: int) -> None:
         """Record a sent message with entries up to `last_index`. In PROBE it may be empty."""

@@ -14,7 +14,7 @@ import msgspec
 
 
 class Quorums(msgspec.Struct, frozen=True):
-    """Numbers of voters."""
+    """The numbers of voters that are needed to commit an entry and to elect a leader."""
 
     commit: int
     election: int

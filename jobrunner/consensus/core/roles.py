@@ -34,8 +34,8 @@ class ReadIndexQueue(msgspec.Struct):
     """The pending reads of one leader term. A read that is never confirmed must be retried on another member."""
 
     round: int = 0  # The latest round. Every heartbeat carries it.
-    _waiting: list[int] = msgspec.field(default_factory=list)  # For the next round.
-    # (round, commit index, reads).
+    _waiting: list[int] = msgspec.field(default_factory=list)  # The numbers of the reads that await the next round.
+    # The round number, commit index and reads of each unconfirmed round.
     _in_flight: deque[tuple[int, int, list[int]]] = msgspec.field(default_factory=deque)
 
     def add(self, number: int) -> None:

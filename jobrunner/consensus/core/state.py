@@ -103,12 +103,9 @@ class MemberState:
     def leader_address(self) -> str:
         """Return the leader's address for error messages and redirects, or ""."""
         leader = self.leader
-        known = None
-        if leader is not None:
-            known = self.members.get(leader)
-        if known is None:
+        if leader is None or leader not in self.members:
             return ""
-        return known.address
+        return self.members[leader].address
 
     def has_live_leader(self) -> bool:
         """Return whether this member knows of a live leader.

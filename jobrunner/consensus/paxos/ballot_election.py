@@ -169,13 +169,13 @@ def _check_handover(me: PaxosState) -> None:
 
 
 def offer_handover(me: PaxosState, role: Leader) -> None:
-    """Ask the preferred leaders that are up to date to take over, unless this is one of them.
+    """Ask the preferred leaders that are up to date to take over, unless this member is a preferred leader.
 
     Unlike a transfer, an offer does not block proposals, because it fails for as long as the target lacks a quorum.
     """
     settings = me.settings
-    own = me.members.get(me.member)
-    if not settings.preferred_leaders or own is None or own.master_id in settings.preferred_leaders:
+    this_member = me.members.get(me.member)
+    if not settings.preferred_leaders or this_member is None or this_member.master_id in settings.preferred_leaders:
         return
     if me.now_ms < me.handover_due_ms or role.transfer is not None:
         return

@@ -14,7 +14,7 @@ class Elector(Contender):
     """A member without a leader. It sends a round of heartbeats at each deadline."""
 
     lost_leader: MemberId | None = None
-    connected_ms: int | None = None  # Since when it has been quorum-connected.
+    connected_ms: int | None = None  # The time at which it became quorum-connected.
 
 
 class Proposer(Contender):

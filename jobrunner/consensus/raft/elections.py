@@ -199,8 +199,8 @@ def _copy_from_donor(me: RaftState, role: PreCandidate, sender: MemberId, reply:
 
 
 def on_vote_request(me: RaftState, sender: MemberId, message: VoteRequest) -> None:
-    free = me.vote == sender or (me.vote is None and me.leader is None)
-    granted = free and me.log.is_up_to_date(message.last_index, message.last_term)
+    can_vote = me.vote == sender or (me.vote is None and me.leader is None)
+    granted = can_vote and me.log.is_up_to_date(message.last_index, message.last_term)
     if granted:
         me.vote = sender
         if isinstance(me.role, Follower):

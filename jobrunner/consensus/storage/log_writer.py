@@ -102,19 +102,19 @@ class LogWriter:
 
     def _write_and_sync(self) -> None:
         """Process queued work in the writer thread."""
-        while (item := self._work.get()) is not None:
+        while (work := self._work.get()) is not None:
             try:
-                done = self._do(item)
+                done = self._perform(work)
             except BaseException as error:
-                self._call(partial(self._on_failed, error))
+                self._call_on_loop(partial(self._on_failed, error))
                 return
-            self._call(partial(self._finished, done))
+            self._call_on_loop(partial(self._finished, done))
 
-    def _do(self, item: tuple[SaveRequest, tuple[OutgoingMessage, ...]] | int) -> DurableSave | None:
-        if isinstance(item, int):
-            self._store.drop_prefix(item)
+    def _perform(self, work: tuple[SaveRequest, tuple[OutgoingMessage, ...]] | int) -> DurableSave | None:
+        if isinstance(work, int):
+            self._store.drop_prefix(work)
             return None
-        save, after = item
+        save, after = work
         if save.snapshot is not None:
             return DurableSave(save, after, self._store.install(save))
         self._write(save)
@@ -122,19 +122,19 @@ class LogWriter:
 
     def _write(self, save: SaveRequest) -> float:
         """Write and sync `save`, and return the duration in seconds. Never called concurrently."""
-        begun = self._clock.now()
+        started_at = self._clock.now()
         self._store.write(save)
         self._store.sync()
-        took_s = self._clock.now() - begun
-        self.sync_times.add(took_s)
-        return took_s
+        duration_s = self._clock.now() - started_at
+        self.sync_times.add(duration_s)
+        return duration_s
 
     def _finished(self, done: DurableSave | None) -> None:
         self._queued -= 1
         if done is not None:
             self._on_saved(done)
 
-    def _call(self, report: Callable[[], None]) -> None:
+    def _call_on_loop(self, report: Callable[[], None]) -> None:
         try:
             self._loop.call_soon_threadsafe(report)
         except RuntimeError:

@@ -130,8 +130,8 @@ def read_frames(data: bytes, header: SegmentHeader, *, path: str, is_last: bool)
             if not (is_last and _is_torn(data, offset, header) and not _frame_follows(data, offset, header)):
                 raise CorruptData(f"{path}: damaged record at offset {offset}", path=path, offset=offset)
             return
-        _, _, its_seed, check = _FRAME.unpack_from(data, offset)
-        if its_seed != seed:
+        _, _, frame_seed, check = _FRAME.unpack_from(data, offset)
+        if frame_seed != seed:
             raise CorruptData(f"{path}: records are missing before offset {offset}", path=path, offset=offset)
         payload = data[offset + FRAME_BYTES : offset + length]
         yield LogFrame(offset, length, check, decode_payload(payload, path, offset))
@@ -177,9 +177,9 @@ def _is_torn(data: bytes, offset: int, header: SegmentHeader) -> bool:
     if length is not None and offset + length < written:
         return False
     start = offset
-    behind = max(offset + (length or FRAME_BYTES), written)
-    while start < behind:
-        end = min(start // SECTOR * SECTOR + SECTOR, behind)
+    frame_end = max(offset + (length or FRAME_BYTES), written)
+    while start < frame_end:
+        end = min(start // SECTOR * SECTOR + SECTOR, frame_end)
         if not any(data[start:end]):
             return True
         start = end

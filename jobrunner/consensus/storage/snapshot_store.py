@@ -81,11 +81,11 @@ def newest_snapshot(files: FileSystem, directory: str) -> StoredSnapshot | None:
             file.close()
             continue
         file.sync()
-        kept = None
+        cached_data = None
         if file.size() >= KEPT_BYTES_MIN:
-            kept = snapshot.data
+            cached_data = snapshot.data
         return StoredSnapshot(
-            index=snapshot.index, term=snapshot.term, membership=snapshot.membership, file=file, data=kept
+            index=snapshot.index, term=snapshot.term, membership=snapshot.membership, file=file, data=cached_data
         )
     if failure is not None:
         raise failure

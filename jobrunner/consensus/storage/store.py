@@ -101,11 +101,8 @@ def init_store(
     Raises SpecError if the directory is already initialized. Safe to retry after a crash.
     """
     files = files or RealFileSystem()
-    assert not members or any(one.id == member and one.master_id == master_id for one in members), (
-        member,
-        master_id,
-        members,
-    )
+    founders = [(founder.id, founder.master_id) for founder in members]
+    assert not founders or (member, master_id) in founders, (member, master_id, members)
     save, first_index = _first_save(members, snapshot)
     with storage_errors(directory):
         files.make_dir(directory)
@@ -214,7 +211,7 @@ class LogStore:
 
     def read(self, first: int, last: int, bytes_max: int) -> list[Entry]:
         """Return at least one entry from `first` to `last`, up to `bytes_max`."""
-        taken: list[Entry] = []
+        entries: list[Entry] = []
         while first <= last:
             with self._frames_lock:
                 frames = self._frames
@@ -231,11 +228,11 @@ class LogStore:
             for entry in self._read_frame(segment, offset, length).entries:
                 if first <= entry.index < end and entry.index <= last:
                     bytes_max -= entry.size
-                    if taken and bytes_max < 0:
-                        return taken
-                    taken.append(entry)
+                    if entries and bytes_max < 0:
+                        return entries
+                    entries.append(entry)
             first = end
-        return taken
+        return entries
 
     def drop_prefix(self, index: int) -> None:
         """Delete the segments that have no entry after `index`. The latest segment is always kept.
@@ -331,11 +328,13 @@ class LogStore:
                 f"{path}: the log begins at {log.first_index}, the newest good snapshot ends at {snapshot.index}",
                 path=path,
             )
-        begun = next((one.number for one in reversed(self._segments) if one.header.first_index == log.first_index), 0)
+        first_segment = next(
+            (segment.number for segment in reversed(self._segments) if segment.header.first_index == log.first_index), 0
+        )
         if log.first_index == snapshot.index + 1:
             log.set_term_before_first(snapshot.term)
-        if begun > self._segments[0].number and log.first_index == snapshot.index + 1:
-            self._drop_segments(begun - 1)
+        if first_segment > self._segments[0].number and log.first_index == snapshot.index + 1:
+            self._drop_segments(first_segment - 1)
         if log.last_index < snapshot.index or log.term_at(snapshot.index) not in (None, snapshot.term):
             log.reset(snapshot.index, snapshot.term)
             state = self.state
@@ -396,10 +395,10 @@ class LogStore:
         """Check that a segment continues the previous one, is the first, or starts after an installed snapshot."""
         log = self.log
         snapshot = self.snapshot
-        after = snapshot is not None and header.first_index == snapshot.index + 1
+        follows_snapshot = snapshot is not None and header.first_index == snapshot.index + 1
         if snapshot is not None and not self._segments and header.first_index > 1:
             log.reset(header.first_index - 1, None)  # An old segment that `install` has not removed yet.
-        elif header.seed != self._seed or (header.first_index != self._next_index and not after):
+        elif header.seed != self._seed or (header.first_index != self._next_index and not follows_snapshot):
             raise CorruptData(f"{path} does not continue the segment before it", path=path, offset=0)
         elif snapshot is not None and header.first_index != self._next_index:
             log.reset(snapshot.index, snapshot.term)
@@ -410,7 +409,7 @@ class LogStore:
         """Raise CorruptData if a record is inconsistent with the preceding ones."""
         state = frame.save.state
         before = self.state
-        wrong = ""
+        problem = ""
         index = self._next_index - 1
         term = 0
         if frame.save.entries:
@@ -418,15 +417,15 @@ class LogStore:
             term = log.term_at(index) or 0
         for entry in frame.save.entries:
             if entry.index != index + 1 or entry.index <= before.commit or not term <= entry.term <= state.term:
-                wrong = f"entry {entry} cannot follow {term}/{index}"
+                problem = f"entry {entry} cannot follow {term}/{index}"
             index = entry.index
             term = entry.term
         if state.term < before.term or (state.term == before.term and before.vote not in (None, state.vote)):
-            wrong = f"term {state.term} vote {state.vote} cannot follow term {before.term} vote {before.vote}"
+            problem = f"term {state.term} vote {state.vote} cannot follow term {before.term} vote {before.vote}"
         if not before.commit <= state.commit <= index:
-            wrong = f"commit {state.commit} cannot follow {before.commit} in a log of {index}"
-        if wrong:
-            raise CorruptData(f"{path}: record at offset {frame.offset}: {wrong}", path=path, offset=frame.offset)
+            problem = f"commit {state.commit} cannot follow {before.commit} in a log of {index}"
+        if problem:
+            raise CorruptData(f"{path}: record at offset {frame.offset}: {problem}", path=path, offset=frame.offset)
 
     # --- writing ---
 
@@ -495,11 +494,8 @@ class WriteGuard:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, OSError):
-            if isinstance(error, FileNotFoundError):
-                kind = CorruptData
-            else:
-                kind = StorageFailed
-            self._failed = kind(f"{self._directory}: {error}", path=self._directory)
+            error_class = CorruptData if isinstance(error, FileNotFoundError) else StorageFailed
+            self._failed = error_class(f"{self._directory}: {error}", path=self._directory)
             raise self._failed from error
         self._failed = self._failed or error
 
@@ -576,10 +572,10 @@ def _summarize(store: LogStore) -> LogSummary:
     log = store.log
     state = store.state
     voters = frozenset(log.memberships.current.voters)
-    begun_at = 1
+    initial_index = 1
     if store.snapshot is not None:
-        begun_at = store.snapshot.index
-    took_part = log.last_index > begun_at or state.vote is not None or state.term > log.last_term
+        initial_index = store.snapshot.index
+    took_part = log.last_index > initial_index or state.vote is not None or state.term > log.last_term
     term = max(state.term, log.last_term)
     election = quorums_in(log, state.commit, store.identity.rules.commit_quorum).election
     return LogSummary(
