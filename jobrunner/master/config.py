@@ -14,7 +14,7 @@ from jobrunner.support.settings.structs import ClusterSection, Settings
 if TYPE_CHECKING:
     from jobrunner.protocol.status import ConsensusInfo
 
-_CHUNKS_PER_SEGMENT = 16  # Small segments give small snapshot chunks, so that a small state also takes several.
+_CHUNKS_PER_SEGMENT = 16  # Chunks shrink with the segment size, so that even a small snapshot can span several.
 
 
 class MasterConfig(msgspec.Struct, frozen=True):
@@ -62,43 +62,43 @@ def consensus_info(section: ClusterSection, voters: int) -> "ConsensusInfo":
 def preferred_leaders(section: ClusterSection) -> tuple[int, ...]:
     """Parse `cluster.preferred_leaders`. Raises SpecError."""
     words = section.preferred_leaders.replace(",", " ").split()
-    found = f"cluster.preferred_leaders: found {section.preferred_leaders!r}"
     if not all(word.isdecimal() and len(word) < 10 for word in words):
-        raise SpecError(f"{found}, allowed: master ids separated by commas, such as 0,1")
+        expected = "master ids separated by commas, such as 0,1"
+        raise SpecError(f"cluster.preferred_leaders must be {expected}, not {section.preferred_leaders!r}")
     if words and section.consensus != "paxos":
-        raise SpecError(f"{found}, allowed: nothing, unless cluster.consensus is paxos")
+        raise SpecError("cluster.preferred_leaders must be empty unless cluster.consensus is paxos")
     return tuple(dict.fromkeys(map(int, words)))
 
 
 def check_new_group(section: ClusterSection, masters: int) -> None:
     """Raise SpecError if the consensus settings are unsafe or meaningless for a new group of `masters`."""
     size = section.commit_quorum
-    most = majority(masters)
-    found = f"cluster.commit_quorum: found {size}, allowed: 0 (a majority)"
+    size_max = majority(masters)
+    rule = "cluster.commit_quorum must be 0 (a majority)"
     if size and section.consensus != "paxos":
-        raise SpecError(f"{found}, unless cluster.consensus is paxos")
+        raise SpecError(f"{rule}, not {size}, unless cluster.consensus is paxos")
     if size == 1:  # Even with one master, since more may be added.
-        raise SpecError(f"{found} or at least 2: with 1, a single lost disk would lose acknowledged writes")
+        raise SpecError(f"{rule} or at least 2: with 1, a single lost disk would lose acknowledged writes")
     if size and masters == 1:
-        raise SpecError(f"{found}, since there is only one master")
-    if size > most:
-        raise SpecError(f"{found} or at most {most}, which is a majority of {masters}")
+        raise SpecError(f"{rule}, not {size}, since there is only one master")
+    if size > size_max:
+        raise SpecError(f"{rule} or at most {size_max}, which is a majority of {masters}, not {size}")
     if any(master_id >= masters for master_id in preferred_leaders(section)):
         ids = ", ".join(map(str, range(masters)))
         raise SpecError(
-            f"cluster.preferred_leaders: found {section.preferred_leaders!r}, allowed: {ids} (masters of this cluster)"
+            f"cluster.preferred_leaders must name masters of this cluster ({ids}), not {section.preferred_leaders!r}"
         )
 
 
 def check_same_rules(section: ClusterSection, recorded: GroupRules, record: Path) -> None:
     """Raise SpecError if the settings contradict the rules in the file `record`, or are meaningless with them."""
-    for key, found, fixed in (
+    for key, configured, fixed in (
         ("consensus", section.consensus, recorded.protocol),
         ("commit_quorum", section.commit_quorum, recorded.commit_quorum),
     ):
-        if found != fixed:
+        if configured != fixed:
             raise SpecError(
-                f"cluster.{key}: found {found}, allowed: {fixed}, as recorded in {record} when the cluster was "
+                f"cluster.{key} must be {fixed}, not {configured}, as recorded in {record} when the cluster was "
                 "created; to change it, restore a backup into a new cluster (jobrunner masters restore)"
             )
     preferred_leaders(section)

@@ -45,7 +45,7 @@ from jobrunner.worker.logs import prune_logs
 IDENTITY_FILE = "directory.json"
 _HASH = re.compile(r"[0-9a-f]{64}")
 _UNLINK_BYTES_MAX = 16 << 20  # Deleting a larger file could delay heartbeats, so it goes to the trash.
-_OF_JOBS = ("responses", "scratch", "blocks")  # Each has one subdirectory per job.
+_JOB_FOLDERS = ("responses", "scratch", "blocks")  # Each has one subdirectory per job.
 
 
 class Directory(msgspec.Struct, frozen=True):
@@ -185,7 +185,7 @@ def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> 
 
 def jobs_left(directory: Directory) -> set[JobId]:
     """Return the jobs that have files in this directory. Raises OSError."""
-    return {JobId(name) for folder in _OF_JOBS for name in os.listdir(directory.below(folder))}
+    return {JobId(name) for folder in _JOB_FOLDERS for name in os.listdir(directory.below(folder))}
 
 
 def drop_job(directory: Directory, job: JobId, blobs: list[Hash]) -> list[str]:
@@ -194,7 +194,7 @@ def drop_job(directory: Directory, job: JobId, blobs: list[Hash]) -> list[str]:
     Return the paths that the caller must delete, which may be slow. If a rename fails, as it can on a full disk, the
     original path is returned.
     """
-    paths = [directory.below(folder, job) for folder in _OF_JOBS]
+    paths = [directory.below(folder, job) for folder in _JOB_FOLDERS]
     for blob in blobs:  # Delete immediately, because the next job may have the same code.
         with contextlib.suppress(OSError):
             if os.path.getsize(blob_file(directory, blob)) <= _UNLINK_BYTES_MAX:
@@ -258,7 +258,7 @@ class AgentConfig(msgspec.Struct, frozen=True):
 
 logger = logging.getLogger(__name__)
 
-_PERIOD_S = 10.0  # Other programs can fill the disk too.
+_PERIOD_S = 10.0  # Check periodically, because other programs can fill the disk too.
 _STUCK_MAX = 1_000  # Maximum number of paths to retry. The rest are deleted when the worker restarts.
 
 
@@ -289,7 +289,7 @@ class Janitor:
         self._due.set()
 
     def job_ended(self, lineage: str, *, is_resumable: bool) -> None:
-        """Schedule the deletion of the finished work that a committed job makes obsolete, or else apply the limits."""
+        """Schedule the deletion of a committed job's finished work. For a resumable job, only enforce the limits."""
         if is_resumable:
             self._prune_at = 0.0
             return

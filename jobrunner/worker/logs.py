@@ -69,7 +69,7 @@ class StreamLog:
         self._remaining -= len(kept)
         if kept:
             if self._file is None:
-                _make_below(self._cluster_dir, os.path.dirname(self._path))
+                _make_subdirectory(self._cluster_dir, os.path.dirname(self._path))
                 self._file = open(self._path, "ab", buffering=0)  # noqa: SIM115
             self._file.write(kept)
 
@@ -98,7 +98,7 @@ class AttemptLog:
 
     def traceback(self, text: str) -> None:
         """Write the user's traceback next to the stream files. Raises OSError."""
-        _make_below(self._cluster_dir, self.directory)
+        _make_subdirectory(self._cluster_dir, self.directory)
         with open(os.path.join(self.directory, "traceback"), "w", encoding="utf-8", errors="backslashreplace") as file:
             file.write(text)
 
@@ -107,7 +107,7 @@ class AttemptLog:
         self.stderr.close()
 
 
-def _make_below(cluster_dir: str, directory: str) -> None:
+def _make_subdirectory(cluster_dir: str, directory: str) -> None:
     make_directories(directory, levels=len(Path(directory).relative_to(cluster_dir).parts))
 
 
@@ -173,12 +173,8 @@ def _make_space(jobs: str, oldest_first: list[str]) -> None:
     if not (lacks_bytes or lacks_inodes):
         return
     usages = [_usage(path) for path in oldest_first]
-    excess_bytes = 0
-    if lacks_bytes:
-        excess_bytes = sum(size for size, _ in usages) - free_bytes
-    excess_inodes = 0
-    if lacks_inodes:
-        excess_inodes = sum(inodes for _, inodes in usages) - free_inodes
+    excess_bytes = sum(size for size, _ in usages) - free_bytes if lacks_bytes else 0
+    excess_inodes = sum(inodes for _, inodes in usages) - free_inodes if lacks_inodes else 0
     for path, (size, inodes) in zip(oldest_first, usages, strict=True):
         if excess_bytes <= 0 and excess_inodes <= 0:
             return
@@ -217,7 +213,7 @@ def replay_file(cluster_dir: str, job: JobId, name: str) -> str:
 
 def keep_for_replay(cluster_dir: str, job: JobId, *, plan: str, code: str, large_blobs: Sequence[str] = ()) -> None:
     """Preserve the job's plan and code for replay, and its large blobs if they can be linked. Raises OSError."""
-    _make_below(cluster_dir, os.path.join(cluster_dir, "jobs", job))
+    _make_subdirectory(cluster_dir, os.path.join(cluster_dir, "jobs", job))
     for name, blob in (("code", code), ("plan", plan)):
         kept = replay_file(cluster_dir, job, name)
         try:

@@ -32,13 +32,13 @@ def find_gpus(setting: str, environ: Mapping[str, str] = os.environ, devices: st
     if setting or VISIBLE_GPUS in environ:
         names = [name.strip() for name in (setting or environ[VISIBLE_GPUS]).split(",")]
         if setting and (len(set(names)) < len(names) or not all(map(_NAME.fullmatch, names))):
-            raise SpecError(f"worker.gpus: found {setting!r}, allowed: names such as 0,1 or GPU-3f..., or none")
-        known: list[str] = []
+            raise SpecError(f"worker.gpus must be none or distinct names such as 0,1 or GPU-3f..., not {setting!r}")
+        valid: list[str] = []
         for name in names:  # CUDA ignores everything after the first invalid name.
-            if not _NAME.fullmatch(name) or name == "-1" or name in known:
+            if not _NAME.fullmatch(name) or name == "-1" or name in valid:
                 break
-            known.append(name)
-        return tuple(known)
+            valid.append(name)
+        return tuple(valid)
     try:
         numbers = [int(match[1]) for name in os.listdir(devices) if (match := _DEVICE.fullmatch(name))]
     except OSError:

@@ -4,9 +4,9 @@ The masters make no assumptions about a host. A worker checks all of a job's pat
 and rechecks an attempt's paths after a storage error. It reports a denial for each inaccessible path. The attempt is
 not charged, and the worker is excluded from tasks that need the path (see state/jobs.py).
 
-A reader that cannot fetch map output is excluded from tasks that fetch. If two readers blame the same source, or no
-reader would remain, the source is excluded from storing map output instead. The set of broken links only grows, which
-bounds the number of map reruns. In the worst case, the job finishes on a single worker.
+A reader that cannot fetch map output is excluded from tasks that fetch. If two readers fail to reach the same source,
+or no reader would remain, the source is excluded from storing map output instead. The set of broken links only grows,
+which bounds the number of map reruns. In the worst case, the job finishes on a single worker.
 
 A job is stranded if there are live workers but none is eligible for one of its tasks. The leader then waits, retries or
 aborts the job (see leader/access_watch.py).
@@ -64,8 +64,8 @@ def checked_paths(job: JobRecord, kind: TaskKind) -> int:
     if kind in COMMIT_KINDS and kind != TaskKind.SETUP:
         return OUTPUT
     paths = OUTPUT
-    for number, one in enumerate(_inputs(job), 1):
-        if kind != TaskKind.SETUP or "://" not in one.url:
+    for number, input_path in enumerate(_inputs(job), 1):
+        if kind != TaskKind.SETUP or "://" not in input_path.url:
             paths |= 1 << number
     return paths
 
@@ -104,8 +104,8 @@ def requirement(job: JobRecord, stage: StageRecord, partition: int) -> Requireme
     paths = unconfirmed
     if spec.reads_splits:
         split = spec.first_split + partition
-        for number, one in enumerate(_inputs(job), 1):
-            if one.first <= split < one.last:
+        for number, input_path in enumerate(_inputs(job), 1):
+            if input_path.first <= split < input_path.last:
                 paths |= 1 << number
     if spec.final:
         paths |= OUTPUT
@@ -129,7 +129,7 @@ def same_requirement_until(job: JobRecord, stage: StageRecord, partition: int) -
     spec = stage.spec
     if not spec.reads_splits:
         return spec.tasks
-    bounds = (split - spec.first_split for one in _inputs(job) for split in (one.first, one.last))
+    bounds = (split - spec.first_split for path in _inputs(job) for split in (path.first, path.last))
     return min((bound for bound in bounds if partition < bound < spec.tasks), default=spec.tasks)
 
 
@@ -166,7 +166,7 @@ def _stages_to_move(job: JobRecord) -> set[StageName]:
     moving = set[StageName]()
     for name, stage in reversed(job.stages.items()):
         is_unreachable = any(id in stage.outputs for id in job.exclusions.unreachable)
-        if is_unreachable and any(not one.complete or one.spec.name in moving for one in job.readers(name)):
+        if is_unreachable and any(not reader.complete or reader.spec.name in moving for reader in job.readers(name)):
             moving.add(name)
     return moving
 
@@ -185,14 +185,16 @@ def eligible_workers(
         fits = session.slots if is_any_size else slots_for(resources, state.assigned.shape_of(id))
         if fits and job.exclusions.allows(id, needed, with_retries=False):
             attempts = state.assigned.by_session.get(id, {}).values()
-            if not state.sessions.is_draining(session) or any(one.attempt.job == job.submit.job for one in attempts):
+            if not state.sessions.is_draining(session) or any(
+                running.attempt.job == job.submit.job for running in attempts
+            ):
                 yield id
 
 
 def _draining_for(state: MasterState, job: JobRecord, needed: Requirement) -> list[WorkerSession]:
     """Return the draining workers that may meet a requirement."""
     draining = filter(state.sessions.is_draining, state.sessions.live.values())
-    return [one for one in draining if job.exclusions.allows(one.id, needed, with_retries=False)]
+    return [worker for worker in draining if job.exclusions.allows(worker.id, needed, with_retries=False)]
 
 
 def unmet_requirement(state: MasterState, job: JobRecord) -> Requirement | None:
@@ -217,15 +219,15 @@ def deny(
     denials: Iterable[Denial],
 ) -> bool:
     """Record the paths that an attempt could not access. Return False if none of them belongs to the job."""
-    known = [denial for denial in denials if 0 <= denial.path <= len(_inputs(job))]
-    if not known:
+    valid = [denial for denial in denials if 0 <= denial.path <= len(_inputs(job))]
+    if not valid:
         return False
     exclusions = job.exclusions
     confirm(job, stage, session.id)
     worker = exclusions.denied.setdefault(session.id, DeniedWorker(session, attempt))
     worker.attempt = attempt
     worker.may_retry = False
-    for denial in known:
+    for denial in valid:
         worker.denials[denial.path] = msgspec.structs.replace(denial, reason=denial.reason[:_TEXT_CHARS_MAX])
         worker.paths |= 1 << denial.path
     exclusions.confirmed |= checked_paths(job, stage.spec.kind) & ~worker.paths
@@ -249,9 +251,9 @@ def cut_off(state: MasterState, job: JobRecord, reader: SessionId, sources: Iter
     live = state.sessions.live
     for source in dict.fromkeys(sources):
         if source != reader and source in live and source not in exclusions.unreachable:
-            known = exclusions.cut_off.setdefault(reader, CutOffWorker(live[reader])).sources
-            if live[source] not in known and len(known) <= SOURCES_MAX:
-                known.append(live[source])
+            failed_sources = exclusions.cut_off.setdefault(reader, CutOffWorker(live[reader])).sources
+            if live[source] not in failed_sources and len(failed_sources) <= SOURCES_MAX:
+                failed_sources.append(live[source])
     job.version += 1
     choose_unreachable(state, job)
 
@@ -262,10 +264,12 @@ def choose_unreachable(state: MasterState, job: JobRecord) -> None:
     exclusions.unreachable = []
     if not exclusions.cut_off:
         return
-    # A reader that blames many workers is probably at fault itself.
-    few = min(SOURCES_MAX, max(1, len(state.sessions.live) // 3))
+    # A reader that cannot reach many workers is probably at fault itself.
+    sources_max = min(SOURCES_MAX, max(1, len(state.sessions.live) // 3))
     readers = list(exclusions.cut_off.values())
-    reports = Counter(source.id for reader in readers if len(reader.sources) <= few for source in reader.sources)
+    reports = Counter(
+        source.id for reader in readers if len(reader.sources) <= sources_max for source in reader.sources
+    )
     agreed = [source for source, count in reports.items() if count > 1]
     for_one_reader = ([source.id for source in reader.sources] for reader in readers[:SOURCES_MAX])
     for choice in (agreed, [], *for_one_reader):
@@ -318,15 +322,16 @@ def stranded_timeout_ms(state: MasterState, job: JobRecord, needed: Requirement)
         return rules.commit_timeout_ms
     if job.phase in (JobPhase.FAILED, JobPhase.KILLED):
         if _has_begun(job.commit_stages[_CLEANUP]):
-            return 0  # Cleanup deletes the proof of access, so a lost cleanup report is indistinguishable from this.
+            # Cleanup deletes the sentinel, so a retry is also denied if the report of a successful cleanup was lost.
+            return 0
         if not _has_begun(job.commit_stages[StageName(TaskKind.SETUP.value)]):
             return 0
     if _may_recover(state, job, needed):
         return rules.access_timeout_ms
-    lost = {denial.kind for _, denial in _denials_of(job, needed) if _confirmed(job) >> denial.path & 1}
-    if DenialKind.TEMPORARY in lost:
+    denial_kinds = {denial.kind for _, denial in _denials_of(job, needed) if _confirmed(job) >> denial.path & 1}
+    if DenialKind.TEMPORARY in denial_kinds:
         return rules.access_timeout_ms
-    if lost - {DenialKind.CHANGED}:
+    if denial_kinds - {DenialKind.CHANGED}:
         return min(_REMOUNT_MS, rules.access_timeout_ms)
     return 0
 
@@ -336,8 +341,8 @@ def _may_recover(state: MasterState, job: JobRecord, needed: Requirement) -> boo
     exclusions = job.exclusions
     missing = (worker for worker, denial in _denials_of(job, needed) if denial.kind != DenialKind.CHANGED)
     unmounted = {worker.session.directory for worker in missing}
-    had_access = (one for one, paths in exclusions.absent.items() if not paths & needed.paths)
-    is_away = any(one in unmounted or one not in state.sessions.by_directory for one in had_access)
+    had_access = (directory for directory, paths in exclusions.absent.items() if not paths & needed.paths)
+    is_away = any(directory in unmounted or directory not in state.sessions.by_directory for directory in had_access)
     return is_away or bool(_draining_for(state, job, needed))
 
 
@@ -437,10 +442,12 @@ def describe_requirement(job: JobRecord, needed: Requirement) -> str:
 
 
 def excluded_workers(job: JobRecord) -> tuple[ExcludedWorker, ...]:
-    """Return up to LISTED_MAX exclusions, omitting those of a finished cleanup, which deletes the proof of access."""
+    """Return up to LISTED_MAX exclusions. Omit denials of a finished cleanup, which itself deletes the sentinel."""
     if not job.exclusions.has_any:
         return ()
-    workers = (one for one in job.exclusions.denied.values() if not (job.cleaned_up and one.attempt.stage == _CLEANUP))
+    workers = (
+        worker for worker in job.exclusions.denied.values() if not (job.cleaned_up and worker.attempt.stage == _CLEANUP)
+    )
     denied = (_denied_row(job, worker, denial) for worker in workers for denial in worker.denials.values())
     return tuple(islice(chain(denied, _network_rows(job)), LISTED_MAX))
 
@@ -473,12 +480,12 @@ def _network_rows(job: JobRecord) -> Iterator[ExcludedWorker]:
 
 def unreachable_row(job: JobRecord, source: SessionId) -> ExcludedWorker:
     """Describe a worker that is excluded from storing the job's map output."""
-    links = [(one.session, to) for one in job.exclusions.cut_off.values() for to in one.sources if to.id == source]
+    readers = job.exclusions.cut_off.values()
+    links = [(reader.session, peer) for reader in readers for peer in reader.sources if peer.id == source]
     _, session = links[0]
-    readers = [reader for reader, _ in links]
-    return _row(session, None, f"is unreachable from {_names(readers)}")
+    return _row(session, None, f"is unreachable from {_names([reader for reader, _ in links])}")
 
 
 def _names(sessions: Collection[WorkerSession]) -> str:
-    names = [f"worker {one.name} on {one.host.hostname} ({one.address})" for one in sessions]
+    names = [f"worker {session.name} on {session.host.hostname} ({session.address})" for session in sessions]
     return first_few(names, _NAMED_MAX)

@@ -50,8 +50,8 @@ def record_external_lock(state: MasterState, command: RecordExternalLock) -> Non
             state.fail_job(job, JobError("external_lock", f"output.external_lock, {response.detail}"))
 
 
-def _change(state: MasterState, id: JobId, lock: ExternalLock, now: ExternalLockState, detail: str) -> None:
-    after = lock.after(now, detail, state.at_ms)
+def _change(state: MasterState, id: JobId, lock: ExternalLock, lock_state: ExternalLockState, detail: str) -> None:
+    after = lock.after(lock_state, detail, state.at_ms)
     if after == lock:
         return
     state.external_locks.put(id, after)
@@ -59,11 +59,8 @@ def _change(state: MasterState, id: JobId, lock: ExternalLock, now: ExternalLock
     if job is None:
         return
     if after.state != lock.state:
-        if after.state == ExternalLockState.WAITING:
-            what = "lost"
-        else:
-            what = after.state
-        job.add_event(state.at_ms, f"lock {what}", cause=detail)
+        event = "lost" if after.state == ExternalLockState.WAITING else after.state
+        job.add_event(state.at_ms, f"lock {event}", cause=detail)
     job.lacks_lock = after.state != ExternalLockState.HELD
     job.version += 1
     if after.state == ExternalLockState.WAITING:

@@ -15,9 +15,10 @@ a checkpoint, they read lost output from there, and it is recomputed only if the
 A task may itself crash its worker, so each unannounced worker loss counts against the tasks that were running there.
 After two losses a task runs in isolation, and at `losses_max` it fails the job.
 
-A loss does not count if it is part of a mass loss: within MASS_LOSS_MS, two more workers were lost that were not
-running that task. These are its witnesses. Tasks that crash their workers would be witnesses for each other, so a task
-that has been interrupted `losses_max` times is a suspect, and a worker that was running one is no witness.
+A loss does not count against a task if it is part of a mass loss: within MASS_LOSS_MS, there were two independent
+losses of workers that were not running that task. A loss is independent unless the worker was running a suspect task,
+which is a task that has been interrupted `losses_max` times. Without this exception, several tasks that crash their
+workers would look like a mass loss.
 """
 
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
@@ -37,12 +38,12 @@ from jobrunner.support.error_text import first_few
 from jobrunner.support.ids import AttemptId, SessionId, Token
 
 _NAMED_MAX = 10  # Maximum number of workers listed in a message.
-# From this attempt on, every loss counts. The task may trigger SIGTERM, as under earlyoom, and in a cluster that loses
-# workers all the time, there are always witnesses.
+# From this attempt on, every loss counts. The task itself may trigger SIGTERM, as under earlyoom, and in a cluster that
+# loses workers all the time, every loss looks like part of a mass loss.
 EXCUSED_ATTEMPTS_MAX = 100
 _WAITING_MAX = 512  # Limit on queued attempts that a lost worker may have started without reporting it.
 MASS_LOSS_MS = 10_000
-_WITNESSES_MIN = 2
+_INDEPENDENT_LOSSES_MIN = 2
 
 # --- changed output ---------------------------------------------------------------------------------------------------
 
@@ -53,7 +54,7 @@ def accept_output(state: MasterState, job: JobRecord, stage: StageRecord, output
     if not stage.done_token[partition] or stage.digest[partition] == output.digest:
         return True
     # A row may now belong to another partition than before. If some readers kept the old output and others read the new
-    # one, that row would be lost or counted twice. All of them must start again, which a sealed one cannot.
+    # output, that row would be lost or counted twice. All readers must restart, but a sealed partition cannot.
     dependents = job.dependents(stage.spec.name)
     if any(dependent.done for dependent in dependents if dependent.spec.final):
         _fail_not_deterministic(state, job, stage, output.attempt)
@@ -89,16 +90,16 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     worker = f"worker {session.name} ({session.address})"
     state.event_log.add(state.at_ms, worker, "lost", reason)
     attempts = list(state.assigned.by_session.get(session.id, {}).values())
-    is_announced = is_announced and all(one.attempt.attempt < EXCUSED_ATTEMPTS_MAX for one in attempts)
+    is_announced = is_announced and all(running.attempt.attempt < EXCUSED_ATTEMPTS_MAX for running in attempts)
     culprit = None
     if not is_announced and not state.sessions.is_draining(session):
         # Count before dropping the attempts, while the state still shows which of them ran and which were queued.
         culprit = _count_loss(state, session, attempts)
     else:
-        excuse_mass_loss(state, (), is_witness=not _has_suspect(state, attempts))
+        excuse_mass_loss(state, (), is_independent=not _has_suspect(state, attempts))
     for running in attempts:
         cause = f"worker {session.name} was lost: {reason}"
-        state.drop_attempt(running, EndCause.LOST_WORKER, cause, number=session.name)
+        state.drop_attempt(running, EndCause.LOST_WORKER, cause, worker_id=session.name)
     state.assigned.end_session(session.id)
     if culprit is not None:
         _fail_culprit(state, culprit)
@@ -143,24 +144,24 @@ def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) ->
 def _count_loss(state: MasterState, session: WorkerSession, attempts: list[AssignedAttempt]) -> AttemptId | None:
     """Count a worker loss against its tasks. Return the culprit if a task ran alone and is at its loss limit."""
     waiting = state.assigned.waiting.get(session.id, ())
-    ran = {one.token: one for one in attempts if one.token not in waiting or one.is_borrowing}
-    borrowers = [one for one in ran.values() if one.is_borrowing]
-    if len(borrowers) == 1 and borrowers[0].size.slots == session.slots:  # All the others were waiting.
+    ran = {attempt.token: attempt for attempt in attempts if attempt.token not in waiting or attempt.is_borrowing}
+    borrowers = [attempt for attempt in ran.values() if attempt.is_borrowing]
+    if len(borrowers) == 1 and borrowers[0].size.slots == session.slots:  # The other attempts were all waiting.
         ran = {borrowers[0].token: borrowers[0]}
-    is_witness = not _has_suspect(state, ran.values())
+    is_independent = not _has_suspect(state, ran.values())
     worker = f"worker {session.name} on {session.host.hostname}"
-    loss = WorkerLoss(directory=session.directory, worker=worker, at_ms=state.at_ms, is_witness=is_witness)
-    queued = [one for one in attempts if one.token not in ran]
-    for one in (*ran.values(), *queued[:_WAITING_MAX]):
-        task = one.attempt
+    loss = WorkerLoss(directory=session.directory, worker=worker, at_ms=state.at_ms, is_independent=is_independent)
+    queued = [attempt for attempt in attempts if attempt.token not in ran]
+    for assigned in (*ran.values(), *queued[:_WAITING_MAX]):
+        task = assigned.attempt
         job = state.jobs[task.job]
         # A queued attempt is not blamed, but it may have started unreported. Its empty entry stops the leader from
         # queueing more tasks of the stage, so that the next loss has a known cause.
         losses = job.losses.setdefault(task.stage, {}).setdefault(task.partition, [])
-        if one.token in ran:
+        if assigned.token in ran:
             _add_loss(losses, loss, losses_max=job.submit.rules.losses_max)
-    excuse_mass_loss(state, ran.values(), is_witness=is_witness)
-    candidates = [one for one in ran.values() if one.kind not in COMMIT_KINDS] or list(ran.values())
+    excuse_mass_loss(state, ran.values(), is_independent=is_independent)
+    candidates = [attempt for attempt in ran.values() if attempt.kind not in COMMIT_KINDS] or list(ran.values())
     if len(candidates) != 1:
         return None
     task = candidates[0].attempt
@@ -171,51 +172,52 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
 
 
 def _has_suspect(state: MasterState, attempts: Iterable[AssignedAttempt]) -> bool:
-    for one in attempts:
-        job = state.jobs[one.attempt.job]
-        losses = job.losses.get(one.attempt.stage, {}).get(one.attempt.partition, ())
+    for running in attempts:
+        job = state.jobs[running.attempt.job]
+        losses = job.losses.get(running.attempt.stage, {}).get(running.attempt.partition, ())
         if len(losses) >= job.submit.rules.losses_max:
             return True
     return False
 
 
 def _add_loss(losses: list[WorkerLoss], loss: WorkerLoss, *, losses_max: int) -> None:
-    """Append a loss. Keep those that made the task a suspect, and as many of the later ones that count."""
-    later = [one for one in losses[losses_max:] if not one.is_excused]
+    """Append a loss. Keep the first `losses_max` losses, and up to as many of the latest ones that still count."""
+    later = [recorded for recorded in losses[losses_max:] if not recorded.is_excused]
     later.append(loss)
     losses[losses_max:] = later[-losses_max:]
 
 
-def excuse_mass_loss(state: MasterState, interrupted: Collection[AssignedAttempt], *, is_witness: bool) -> None:
+def excuse_mass_loss(state: MasterState, interrupted: Collection[AssignedAttempt], *, is_independent: bool) -> None:
     """After the loss of a worker, excuse the recent losses that have turned out to be part of a mass loss.
 
-    The first workers of a mass loss look like single losses, so their tasks are judged again after each new witness.
+    The first losses of a mass loss look isolated, so their tasks are checked again after each independent loss.
     """
-    if is_witness:
-        state.event_log.add_witness(state.at_ms)
+    if is_independent:
+        state.event_log.add_independent_loss(state.at_ms)
     since_ms = state.at_ms - MASS_LOSS_MS
-    witnesses = state.event_log.count_witnesses(since_ms=since_ms)
-    if witnesses < _WITNESSES_MIN:
+    independent = state.event_log.count_independent_losses(since_ms=since_ms)
+    if independent < _INDEPENDENT_LOSSES_MIN:
         return
     for job in state.active.values():
-        decisive = job.submit.rules.losses_max + _WITNESSES_MIN  # No task has run on more than `losses_max` of them.
-        if is_witness and witnesses <= decisive:
-            tasks = [(name, partition) for name, of_stage in job.losses.items() for partition in of_stage]
-        else:  # The earlier ones have been judged, and a scan for each of thousands of workers would take too long.
-            own = (one.attempt for one in interrupted if one.attempt.job == job.submit.job)
-            tasks = [(attempt.stage, attempt.partition) for attempt in own]
+        # This many losses excuse any task, because no task ran on more than `losses_max` of the lost workers.
+        sufficient = job.submit.rules.losses_max + _INDEPENDENT_LOSSES_MIN
+        if is_independent and independent <= sufficient:
+            tasks = [(name, partition) for name, stage_losses in job.losses.items() for partition in stage_losses]
+        else:  # Earlier tasks are already excused, and a full scan for each lost worker would take too long.
+            job_attempts = (running.attempt for running in interrupted if running.attempt.job == job.submit.job)
+            tasks = [(attempt.stage, attempt.partition) for attempt in job_attempts]
         for name, partition in tasks:
             stage = job.stage(name)
             assert stage is not None
             if stage.last_attempt[partition] < EXCUSED_ATTEMPTS_MAX:
-                _excuse(job.losses[name][partition], witnesses=witnesses, since_ms=since_ms)
+                _excuse(job.losses[name][partition], independent=independent, since_ms=since_ms)
 
 
-def _excuse(losses: list[WorkerLoss], *, witnesses: int, since_ms: int) -> None:
-    """Excuse a task's recent losses, if enough of the recent witnesses were not running it."""
+def _excuse(losses: list[WorkerLoss], *, independent: int, since_ms: int) -> None:
+    """Excuse a task's recent losses, if enough of the recent independent losses did not involve the task."""
     recent = [position for position, loss in enumerate(losses) if loss.at_ms >= since_ms]
-    own = sum(losses[position].is_witness for position in recent)
-    if witnesses - own >= _WITNESSES_MIN:
+    with_task = sum(losses[position].is_independent for position in recent)
+    if independent - with_task >= _INDEPENDENT_LOSSES_MIN:
         for position in recent:
             losses[position] = replace(losses[position], is_excused=True)
 
@@ -256,8 +258,8 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
         if kind == LossKind.UNREACHABLE:
             continue
         _rerun(state, job, stage, [attempt.partition])
-        found = f"{reader.stage}/{reader.partition} found it {kind}"
-        job.add_attempt_event(attempt, state.at_ms, "output lost", cause=found)
+        cause = f"{reader.stage}/{reader.partition} found it {kind}"
+        job.add_attempt_event(attempt, state.at_ms, "output lost", cause=cause)
         if _is_lost_too_often(state, job, stage, attempt, kind):
             return
     running = state.find_attempt(reader)
@@ -283,7 +285,7 @@ def _stage_of_current(job: JobRecord, attempt: AttemptId) -> StageRecord | None:
 
 
 def holders_of(state: MasterState, outputs: list[AttemptId]) -> list[SessionId]:
-    """Return the live workers that store these outputs, as far as they are current and needed."""
+    """Return the live workers that store these outputs, ignoring outputs that are outdated or no longer needed."""
     holders: dict[SessionId, None] = {}
     for attempt in outputs:
         job = state.active.get(attempt.job)
@@ -313,26 +315,26 @@ def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
 def movable_outputs(state: MasterState, session: SessionId) -> Iterator[tuple[JobRecord, StageRecord, list[int]]]:
     """Yield the needed outputs that a draining worker can hand over. Those in a checkpoint need not move."""
     for job in state.active.values():
-        if job.submit.keeps is not WorkRetention.WORKERS or job.phase != JobPhase.RUNNING or not _has_heir(state, job):
+        if job.submit.keeps is not WorkRetention.WORKERS or job.phase != JobPhase.RUNNING or not _can_move(state, job):
             continue
         for stage in job.stages.values():
             if needed := job.needed_outputs(stage.spec.name, stage.outputs_at(session)):
                 yield job, stage, needed
 
 
-def _has_heir(state: MasterState, job: JobRecord) -> bool:
-    """Return whether a worker stays that may run any task of the job, as a copy is scheduled like its task."""
+def _can_move(state: MasterState, job: JobRecord) -> bool:
+    """Return whether a worker that is not draining may run all of the job's tasks, and so can copy their output."""
     excluded = {*job.exclusions.denied, *job.exclusions.cut_off, *job.exclusions.unreachable}
     sessions = state.sessions
-    return any(one.id not in excluded and not sessions.is_draining(one) for one in sessions.live.values())
+    return any(worker.id not in excluded and not sessions.is_draining(worker) for worker in sessions.live.values())
 
 
 def hand_over(state: MasterState, session: SessionId) -> None:
     """Reopen the tasks whose output is on a draining worker. Their next attempts copy it: see `earlier_attempt`."""
     for job, stage, partitions in movable_outputs(state, session):
         # Unlike `_rerun`, this leaves the tasks' inputs alone, since a copy needs none. The old owner stays recorded
-        # until the copy is accepted, so it does not count as drained, and leave, while it has the only copy.
-        _reopen(state, job, stage, partitions, what="output moving")
+        # until the copy is accepted. Otherwise it would count as drained, and could leave with the only copy.
+        _reopen(state, job, stage, partitions, event="output moving")
         stage.moving.update(dict.fromkeys(partitions))
         cause = f"{len(partitions)} outputs of {stage.spec.name} are copied to other workers"
         job.add_event(state.at_ms, "worker draining", cause=cause, worker=state.describe_worker(session))
@@ -382,21 +384,21 @@ def _is_lost_too_often(
 def _rerun(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int]) -> None:
     """Reopen finished tasks whose output was lost."""
     if partitions:
-        _reopen(state, job, stage, partitions, what="output lost")
+        _reopen(state, job, stage, partitions, event="output lost")
         rerun_inputs(state, job, stage, partitions)
 
 
-def _reopen(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int], *, what: str) -> None:
+def _reopen(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int], *, event: str) -> None:
     for partition in partitions:
         stage.move(partition, TaskEvent.OUTPUT_LOST)
         stage.note_change(partition)
-        job.add_attempt_event(AttemptId(job.submit.job, stage.spec.name, partition, NO_TASK), state.at_ms, what)
+        job.add_attempt_event(AttemptId(job.submit.job, stage.spec.name, partition, NO_TASK), state.at_ms, event)
     job.version += len(partitions)
 
 
 def rerun_inputs(state: MasterState, job: JobRecord, stage: StageRecord, partitions: Sequence[int]) -> None:
     """Recompute any input of reopened tasks that was lost while no task needed it."""
-    if job.submit.keeps is WorkRetention.CHECKPOINT:  # Readers find it there.
+    if job.submit.keeps is WorkRetention.CHECKPOINT:  # Readers find the input in the checkpoint.
         return
     for edge in stage.spec.edges:
         source = job.stages[edge.source]
@@ -408,7 +410,7 @@ def rerun_inputs(state: MasterState, job: JobRecord, stage: StageRecord, partiti
 
 def _rerun_lost(state: MasterState, job: JobRecord, source: StageRecord, partitions: Container[int]) -> None:
     """Reopen the given tasks if their output was on a lost worker."""
-    gone = source.outputs.keys() - state.sessions.live.keys()
-    lost = [partition for owner in gone for partition in source.outputs_at(owner) if partition in partitions]
-    # `gone` is a set, and every master must reopen the tasks in the same order.
+    lost_workers = source.outputs.keys() - state.sessions.live.keys()
+    lost = [partition for owner in lost_workers for partition in source.outputs_at(owner) if partition in partitions]
+    # `lost_workers` is a set, and every master must reopen the tasks in the same order.
     _rerun(state, job, source, sorted(lost))

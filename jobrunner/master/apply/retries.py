@@ -20,85 +20,84 @@ from jobrunner.support.ids import SessionId
 
 
 def fail_attempt(
-    state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, item: AttemptFailure
+    state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, failure: AttemptFailure
 ) -> Verdict:
     """End a failed attempt. Fail the job if the task is out of retries or retrying would be pointless."""
-    partition = item.attempt.partition
-    running = state.assigned.by_token.get(item.token)
+    partition = failure.attempt.partition
+    running = state.assigned.by_token.get(failure.token)
     if running is None or running.session != reporter:
         # A report is sent again if its response is lost, and must not charge the task twice.
         return Verdict.GONE
-    state.end_running(job, stage, running, item.cause)
+    state.end_running(job, stage, running, failure.cause)
     worker = state.describe_worker(reporter)
     session = state.sessions.live[reporter]
-    job.add_attempt_event(item.attempt, state.at_ms, item.cause, worker=worker, cause=item.message)
+    job.add_attempt_event(failure.attempt, state.at_ms, failure.cause, worker=worker, cause=failure.message)
     # Compare before recording this failure, which on a single worker would count as its own repetition.
-    is_useless = item.cause in FAILS_JOB or _is_repeated_failure(state, job, stage, reporter, item)
+    is_permanent = failure.cause in FAILS_JOB or _is_repeated_failure(state, job, stage, reporter, failure)
     job.add_unsuccessful(
         AttemptInfo(
-            attempt=item.attempt,
-            token=item.token,
+            attempt=failure.attempt,
+            token=failure.token,
             kind=running.kind,
-            state=item.cause,
+            state=failure.cause,
             worker=session.address,
-            message=item.message,
-            traceback=item.traceback,
-            tail=item.tail,
-            position=item.position,
-            began_ms=estimate_start_ms(running, ended_ms=state.at_ms, ran_ms=item.ran_ms),
+            message=failure.message,
+            traceback=failure.traceback,
+            tail=failure.tail,
+            position=failure.position,
+            began_ms=estimate_start_ms(running, ended_ms=state.at_ms, ran_ms=failure.ran_ms),
             ended_ms=state.at_ms,
             worker_id=session.name,
-            record=item.record,
+            record=failure.record,
         )
     )
     # A worker that lacks a mount must not use up the retries of a task that the others could run.
-    if access.deny(state, job, stage, item.attempt, session, item.denials):
+    if access.deny(state, job, stage, failure.attempt, session, failure.denials):
         lost_output.evacuate_unreachable(state, job)
         return Verdict.ACCEPTED
-    if item.cause == EndCause.LOST_INPUT and partition in stage.moving:
+    if failure.cause == EndCause.LOST_INPUT and partition in stage.moving:
         lost_output.copy_failed(state, job, stage, partition)
-    if item.is_crash and running.kind not in COMMIT_KINDS and not stage.attempts_of(partition):
-        # If isolation does not help, a plain attempt gets its turn again, since the crash may have been an accident.
+    if failure.is_crash and running.kind not in COMMIT_KINDS and not stage.attempts_of(partition):
+        # Alternate between isolated and ordinary attempts, because the crash may have had a transient cause.
         stage.isolated[partition] = not stage.isolated.get(partition)
-    if item.cause not in CHARGED:
+    if failure.cause not in CHARGED:
         return Verdict.ACCEPTED
-    if item.cause == EndCause.MEMORY and grow_memory(stage, running, session, state.assigned.shapes):
+    if failure.cause == EndCause.MEMORY and grow_memory(stage, running, session, state.assigned.shapes):
         return Verdict.ACCEPTED
     stage.faults[partition] = stage.faults.get(partition, 0) + 1
-    if stage.faults[partition] >= job.submit.failures_max or is_useless:
+    if stage.faults[partition] >= job.submit.failures_max or is_permanent:
         error = JobError(
-            kind=item.cause,
-            message=item.message,
-            task=str(item.attempt.task),
-            attempt=str(item.attempt),
-            traceback=item.traceback or None,
-            input=item.position,
-            record=item.record,
+            kind=failure.cause,
+            message=failure.message,
+            task=str(failure.attempt.task),
+            attempt=str(failure.attempt),
+            traceback=failure.traceback or None,
+            input=failure.position,
+            record=failure.record,
         )
         state.give_up_task(job, stage, error)
         if stage.spec.kind == TaskKind.RETRACT:  # Try other workers, then wait for access.
-            access.deny(
-                state, job, stage, item.attempt, session, [Denial(OUTPUT_PATH, DenialKind.TEMPORARY, item.message)]
-            )
+            denial = Denial(OUTPUT_PATH, DenialKind.TEMPORARY, failure.message)
+            access.deny(state, job, stage, failure.attempt, session, [denial])
     return Verdict.ACCEPTED
 
 
 def _is_repeated_failure(
-    state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, item: AttemptFailure
+    state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, failure: AttemptFailure
 ) -> bool:
     """Return whether the task has already failed with the same error on the same record.
 
     If so, the record or the function is at fault and a retry would fail too. With several workers, the earlier failure
     must come from a different one. Tasks that read map output have no record position; their message contains the key.
     """
-    if item.cause != EndCause.EXCEPTION or (item.position is None and stage.spec.reads_splits):
+    if failure.cause != EndCause.EXCEPTION or (failure.position is None and stage.spec.reads_splits):
         return False
-    here = None
+    reporter_address = None
     if len(state.sessions.live) > 1:
-        here = state.address_of(reporter)
+        reporter_address = state.address_of(reporter)
     return any(
-        (one.state, one.position, one.message) == (item.cause, item.position, item.message)
-        and one.attempt.task == item.attempt.task
-        and one.worker != here
-        for one in job.unsuccessful
+        (earlier.state, earlier.position, earlier.message) == (failure.cause, failure.position, failure.message)
+        and earlier.attempt.task == failure.attempt.task
+        and earlier.worker != reporter_address
+        for earlier in job.unsuccessful
     )

@@ -138,7 +138,7 @@ def _discard_tasks(state: MasterState, job: JobRecord) -> None:
     job.losses = blank.losses
     job.version += 1
     others = [
-        (session, [token for token, one in attempts.items() if one.attempt.job != id])
+        (session, [token for token, running in attempts.items() if running.attempt.job != id])
         for session, attempts in state.attempts.items()
     ]
     state.assigned = AssignmentIndex()
@@ -171,9 +171,9 @@ def apply_entry(state: MasterState, entry: CommandEntry) -> Result:
 
 
 def _register(state: MasterState, command: RegisterSession) -> Result:
-    known = state.sessions.find_process(command.directory, command.process)
-    if known is not None:
-        return known.id
+    existing = state.sessions.find_process(command.directory, command.process)
+    if existing is not None:
+        return existing.id
 
     def is_same_machine(other: WorkerSession) -> bool:
         # Cloned machines may share a hostname.
@@ -197,7 +197,8 @@ def _register(state: MasterState, command: RegisterSession) -> Result:
     )
     was_stopping = state.sessions.is_stopping(command.directory)
     replaced = state.sessions.register(session)
-    state.assigned.begin_session(session.id, session.slots, session.capacity)  # `worker_lost` considers it too.
+    # Add the new session first, so that `worker_lost` counts it among the eligible workers.
+    state.assigned.begin_session(session.id, session.slots, session.capacity)
     if replaced is not None:
         lost_output.worker_lost(state, replaced, "its directory registered again", is_announced=was_stopping)
     state.event_log.add(state.at_ms, state.describe_worker(session.id), "joined")
@@ -224,8 +225,8 @@ def _drain_workers(state: MasterState, command: DrainWorkers) -> Result:
     sessions = [state.sessions.live[id] for id in command.sessions if id in state.sessions.live]
     for session in sessions:
         if state.sessions.is_draining(session) != command.on:
-            what = "draining" if command.on else "resumed"
-            state.event_log.add(state.at_ms, state.describe_worker(session.id), what, command.reason)
+            event = "draining" if command.on else "resumed"
+            state.event_log.add(state.at_ms, state.describe_worker(session.id), event, command.reason)
         state.sessions.drain(session, on=command.on, reason=command.reason)
     state.assigned.mark_changed(session.id for session in sessions)
     return [session.id for session in sessions if state.sessions.is_draining(session)]
@@ -322,13 +323,13 @@ def _kill(state: MasterState, command: Kill) -> Result:
     If the publication is waiting for a lock, a retraction determines whether anything was already published.
     """
     job = state.job(command.job)
-    waits = job.phase == JobPhase.COMMITTING and job.lacks_lock
-    if job.ended or (job.state == JobState.COMMITTING and not waits):
+    awaits_lock = job.phase == JobPhase.COMMITTING and job.lacks_lock
+    if job.ended or (job.state == JobState.COMMITTING and not awaits_lock):
         return job.state
     if job.error is None:
         job.error = JobError(KILL_ERROR, command.reason or "killed by an operator")
     event = JobEvent.KILL
-    if waits:
+    if awaits_lock:
         stop_publication(state, job, "the job was killed")
         event = JobEvent.PUBLISH_REFUSED
     with JobErrorBoundary(state, command.job):
@@ -381,7 +382,7 @@ def _assign(state: MasterState, command: Assign) -> Result:
     """Start the placed attempts and return how many were started."""
     started = 0
     open_stages: dict[JobId, list[StageRecord]] = {}  # Cached per job: assigning a task closes no other stage.
-    # The leader has counted every placement as load, also those that turn out to be stale.
+    # The leader has counted every placement as load, including those that turn out to be stale.
     state.assigned.mark_changed(placement.session for placement in command.placements)
     for placement in command.placements:
         target = _find_target(state, placement)

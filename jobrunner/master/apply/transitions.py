@@ -86,11 +86,11 @@ def _describe_mismatch(schema: str, file: OutputFile) -> str:
 
 
 def _is_narrow(job: JobRecord, stage: StageRecord, files: Sequence[OutputFile]) -> bool:
-    """Return whether an attempt wrote a table with another schema than its output's, or pairs instead of rows."""
+    """Return whether an attempt wrote a table whose schema differs from its output's, or pairs instead of rows."""
     if any(file.schema not in ("", job.schemas.get(_output_of(stage, file), "")) for file in files):
         return True
-    own = [file for file in files if file.output == stage.spec.output]
-    has_pairs = any(one.records for one in own) and not any(one.schema for one in own)
+    stage_files = [file for file in files if file.output == stage.spec.output]
+    has_pairs = any(file.records for file in stage_files) and not any(file.schema for file in stage_files)
     return has_pairs and is_row_schema(job.schema_of(stage))
 
 
@@ -108,7 +108,9 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
     for stage in job.final_stages():
         winners = state.locks.winners[id, stage.spec.name]
         schema = job.schema_of(stage)
-        narrow = {partition: one.attempt for partition, one in winners.items() if _is_narrow(job, stage, one.files)}
+        narrow = {
+            partition: winner.attempt for partition, winner in winners.items() if _is_narrow(job, stage, winner.files)
+        }
         if not narrow:  # The narrow tables belong to another final stage.
             continue
         for partition in narrow:
@@ -137,8 +139,8 @@ def counters_error(tally: JobTally) -> str:
         return ""
     last = next(reversed(tally.counters), "")
     return (
-        f"counters: found {len(tally.counters)} with {size} bytes, the last is {last[:200]!r}; allowed: "
-        f"{COUNTER_BYTES_MAX} bytes. To count by values of the data, emit them as keys"
+        f"the job's {len(tally.counters)} counters take {size} bytes, but the limit is {COUNTER_BYTES_MAX} bytes (the "
+        f"last counter is {last[:200]!r}); to count by values of the data, emit them as keys"
     )
 
 
@@ -167,7 +169,7 @@ def assign(state: MasterState, job: JobRecord, stage: StageRecord, placement: Pl
         size = ONE_SLOT
     if size is None or not access.allows(job, stage, partition, session):
         return False
-    # Unlike the names in the placement, these are shared by all attempts, which saves a snapshot many cache misses.
+    # Use the job's own strings, not the placement's copies. Sharing them among attempts makes snapshots faster.
     attempt = AttemptId(job.submit.job, stage.spec.name, partition, stage.next_attempt(partition))
     running = stage.assign(attempt, state.locks.next_token(), session, size, at_ms=state.at_ms)
     running.is_borrowing = placement.is_borrowing
@@ -307,8 +309,8 @@ def _check_tally(
         state.fail_job(job, JobError("bad_records", text, str(item.attempt.task)))
     if not stage.complete:
         return
-    parents = {str(name): [edge.source for edge in one.spec.edges] for name, one in job.stages.items()}
-    complete = {str(name) for name, one in job.stages.items() if one.complete}
+    parents = {str(name): [edge.source for edge in other.spec.edges] for name, other in job.stages.items()}
+    complete = {str(name) for name, other in job.stages.items() if other.complete}
     if job.all_sealed():  # Lost output that no task needs is never recomputed.
         complete = set(parents)
     if text := job.tally.failed_calls_error(parents, complete, job.submit.max_error_rate):
@@ -407,7 +409,7 @@ def _is_partitioned(job: JobRecord, stage: StageRecord) -> bool:
     """Return whether the sizes of a stage's partitions matter: it is a map stage, or a reduce stage that shuffles."""
     if stage.spec.kind == TaskKind.MAP:
         return True
-    return any(kind == EdgeKind.SHUFFLE and not one.spec.is_side for one, kind in job.edges_from(stage.spec.name))
+    return any(kind == EdgeKind.SHUFFLE and not reader.spec.is_side for reader, kind in job.edges_from(stage.spec.name))
 
 
 # --- commit tasks ----------------------------------------------------------------------------------------------------
@@ -456,10 +458,10 @@ def _finish(
 
     Return the attempt if it was still recorded as running.
     """
-    own = None
+    finished = None
     for running in stage.attempts_of(item.attempt.partition):
         if running.token == item.token:
-            own = running
+            finished = running
             if job.exclusions.denied:
                 access.confirm(job, stage, running.session)
             stage.end_running(running, EndCause.DONE)
@@ -474,7 +476,7 @@ def _finish(
             del job.losses[stage.spec.name]
     job.add_attempt_event(item.attempt, state.at_ms, "done")
     job.version += 1
-    return own
+    return finished
 
 
 def _note_run(

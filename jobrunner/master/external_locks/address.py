@@ -15,7 +15,7 @@ _PORTS = {"zookeeper": 2181, "etcd": 2379, "consul": 8500}
 _LIBRARIES = {"zookeeper": "kazoo", "etcd": "etcd3gw", "consul": "consul"}
 _OPTIONS = ("auth", "ca", "cert", "key")  # Each is the path of a file on the masters' hosts.
 _RECIPES = ("kazoo", "curator")
-_ALLOWED = "zookeeper://HOST:PORT/PATH, etcd://... or consul://..."
+_URL_FORMS = "zookeeper://HOST:PORT/PATH, etcd://... or consul://..."
 _URL = re.compile(r"(?P<kind>[a-z]+)://(?P<hosts>[^/?#]+)(?P<path>/[^?#]*)?(\?(?P<options>[^#]*))?")
 _HOST = re.compile(r"(?P<name>\[[0-9a-fA-F:.]+\]|[\w.-]+)(:(?P<port>\d{1,5}))?")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff]")  # ZooKeeper rejects these in names.
@@ -46,23 +46,21 @@ def parse_external_lock(url: str) -> ExternalLockAddress:
     match = _URL.fullmatch(url)
     if "@" in url.partition("?")[0]:
         raise SpecError(
-            "output.external_lock: found a user or password, allowed: ?auth=FILE, "
-            "a file on the masters' hosts that holds it"
+            "output.external_lock must not contain a user or password; "
+            "put them in a file on the masters' hosts, and add ?auth=FILE"
         )
     if match is None or match["kind"] not in _PORTS:
-        raise SpecError(f"output.external_lock: found {url.partition('?')[0]!r}, allowed: {_ALLOWED}")
+        raise SpecError(f"output.external_lock must be {_URL_FORMS}, not {url.partition('?')[0]!r}")
     kind = match["kind"]
     hosts = []
     for text in match["hosts"].split(","):
         host = _HOST.fullmatch(text)
         if host is None or not 0 < int(host["port"] or 1) < 65_536:
-            raise SpecError(
-                f"output.external_lock: found {text!r}, allowed: HOST or HOST:PORT, with commas if there are several"
-            )
+            raise SpecError(f"output.external_lock must list HOST or HOST:PORT, separated by commas, not {text!r}")
         hosts.append((host["name"].strip("[]"), int(host["port"] or _PORTS[kind])))
     path = (match["path"] or "").rstrip("/")
     if "//" in path or _CONTROL.search(path) or {".", ".."} & {*path.split("/")}:
-        raise SpecError(f"output.external_lock: found the path {path!r}, allowed: names with one / between them")
+        raise SpecError(f"the path in output.external_lock must consist of names with one / between them, not {path!r}")
     return ExternalLockAddress(
         kind=kind,
         shown=f"{kind}://{match['hosts']}",
@@ -78,18 +76,18 @@ def _options(kind: str, text: str) -> dict[str, str]:
         name, _, value = part.partition("=")
         if name == "recipe" and kind == "zookeeper":
             if value not in _RECIPES:
-                raise SpecError(f"output.external_lock: found recipe={value}, allowed: {' or '.join(_RECIPES)}")
+                raise SpecError(f"recipe= in output.external_lock must be {' or '.join(_RECIPES)}, not {value!r}")
         elif name not in _OPTIONS:
             allowed = list(_OPTIONS)
             if kind == "zookeeper":
                 allowed.append("recipe")
-            raise SpecError(f"output.external_lock: found the option {name!r}, allowed: {', '.join(allowed)}")
+            raise SpecError(f"output.external_lock has no option {name!r}; its options are {', '.join(allowed)}")
         elif not value.startswith("/"):
-            raise SpecError(f"output.external_lock: found {name}={value}, allowed: the absolute path of a file")
+            raise SpecError(f"{name}= in output.external_lock must be the absolute path of a file, not {value!r}")
         options[name] = value
     tls_files = options.keys() & {"ca", "cert", "key"}
     if tls_files not in (set(), {"ca"}, {"ca", "cert", "key"}):
-        raise SpecError("output.external_lock: found only some of ca, cert and key, allowed: ca alone, or all three")
+        raise SpecError("output.external_lock has only some of ca, cert and key; give ca alone, or all three")
     return options
 
 
@@ -97,7 +95,7 @@ def check_external_lock(url: str, output: str) -> None:
     """Check that this process is able to request the external lock for `output`. Raises SpecError."""
     address = parse_external_lock(url)
     if _CONTROL.search(output):
-        raise SpecError(f"output.external_lock: found the output {output!r}, allowed: names without control characters")
+        raise SpecError(f"output.external_lock cannot lock the output {output!r}, whose name has control characters")
     if find_spec(_LIBRARIES[address.kind]) is None:
         raise SpecError(
             f"output.external_lock: {address.kind}:// needs a library that is not installed where the masters run: "

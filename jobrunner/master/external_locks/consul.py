@@ -47,22 +47,22 @@ class ConsulSession:
     def take(self, lock: str, job: JobId) -> str | None:
         key = f"{lock}/.lock"
         with _errors():
-            _, found = self._client.kv.get(key, consistency="consistent")
-            if found is not None and found["Flags"] != _LOCK_FLAGS:
+            _, entry = self._client.kv.get(key, consistency="consistent")
+            if entry is not None and entry["Flags"] != _LOCK_FLAGS:
                 return "`consul lock -n`, which uses it as a semaphore"
             holder = None
-            if found:
-                holder = found.get("Session")
+            if entry:
+                holder = entry.get("Session")
             if holder == self.id:
                 return None
             if holder is None:
-                who = f"jobrunner job {job}"
-                if self._client.kv.put(key, who, acquire=self.id, flags=_LOCK_FLAGS):
+                owner = f"jobrunner job {job}"
+                if self._client.kv.put(key, owner, acquire=self.id, flags=_LOCK_FLAGS):
                     return None
                 return "Consul's lock delay, after the previous holder was lost"
             _, session = self._client.session.info(holder)
-        if found["Value"]:
-            return str(found["Value"].decode(errors="replace"))
+        if entry["Value"]:
+            return str(entry["Value"].decode(errors="replace"))
         if session:
             return f"{session['Name']} at {session['Node']}"
         return f"session {holder[:8]}"
@@ -71,13 +71,13 @@ class ConsulSession:
         """Release the lock, and delete its key unless another session has acquired it."""
         key = f"{lock}/.lock"
         with _errors():
-            _, found = self._client.kv.get(key, consistency="consistent")
-            if found is None or found.get("Session") != self.id:
+            _, entry = self._client.kv.get(key, consistency="consistent")
+            if entry is None or entry.get("Session") != self.id:
                 return
             self._client.kv.put(key, "", release=self.id, flags=_LOCK_FLAGS)
-            _, found = self._client.kv.get(key, consistency="consistent")
-            if found is not None and found.get("Session") is None:
-                self._client.kv.delete(key, cas=found["ModifyIndex"])
+            _, entry = self._client.kv.get(key, consistency="consistent")
+            if entry is not None and entry.get("Session") is None:
+                self._client.kv.delete(key, cas=entry["ModifyIndex"])
 
     def end(self) -> None:
         with _errors():

@@ -16,7 +16,12 @@ from jobrunner.master.external_locks.address import ExternalLockAddress
 from jobrunner.master.external_locks.session import CALL_S, TTL_S, ExternalLockError, ExternalSessionEnded, read_secret
 from jobrunner.support.ids import JobId
 
-_FINAL = ("permission denied", "authentication failed", "user name is empty", "authentication is not enabled")
+_PERMANENT_ERRORS = (
+    "permission denied",
+    "authentication failed",
+    "user name is empty",
+    "authentication is not enabled",
+)
 
 
 class EtcdSession:
@@ -47,21 +52,21 @@ class EtcdSession:
                 raise ExternalSessionEnded
 
     def take(self, lock: str, job: JobId) -> str | None:
-        own = self._key(lock)
+        own_key = self._key(lock)
         with _errors():
             queue = self._queue(lock)
-            if own not in queue:
-                self._client.create(own, f"jobrunner job {job}", self._lease)
+            if own_key not in queue:
+                self._client.create(own_key, f"jobrunner job {job}", self._lease)
                 queue = self._queue(lock)
         holder = next(iter(queue), "")
-        if holder == own:
+        if holder == own_key:
             return None
         return queue.get(holder) or f"lease {holder.rpartition('/')[2]}"
 
     def _queue(self, lock: str) -> dict[str, str]:
         """Return the keys of the holder and the waiters in queue order, mapped to their owners' descriptions."""
-        found = self._client.get_prefix(f"{lock}/", sort_order="ascend", sort_target="create")
-        return {one["key"].decode(errors="replace"): value.decode(errors="replace").strip() for value, one in found}
+        entries = self._client.get_prefix(f"{lock}/", sort_order="ascend", sort_target="create")
+        return {meta["key"].decode(errors="replace"): value.decode(errors="replace").strip() for value, meta in entries}
 
     def _key(self, lock: str) -> str:
         return f"{lock}/{self._lease.id:x}"
@@ -91,4 +96,4 @@ def _errors() -> Iterator[None]:
             raise error from None
         if "lease not found" in text:
             raise ExternalSessionEnded from None
-        raise ExternalLockError(text, is_final=any(reason in text for reason in _FINAL)) from None
+        raise ExternalLockError(text, is_final=any(reason in text for reason in _PERMANENT_ERRORS)) from None

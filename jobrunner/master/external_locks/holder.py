@@ -72,7 +72,7 @@ class LockHolder:
         self._stopped = False
         self._problem = ""
         self._responded_at = time.monotonic()
-        self._thread = threading.Thread(target=self._run, name=f"guard {self._address.shown}", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=f"lock holder {self._address.shown}", daemon=True)
 
     def want(self, session: str, locks: Mapping[JobId, ExternalLock]) -> None:
         """Set the session and the locks to hold. `locks` must not be mutated afterwards."""
@@ -120,12 +120,12 @@ class LockHolder:
         has_session = id and time.monotonic() - self._responded_at < TTL_S
         if not has_session and all(lock.is_over for lock in locks.values()):
             return ExternalLockReport("", [ExternalLockResponse(job, None) for job in locks])
-        before = self._problem
+        previous_problem = self._problem
         if isinstance(error, ExternalLockError):
             self._problem = f"which rejects the request: {error}"
-        elif not before:  # Keep the first reason, or hosts that fail in different ways would grow the log.
+        elif not previous_problem:  # Keep the first reason, or hosts that fail in different ways would grow the log.
             self._problem = self._explain(error)
-        if self._problem != before:
+        if self._problem != previous_problem:
             logger.warning("%s: %s", self._address.shown, self._problem)
         self._address = replace(self._address, hosts=(*self._address.hosts[1:], self._address.hosts[0]))
         return ExternalLockReport(
@@ -142,25 +142,27 @@ class LockHolder:
 
     def _take_all(self, session: ExternalSession, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         responses = []
-        users: dict[str, JobId] = {}
+        job_by_lock: dict[str, JobId] = {}
         for job, lock in sorted(locks.items(), key=lambda item: not item[1].is_over):  # Releases first.
             name = self._address.lock_name(lock.output)
             if lock.is_over:
                 session.release(name, job)
                 responses.append(ExternalLockResponse(job, None))
-            elif name in users:  # Outputs that differ only in `/` and `:` share a lock, and a session queues only once.
+            elif (
+                name in job_by_lock
+            ):  # Outputs that differ only in `/` and `:` share a lock, and a session queues only once.
                 responses.append(
-                    ExternalLockResponse(job, ExternalLockState.WAITING, f"held by jobrunner job {users[name]}")
+                    ExternalLockResponse(job, ExternalLockState.WAITING, f"held by jobrunner job {job_by_lock[name]}")
                 )
             else:
-                users[name] = job
+                job_by_lock[name] = job
                 holder = session.take(name, job)
                 if holder is not None:
                     holder = " ".join(holder.split())[:_CHARS_MAX] or "another client"
                     responses.append(ExternalLockResponse(job, ExternalLockState.WAITING, f"held by {holder}"))
                 else:
                     responses.append(ExternalLockResponse(job, ExternalLockState.HELD))
-        if users:
+        if job_by_lock:
             return ExternalLockReport(session.id, responses)
         session.end()
         self._session = None

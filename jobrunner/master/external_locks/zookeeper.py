@@ -28,17 +28,17 @@ logger.setLevel(logging.ERROR)  # At lower levels, kazoo logs every disconnect a
 class _DisconnectingHandler(SequentialThreadingHandler):  # type: ignore[misc]
     """A handler that can disconnect permanently. kazoo itself can only close the session, which releases all locks."""
 
-    _is_cut = False
+    _is_disconnected = False
     _socket: socket.socket | None = None
 
     def create_connection(self, *args: Any, **options: Any) -> Any:
-        if self._is_cut:
-            raise OSError("cut")
+        if self._is_disconnected:
+            raise OSError("disconnected")
         self._socket = super().create_connection(*args, **options)
         return self._socket
 
-    def cut(self) -> None:
-        self._is_cut = True
+    def disconnect(self) -> None:
+        self._is_disconnected = True
         if self._socket is not None:
             try:
                 self._socket.shutdown(socket.SHUT_RDWR)
@@ -73,7 +73,7 @@ class ZooKeeperSession:
         )
         self._client.start_async().wait(CALL_S)
         try:
-            self.id = self._current()
+            self.id = self._session_id()
         except Exception:
             self.leave()
             raise
@@ -81,7 +81,7 @@ class ZooKeeperSession:
             self.end()
             raise ExternalSessionEnded
 
-    def _current(self) -> str:
+    def _session_id(self) -> str:
         """Return the client's current session id. kazoo silently replaces an expired session."""
         if self._client.client_id is None:
             raise ConnectionError
@@ -90,7 +90,7 @@ class ZooKeeperSession:
 
     def _call(self, call: str, *args: Any, **options: Any) -> Any:
         """Call a client method with a timeout of CALL_S."""
-        if self._current() != self.id:
+        if self._session_id() != self.id:
             raise ExternalSessionEnded
         try:
             return getattr(self._client, f"{call}_async")(*args, **options).get(timeout=CALL_S)
@@ -103,8 +103,8 @@ class ZooKeeperSession:
 
     def take(self, lock: str, job: JobId) -> str | None:
         queue = self._queue(lock)
-        own = self._own(queue, job)
-        if own is None:
+        own_node = self._own_node(queue, job)
+        if own_node is None:
             node = f"{lock}/{self._node.format(job)}"
             try:
                 self._call(
@@ -113,14 +113,14 @@ class ZooKeeperSession:
             except NodeExistsError:  # Another client created the path concurrently.
                 pass
             queue = self._queue(lock)
-            own = self._own(queue, job)
+            own_node = self._own_node(queue, job)
         if not queue:
             return "nobody"
-        if queue[0] == own:
+        if queue[0] == own_node:
             return None
         return self._describe(lock, queue[0])
 
-    def _own(self, queue: list[str], job: JobId) -> str | None:
+    def _own_node(self, queue: list[str], job: JobId) -> str | None:
         return next((node for node in queue if node.startswith(self._node.format(job))), None)
 
     def _queue(self, lock: str) -> list[str]:
@@ -141,10 +141,10 @@ class ZooKeeperSession:
 
     def release(self, lock: str, job: JobId) -> None:
         """Delete this job's node. The parent path is kept because other clients may be about to use it."""
-        own = self._own(self._queue(lock), job)
-        if own is not None:
+        own_node = self._own_node(self._queue(lock), job)
+        if own_node is not None:
             try:
-                self._call("delete", f"{lock}/{own}")
+                self._call("delete", f"{lock}/{own_node}")
             except NoNodeError:
                 pass
 
@@ -153,5 +153,5 @@ class ZooKeeperSession:
         self._client.close()
 
     def leave(self) -> None:
-        self._handler.cut()
+        self._handler.disconnect()
         self.end()

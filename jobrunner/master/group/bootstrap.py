@@ -1,6 +1,6 @@
 """Startup admission: a master asks its peers whether it may vote. The rules are in consensus/core/admission.py.
 
-    GET /testimony/MEMBER    sent by MEMBER before it participates; served by every master, even a new one
+    GET /peer-status/MEMBER    sent by MEMBER before it participates; served by every master, even a new one
 
 A new directory stores its own id in `founding.json`. When the group is bootstrapped, the ids of the other new
 directories are added to the file.
@@ -33,7 +33,7 @@ from jobrunner.support.system.files import RealFileSystem, write_atomically
 
 logger = logging.getLogger(__name__)
 
-PATH = "/testimony/"
+PATH = "/peer-status/"
 _RESPONSE_BYTES_MAX = 4096
 _POLL_S = 0.1
 _WAIT_FOR_ALL_PROBES = 4  # A new group waits this many probe timeouts for all its masters, before a majority suffices.
@@ -44,7 +44,7 @@ class BootstrapRecord(msgspec.Struct, frozen=True):
     """The content of founding.json."""
 
     directory: str
-    heard: dict[MemberId, str] = {}
+    heard: dict[MemberId, str] = {}  # The ids of the other new directories at bootstrap.
 
     @classmethod
     def read(cls, directory: Path) -> "BootstrapRecord":
@@ -70,7 +70,7 @@ async def fetch_peer_statuses(
 ) -> dict[MemberId, PeerStatus]:
     """Fetch each peer's status for `member`. Peers that do not respond in time are omitted."""
 
-    async def one(address: str) -> PeerStatus | None:
+    async def fetch_status(address: str) -> PeerStatus | None:
         try:
             body = await fetch(http, address, PATH + member, bytes_max=_RESPONSE_BYTES_MAX, timeout_s=timeout_s)
             return msgspec.json.decode(body, type=PeerStatus)
@@ -78,14 +78,14 @@ async def fetch_peer_statuses(
             logger.debug("no peer status from %s: %s", address, error)
             return None
 
-    responses = await asyncio.gather(*(one(address) for address in others.values()))
+    responses = await asyncio.gather(*(fetch_status(address) for address in others.values()))
     return {other: response for other, response in zip(others, responses, strict=True) if response is not None}
 
 
 async def check_no_lost_state(config: MasterConfig, store: LogStore) -> None:
     """Raise CorruptData if this directory has lost votes or entries that another master has on record."""
-    named = {one.id: one.address for one in store.log.memberships.current.members.values()}
-    others = {one: address for one, address in named.items() if one != config.member}
+    addresses = {member.id: member.address for member in store.log.memberships.current.members.values()}
+    others = {member: address for member, address in addresses.items() if member != config.member}
     http = ClusterSession(config.cluster_token, certificates_of(config.settings.cluster))
     try:
         peers = await fetch_peer_statuses(http, config.member, others, timeout_s=config.settings.probe_timeout_s)
@@ -111,8 +111,8 @@ class PeerStatusHandler:
         new = ""
         if self._driver.status().last_index == 0:
             new = self._config.member
-        peers = PeerStatus(new=new, heard=self._record.heard.get(member, ""), term=term, index=index)
-        return msgspec.json.encode(peers)
+        status = PeerStatus(new=new, heard=self._record.heard.get(member, ""), term=term, index=index)
+        return msgspec.json.encode(status)
 
 
 async def wait_admission(config: MasterConfig, sock: socket | None, host: str, port: int) -> Admission:
@@ -132,9 +132,9 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
 
-    def waits_for() -> str:
+    def wait_message() -> str:
         missing = [
-            f"master {config.members[one][0]} ({address})" for one, address in others.items() if one not in peers
+            f"master {config.members[peer][0]} ({address})" for peer, address in others.items() if peer not in peers
         ]
         waits = ""
         if missing:
@@ -155,7 +155,7 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
         identity=config.member,
         name=f"master-{config.master_id}",
         host_names=[split_address(config.address)[0]],
-        admit=lambda _: waits_for(),
+        admit=lambda _: wait_message(),
     )
     server.values[PATH] = read_status
     await server.start(sock, host, port)
@@ -168,13 +168,13 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
             wait_for_all = time.monotonic() - began < _WAIT_FOR_ALL_PROBES * timeout_s
             admission = admit_new(record.directory, peers.values(), others=len(others), wait_for_all=wait_for_all)
             if admission is Admission.BOOTSTRAP:
-                heard = {one: response.new for one, response in peers.items()}
+                heard = {member: response.new for member, response in peers.items()}
                 BootstrapRecord(record.directory, heard).write(config.directory)
             if admission is not Admission.WAIT:
                 return admission
             if time.monotonic() - reminded >= _REMIND_S:
                 reminded = time.monotonic()
-                logger.warning("%s", waits_for())
+                logger.warning("%s", wait_message())
             await asyncio.sleep(_POLL_S)
         return Admission.WAIT
     finally:

@@ -37,7 +37,7 @@ PART_ROWS = 2048  # Encoding them takes about a millisecond.
 _COLUMNS = ("state", "last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes")
 _BY_PARTITION = ("running", "earlier", "faults", "corruptions", "moving")
 # Cost of one item of each kind, where a row of a stage costs 1.
-_REST_COST = 256
+_CLUSTER_COST = 256
 _JOB_COST = 64
 _RECORD_COST = 64
 _ITEM_COST = 16
@@ -58,10 +58,10 @@ START = StateCursor("", 0)
 class _HashBlock(NamedTuple):
     rows: int
     cost: int  # Cost per row.
-    values: Callable[[int, int], object]  # (first, last) -> rows first to last - 1.
+    values: Callable[[int, int], object]  # Given (first, last), returns the rows from first to last - 1.
 
 
-_encoder = BigIntegerEncoder(enc_hook=lambda of: [getattr(of, name) for name in type(of).__slots__])
+_encoder = BigIntegerEncoder(enc_hook=lambda value: [getattr(value, name) for name in type(value).__slots__])
 
 
 def encode_part(state: MasterState, start: StateCursor, rows: int) -> tuple[bytes, StateCursor]:
@@ -101,7 +101,7 @@ def _blocks(state: MasterState, source: str) -> Iterator[_HashBlock]:
         yield from _blocks_of_job(state, state.jobs[JobId(source)])
         return
     service = state.service
-    yield _HashBlock(1, _REST_COST, lambda first, last: _rest(state))
+    yield _HashBlock(1, _CLUSTER_COST, lambda first, last: _cluster_fields(state))
     yield _block(service.clients.live.items(), _ITEM_COST)
     yield _block(service.names.locks.items(), _LOCK_COST)
     yield _block(service.names.of_client.items(), _LOCK_COST)
@@ -114,7 +114,7 @@ def _block(rows: Collection[object], cost: int) -> _HashBlock:
     return _HashBlock(len(rows), cost, lambda first, last: list(islice(rows, first, last)))
 
 
-def _rest(state: MasterState) -> object:
+def _cluster_fields(state: MasterState) -> object:
     sessions = state.sessions
     locks = state.locks
     service = state.service
@@ -132,7 +132,7 @@ def _rest(state: MasterState) -> object:
 
 
 def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_HashBlock]:
-    yield _HashBlock(1, _JOB_COST, lambda first, last: _head(job))
+    yield _HashBlock(1, _JOB_COST, lambda first, last: _job_fields(job))
     yield _HashBlock(1, _JOB_COST, lambda first, last: (job.exclusions, job.losses))
     yield _block(job.unsuccessful, _RECORD_COST)
     yield _block(job.history.ordinary, _EVENT_COST)
@@ -143,7 +143,7 @@ def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_HashBlock]:
             yield _HashBlock(len(stage.state), 1, partial(_rows, stage, winners))
 
 
-def _head(job: JobRecord) -> object:
+def _job_fields(job: JobRecord) -> object:
     counts = [
         (
             stage.spec.name,
@@ -170,12 +170,13 @@ def _head(job: JobRecord) -> object:
 def _rows(stage: StageRecord, winners: Mapping[int, object], first: int, last: int) -> object:
     columns = [bytes(memoryview(getattr(stage, name))[first:last]) for name in _COLUMNS]
     by_partition = [getattr(stage, name) for name in _BY_PARTITION]
-    found = [[(p, of[p]) for p in range(first, last) if p in of] if of else [] for of in (*by_partition, winners)]
+    partitions = range(first, last)
+    entries = [[(p, table[p]) for p in partitions if p in table] if table else [] for table in (*by_partition, winners)]
     if last < len(stage.state):
         reopened = stage.reopened[first:last]
     else:
         reopened = stage.reopened[first:]
-    return columns, found, reopened
+    return columns, entries, reopened
 
 
 KEPT_MAX = 16  # Hashes retained per master, so that a slow leader can still fetch them.
@@ -191,7 +192,7 @@ class StateHash(msgspec.Struct, frozen=True):
 
 
 class HashComparison(msgspec.Struct, frozen=True):
-    """`differing` lists masters that disagree with the majority. `undecided`: hashes differ, with no majority."""
+    """`differing` lists the masters that disagree with the majority. `undecided` means that no hash has a majority."""
 
     differing: tuple[MemberId, ...] = ()
     undecided: bool = False
@@ -210,17 +211,17 @@ def compare_hashes(voters: int, responses: Mapping[MemberId, StateHash], own: St
     counts = Counter(comparable.values())
     if len(counts) < 2:
         return HashComparison()
-    hash, most = counts.most_common(1)[0]
-    if most <= voters // 2:
+    hash, agreeing = counts.most_common(1)[0]
+    if agreeing <= voters // 2:
         return HashComparison(undecided=True)
-    return HashComparison(tuple(member for member, its in comparable.items() if its != hash))
+    return HashComparison(tuple(member for member, other_hash in comparable.items() if other_hash != hash))
 
 
 class CorruptionCheck:
     """Hashes the parts that log entries request. On the leader, also schedules the checks."""
 
     def __init__(self, member: MemberId, *, version: str, check_s: float) -> None:
-        """`check_s` is the interval between parts. 0 disables scheduling."""
+        """Check one part every `check_s` seconds, or never if it is 0."""
         self._member = member
         self._version = version
         self._check_s = check_s
@@ -229,7 +230,7 @@ class CorruptionCheck:
         self._changed = True  # An entry was applied since the current round started.
         self._due = 0.0
         self._inconclusive = False  # In this round, a master did not respond or there was no majority.
-        self._again_at = 0.0
+        self._recheck_at = 0.0
         self._backoff = Backoff(first_s=check_s, max_s=RETRIES_MAX * check_s)
         self._idle_rounds = 0
         self.newest: StateHash | None = None
@@ -280,18 +281,18 @@ class CorruptionCheck:
         """
         if not self.may_be_due(now):
             return None
-        if self._next == START and not self._begins(now):
+        if self._next == START and not self._try_start_round(now):
             return None
         self._due = now + self._check_s
         return HashState(self._next.source, self._next.row, PART_ROWS)
 
-    def _begins(self, now: float) -> bool:
+    def _try_start_round(self, now: float) -> bool:
         """Decide whether to start another round."""
         if self._changed:
             self._idle_rounds = 0
-        elif not self._inconclusive or now < self._again_at:
+        elif not self._inconclusive or now < self._recheck_at:
             return False
         self._inconclusive = False
-        self._again_at = now + self._backoff.pause_s(self._idle_rounds)
+        self._recheck_at = now + self._backoff.pause_s(self._idle_rounds)
         self._idle_rounds += 1
         return True

@@ -5,13 +5,13 @@ discarded the hash. One part is compared at a time.
 """
 
 import asyncio
-import importlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 import msgspec
 
+import jobrunner
 from jobrunner.consensus.core.messages import Member
 from jobrunner.master.group.corruption_check import CorruptionCheck, StateHash, compare_hashes
 from jobrunner.master.state.commands import AnyCommand, HashState, StopMaster
@@ -41,7 +41,7 @@ class CorruptionMonitor:
         propose: Callable[[AnyCommand], Awaitable[Any]],
         fetch: Fetch,
     ) -> None:
-        version = f"{importlib.import_module('jobrunner').__version__}/{VERSION}"
+        version = f"{jobrunner.__version__}/{VERSION}"
         self._member = member
         self._check = CorruptionCheck(member, version=version, check_s=check_s)
         self._members = members
@@ -61,12 +61,12 @@ class CorruptionMonitor:
         self._check.restored()
 
     async def read_hash(self, index: str) -> bytes | None:
-        known = None
+        state_hash = None
         if index.isascii() and index.isdigit():
-            known = self._check.at(int(index))
-        if known is None:
+            state_hash = self._check.at(int(index))
+        if state_hash is None:
             return None
-        return msgspec.json.encode(known)
+        return msgspec.json.encode(state_hash)
 
     def tick(self, state: MasterState, now: float) -> None:
         if self._running is not None or not self._check.may_be_due(now) or len(list(self._members())) < 2:
@@ -94,8 +94,10 @@ class CorruptionMonitor:
 
     async def _compare(self, own: StateHash) -> None:
         members = list(self._members())
-        found = await asyncio.gather(*(self._fetch_hash(member, own) for member in members))
-        hashes = {member.id: response for member, response in zip(members, found, strict=True) if response is not None}
+        replies = await asyncio.gather(*(self._fetch_hash(member, own) for member in members))
+        hashes = {
+            member.id: response for member, response in zip(members, replies, strict=True) if response is not None
+        }
         comparison = compare_hashes(len(members), hashes, own)
         if comparison.undecided and not self._undecided:
             logger.error("the masters' states differ after entry %d, and no majority agrees: %s", own.index, hashes)

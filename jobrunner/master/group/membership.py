@@ -40,12 +40,12 @@ _ISOLATED_S = 3.0  # After this long without a leader, a master checks with its 
 
 def group_changes(before: MasterList, after: MasterList) -> list[RecordEvent]:
     """Return events for the masters that joined, were promoted or were removed."""
-    known = {one.member: one for one in before.masters}
-    found = {one.member: one for one in after.masters}
-    new = [one for id, one in found.items() if known.get(id) != one]
-    added = [(one, "votes" if one.votes else "joined as a learner") for one in new]
-    gone = [(one, "removed") for id, one in known.items() if id not in found]
-    return [RecordEvent(f"master {one.id} ({one.address})", what) for one, what in added + gone]
+    previous = {master.member: master for master in before.masters}
+    current = {master.member: master for master in after.masters}
+    new = [master for id, master in current.items() if previous.get(id) != master]
+    added = [(master, "votes" if master.votes else "joined as a learner") for master in new]
+    removed = [(master, "removed") for id, master in previous.items() if id not in current]
+    return [RecordEvent(f"master {master.id} ({master.address})", event) for master, event in added + removed]
 
 
 class GroupMembership:
@@ -104,30 +104,34 @@ class GroupMembership:
         await self._driver.read_barrier()
         return master_list(self._driver.status().members)
 
-    async def add(self, wanted: AddMaster) -> MasterList:
+    async def add(self, request: AddMaster) -> MasterList:
         """Add a learner. Raises Refused if its id already has a learner or its address belongs to another master."""
         self._leading()
         members = self._driver.status().members
-        for one in (*members.voters, *members.learners):
-            if one.id == wanted.member:
+        for existing in (*members.voters, *members.learners):
+            if existing.id == request.member:
                 return await self.masters()
-            if one.master_id == wanted.id and one in members.learners:
+            if existing.master_id == request.id and existing in members.learners:
                 # The old learner was lost before promotion, and the new one listens at its address.
-                if one.address == wanted.address:
-                    await self._driver.remove(one.id)
+                if existing.address == request.address:
+                    await self._driver.remove(existing.id)
                     continue
-                raise Refused(f"master {wanted.id} has a learner, member {one.id}: remove it first", member=one.id)
-            if one.address == wanted.address and one.master_id != wanted.id:
-                raise Refused(f"{wanted.address} is the address of master {one.master_id}", member=one.id)
-        logger.info("adding master %d (member %s at %s)", wanted.id, wanted.member, wanted.address)
-        return master_list(await self._driver.add_learner(Member(MemberId(wanted.member), wanted.id, wanted.address)))
+                raise Refused(
+                    f"master {request.id} has a learner, member {existing.id}: remove it first", member=existing.id
+                )
+            if existing.address == request.address and existing.master_id != request.id:
+                raise Refused(f"{request.address} is the address of master {existing.master_id}", member=existing.id)
+        logger.info("adding master %d (member %s at %s)", request.id, request.member, request.address)
+        return master_list(
+            await self._driver.add_learner(Member(MemberId(request.member), request.id, request.address))
+        )
 
     async def promote(self, member: MemberId) -> MasterList:
         """Promote a learner to voter. Raises Unavailable until it has the log and the large blobs."""
         self._leading()
         if self._is_voter(member):
             return await self.masters()
-        if any(one.member == member and not one.caught_up for one in self._driver.status().followers):
+        if any(follower.member == member and not follower.caught_up for follower in self._driver.status().followers):
             raise Unavailable(f"{member} has not caught up yet")
         if self._is_member(member):
             await self._check_backlog(member)
@@ -161,29 +165,29 @@ class GroupMembership:
             raise Unavailable(f"{learner} is still copying the data of active jobs ({info.missing_blobs} files left)")
 
     async def _check_copies_remain(self, leaving: MemberId) -> None:
-        """Raise Unavailable while too few of the other voters have copied the large blobs from a responsive one."""
+        """Raise Unavailable if `leaving` still responds, and too few other voters have copied its large blobs."""
         status = self._driver.status()
         settings = self._config.settings
         responsive = self._responsive(status, within_ms=settings.raft.election_ms)
         if leaving not in responsive or not self._is_voter(leaving):
             return
-        staying = [one.id for one in status.members.voters if one.id != leaving]
-        infos = await asyncio.gather(*(self._info_of(one) for one in staying if one in responsive))
+        staying = [voter.id for voter in status.members.voters if voter.id != leaving]
+        infos = await asyncio.gather(*(self._info_of(voter) for voter in staying if voter in responsive))
         copying = [str(info.id) for info in infos if info.missing_blobs]
         if copying and len(infos) - len(copying) < quorums_of(len(staying), settings.cluster.commit_quorum).commit:
             raise Unavailable(f"the data of active jobs has yet to be copied to master {' and '.join(copying)}")
 
     def _is_voter(self, member: MemberId) -> bool:
-        return any(one.id == member for one in self._driver.status().members.voters)
+        return any(voter.id == member for voter in self._driver.status().members.voters)
 
     def _is_member(self, member: MemberId) -> bool:
         members = self._driver.status().members
-        return any(one.id == member for one in (*members.voters, *members.learners))
+        return any(other.id == member for other in (*members.voters, *members.learners))
 
     def _responsive(self, status: ConsensusStatus, *, within_ms: float) -> set[MemberId]:
         """Return this leader and the members that it has heard from in the last `within_ms`."""
-        heard = (one for one in status.followers if one.responded_ms is not None and one.responded_ms < within_ms)
-        return {self._config.member, *(one.member for one in heard)}
+        heard = (peer for peer in status.followers if peer.responded_ms is not None and peer.responded_ms < within_ms)
+        return {self._config.member, *(peer.member for peer in heard)}
 
     async def _check_quorum(self, change: Callable[[set[MemberId]], set[MemberId]], member: MemberId) -> None:
         """Raise QuorumAtRisk unless enough of the voters after the change are responsive.
@@ -202,7 +206,7 @@ class GroupMembership:
             await asyncio.sleep(section.heartbeat_ms / 1000)
             status = self._driver.status()
             waited_ms = (loop.time() - since) * 1000
-            voters = change({one.id for one in status.members.voters})
+            voters = change({voter.id for voter in status.members.voters})
             late_ms = 2 * section.heartbeat_ms  # Allows for in-flight messages and the driver's coarse clock.
             responsive = len(voters & self._responsive(status, within_ms=waited_ms - late_ms))
             may_be_up = member in self._responsive(status, within_ms=section.election_ms)
@@ -234,7 +238,7 @@ class GroupMembership:
         while True:
             self._leading()
             status = self._driver.status()
-            voters = {one.id for one in status.members.voters}
+            voters = {voter.id for voter in status.members.voters}
             responsive = len(voters & self._responsive(status, within_ms=section.election_ms))
             quorums = quorums_of(len(voters), commit_quorum)
             if not quorums.commit <= responsive < quorums.election:
@@ -298,7 +302,7 @@ class GroupMembership:
                     await others.call(AddMaster(config.master_id, config.member, config.address))
                     group = await others.call(GetMasters())
                     assert isinstance(group, MasterList), group
-                    lost = [one for one in group.masters if one.id == config.master_id and one.votes]
+                    lost = [master for master in group.masters if master.id == config.master_id and master.votes]
                     if not lost:
                         await others.call(PromoteMaster(config.member))
                         return
@@ -319,13 +323,13 @@ class GroupMembership:
             await asyncio.sleep(_ISOLATED_S)
             config = self._config
             status = self._driver.status()
-            named = any(one.id == config.member for one in status.members.reachable)
-            if named and status.leader is not None:
+            is_member = any(member.id == config.member for member in status.members.reachable)
+            if is_member and status.leader is not None:
                 continue
             group = await self._fetch_group()
             if group is None or group.index < status.members.index:
                 continue
-            if not any(one.member == config.member for one in group.masters):
+            if not any(master.member == config.member for master in group.masters):
                 self._on_fatal(
                     CorruptData(
                         f"member {config.member} was removed from the group: {config.directory} cannot rejoin; "
@@ -367,24 +371,21 @@ def replaceable(driver: Driver, section: RaftSection, *, led_s: float) -> tuple[
     after_s = section.replace_after_ms / 1000 or math.inf
     unresponsive_s = 2 * section.election_ms / 1000
     status = driver.status()
-    known: dict[MemberId, FollowerStatus] = {one.member: one for one in status.followers}
+    followers: dict[MemberId, FollowerStatus] = {follower.member: follower for follower in status.followers}
     for old in status.members.voters:
-        found = known.get(old.id)
-        if found is None:
+        old_status = followers.get(old.id)
+        if old_status is None:
             continue
-        if found.responded_ms is None:
-            silent_s = led_s
-        else:
-            silent_s = found.responded_ms / 1000
+        silent_s = led_s if old_status.responded_ms is None else old_status.responded_ms / 1000
         for new in (*status.members.learners, *status.members.voters):
-            if new.master_id == old.master_id and new.id != old.id and new.id in known:
+            if new.master_id == old.master_id and new.id != old.id and new.id in followers:
                 if new.address == old.address:
                     timeout_s = min(after_s, unresponsive_s)
                 else:
                     timeout_s = after_s
-                responded = known[new.id].responded_ms
+                responded = followers[new.id].responded_ms
                 is_responsive = responded is not None and responded / 1000 < timeout_s
-                if silent_s >= timeout_s and is_responsive and known[new.id].caught_up:
+                if silent_s >= timeout_s and is_responsive and followers[new.id].caught_up:
                     return old, new
     return None
 

@@ -34,8 +34,8 @@ class PeerAddress(msgspec.Struct, frozen=True):
 
 def master_list(members: MemberList) -> MasterList:
     """Convert the log's membership to its client-facing form."""
-    peers = [MasterMember(one.master_id, one.id, one.address, votes=True) for one in members.voters]
-    peers += [MasterMember(one.master_id, one.id, one.address, votes=False) for one in members.learners]
+    peers = [MasterMember(voter.master_id, voter.id, voter.address, votes=True) for voter in members.voters]
+    peers += [MasterMember(peer.master_id, peer.id, peer.address, votes=False) for peer in members.learners]
     return MasterList(members.index, sorted(peers, key=lambda peer: (peer.id, peer.member)))
 
 
@@ -68,19 +68,19 @@ class Roster:
     def on_members(self, members: MemberList) -> None:
         """Adopt the membership from the log."""
         if members.voters:
-            self.peers = {one.id: PeerAddress(one.master_id, one.address) for one in members.reachable}
-            self._leaving = {one.id for one in members.leaving}
+            self.peers = {peer.id: PeerAddress(peer.master_id, peer.address) for peer in members.reachable}
+            self._leaving = {peer.id for peer in members.leaving}
         self.link()
         if not members.committed or not members.voters:
             return
-        here = self._config.member in self.peers
-        if self._belonged and not here:
+        is_member = self._config.member in self.peers
+        if self._belonged and not is_member:
             self._on_removed()
-        self._belonged |= here
-        found = master_list(members)
-        if found != self.committed:
-            self.committed = found
-            self._on_change(found)
+        self._belonged |= is_member
+        masters = master_list(members)
+        if masters != self.committed:
+            self.committed = masters
+            self._on_change(masters)
 
     def opened(self, peer: Peer) -> None:
         """Record an incoming connection from another master."""
@@ -132,16 +132,16 @@ class Roster:
 
     def voter_of(self, master_id: int) -> MemberId:
         """Return the voter with this master id. Raises Refused if there is none."""
-        for one in self.committed.masters:
-            if one.id == master_id and one.votes:
-                return MemberId(one.member)
+        for master in self.committed.masters:
+            if master.id == master_id and master.votes:
+                return MemberId(master.member)
         raise Refused(f"master {master_id} is not a voter")
 
     async def infos(self, own: MasterInfo) -> list[MasterInfo]:
         """Return the status of all members, sorted by id. Unresponsive ones are "down", with their last known pid."""
         members = [member for member in self.peers if member not in self._leaving]
-        found = await asyncio.gather(*(self.info_of(member, own) for member in members))
-        return sorted(found, key=lambda info: (info.id, info.member))
+        infos = await asyncio.gather(*(self.info_of(member, own) for member in members))
+        return sorted(infos, key=lambda info: (info.id, info.member))
 
     async def close(self) -> None:
         for probe in self._probes.values():
@@ -149,25 +149,25 @@ class Roster:
         await asyncio.gather(*self._probes.values(), return_exceptions=True)
 
     async def info_of(self, member: MemberId, own: MasterInfo) -> MasterInfo:
-        """Query a master. The probe outlives an impatient caller, so even a slow master is seen to recover."""
+        """Query a master. The probe continues if the caller stops waiting, so a slow master's recovery is noticed."""
         if member == self._config.member:
             return own
         probe = self._probes.get(member)
         if probe is None:
             probe = self._probes[member] = asyncio.create_task(self._probe(member, self.peers[member]))
-        known = self._infos.get(member)
-        if known is not None and known.role == "down":
+        last_info = self._infos.get(member)
+        if last_info is not None and last_info.role == "down":
             await asyncio.wait([probe], timeout=_KNOWN_DOWN_S)
             return self._infos[member]
         return await asyncio.shield(probe)
 
     async def _probe(self, member: MemberId, peer: PeerAddress) -> MasterInfo:
-        known = self._infos.get(member)
+        last_info = self._infos.get(member)
         info = MasterInfo(
             id=peer.master_id,
             member=member,
             address=peer.address,
-            pid=known.pid if known else None,
+            pid=last_info.pid if last_info else None,
             role="down",
             epoch=0,
             commit_index=0,
@@ -176,9 +176,9 @@ class Roster:
         timeout_s = self._config.settings.probe_timeout_s
         try:
             body = await fetch(self._http, peer.address, "/member", bytes_max=_MEMBER_BYTES_MAX, timeout_s=timeout_s)
-            found = msgspec.json.decode(body, type=MasterInfo)
-            if found.member == member:  # Otherwise a new master listens at the address of a lost one.
-                info = found
+            response = msgspec.json.decode(body, type=MasterInfo)
+            if response.member == member:  # Otherwise a new master listens at the address of a lost one.
+                info = response
         except (JobrunnerError, msgspec.MsgspecError) as error:
             logger.debug("master %d: %s", peer.master_id, error)
         finally:

@@ -88,4 +88,5 @@ def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float)
 def _is_retrying(job: JobRecord) -> bool:
     """Return whether an attempt is running on a worker that may have regained access."""
     retrying = {id for id, worker in job.exclusions.denied.items() if worker.may_retry}
-    return bool(retrying) and any(one.session in retrying for stage in job.all_stages() for one in stage.attempts())
+    sessions = (running.session for stage in job.all_stages() for running in stage.attempts())
+    return bool(retrying) and any(session in retrying for session in sessions)

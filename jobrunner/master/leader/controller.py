@@ -72,7 +72,7 @@ class LeaderLimits(msgspec.Struct, frozen=True):
     queue_max: int  # Prefetched attempts per slot.
     jobs_kept_max: int
     placements_max: int = 512
-    reconciled_max: int | None = None  # Workers per tick. None: all that have changed.
+    reconciled_max: int | None = None  # The maximum number of workers per tick, or None for no limit.
     instructions_max: int = 2048  # Per message to a worker, which must fit in a frame.
     gap_s: float = GAP_S
     slow_ms_min: float = SLOW_MS_MIN
@@ -128,7 +128,7 @@ class Controller:
         self._changed: dict[SessionId, None] = {}
         self._capacity = WorkerCapacity()
         self._watch = JobWatch()
-        self._sharing = UsageHistory(limits.sharing, now)
+        self._usage = UsageHistory(limits.sharing, now)
         self._crowded: dict[SessionId, None] = {}
         self._run_ms: dict[tuple[JobId, StageName], float] = {}  # Median run time of the attempts of each stage.
         self._ran_s: dict[JobId, float] = {}  # Run time that was reported since the last tick.
@@ -139,7 +139,7 @@ class Controller:
         self.health = WorkerHealth(limits.settings.worker.avoid_ms / 1000)
         self._access = AccessWatch(self._capacity, self.health)
         self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
-        self.scaling = ScaleWorkers(slots=[], planned_slots=0, shortages=[])  # The scaler's latest request.
+        self.scaling = ScaleWorkers(slots=[], planned_slots=0, shortages=[])  # The autoscaler's latest request.
         self._blob_seen: dict[Hash, float] = {}  # When each unreferenced blob was first seen or last queried.
         self._blobs_due = self._hand_over_due = now
 
@@ -174,7 +174,8 @@ class Controller:
                 usual = self._run_ms.get(key, ms)
                 self._run_ms[key] = update_median(usual, ms)
                 if not any(isinstance(item, MapResult | OutputResult) and item.notes.is_reused for item in tasks):
-                    self._stragglers.record(*key, ms)  # Beside copies, every task that runs would be a straggler.
+                    # Reused results are not recorded. Compared with them, every task that runs would be a straggler.
+                    self._stragglers.record(*key, ms)
                 if max(ms, usual) > LONG_MS:  # Shorter run times may be dominated by CPU contention.
                     self.health.finished(session, ms / max(usual, 1.0), now)
         for item in items:
@@ -188,7 +189,7 @@ class Controller:
                 self.health.failed(other, str(task.task), now)
 
     def is_link_broken(self, state: MasterState, reader: AttemptId, lost: list[AttemptId]) -> bool:
-        """Process a report of unreachable outputs. Return whether it shows a fault of the network.
+        """Process a report of unreachable outputs. Return whether it indicates a network fault.
 
         Most unreachable workers are dead, and their sessions are about to end. A link is at fault only if the reader
         fails again after the worker has sent another heartbeat.
@@ -196,13 +197,13 @@ class Controller:
         running = state.find_attempt(reader)
         if running is None or running.session not in self.workers:
             return False
-        first = self.workers[running.session].unreachable.setdefault(running.token, {})
+        heartbeats_at_first_report = self.workers[running.session].unreachable.setdefault(running.token, {})
         are_alive = []
         for id in holders_of(state, lost):
             heartbeats = 0
             if id in self.workers:
                 heartbeats = self.workers[id].heartbeats
-            are_alive.append(heartbeats > first.setdefault(id, heartbeats))
+            are_alive.append(heartbeats > heartbeats_at_first_report.setdefault(id, heartbeats))
         return bool(are_alive) and all(are_alive)
 
     def touch_blobs(self, hashes: list[Hash], now: float) -> None:
@@ -263,9 +264,9 @@ class Controller:
         self._lending.follow(live)
         self.health.follow(live)
         self.loads = {id: load for id, load in self.loads.items() if id in live}
-        for known in (self._crowded, self._changed):
-            for id in [id for id in known if id not in live]:
-                known.pop(id)
+        for cache in (self._crowded, self._changed):
+            for id in [id for id in cache if id not in live]:
+                cache.pop(id)
         for id in [id for id in self._capacity.slots_of if id not in live]:
             self._capacity.remove(id)
 
@@ -311,10 +312,10 @@ class Controller:
             yield Proposal(key, DropAttempts(tokens, cause, reason))
 
     def _proposals(self, state: MasterState, now: float, *, is_moving: bool) -> Iterator[Proposal]:
-        """`is_moving` means that workers have given back tasks, which are about to take the free slots."""
+        """Yield the proposals that are due. With `is_moving`, reclaimed tasks are about to take the free slots."""
         for id, seconds in self._ran_s.items():
             if id in state.active:
-                self._sharing.add_run(state.active[id].submit, seconds, now)
+                self._usage.add_run(state.active[id].submit, seconds, now)
         self._ran_s.clear()
         self._watch.update(state)
         for id in self._watch.sealed:
@@ -353,29 +354,29 @@ class Controller:
         if not self._capacity.free or "speculate" in self._proposed:
             return []
         # A second attempt of a throttled task would only take permits from the first.
-        self._stragglers.excuse(state, self.rate_limits.throttled(now))
+        self._stragglers.ignore_jobs(state, self.rate_limits.throttled(now))
         limits = self._limits
         return self._stragglers.place(state, self._capacity, limits.sharing, self._failures, limits.placements_max)
 
-    def _rebalance(self, state: MasterState, now: float, next: JobRecord | None) -> Iterator[Proposal]:
-        """With no task to place, move queued attempts, or else speculate."""
-        if movable := self._movable(state, next):
+    def _rebalance(self, state: MasterState, now: float, next_job: JobRecord | None) -> Iterator[Proposal]:
+        """Move queued attempts, or else start speculative ones. Called when there is no task to place."""
+        if movable := self._movable(state, next_job):
             for token in movable:
                 session = state.assigned.by_token[token].session
                 if self.workers[session].reclaim(token):
                     self._changed[session] = None
-        elif self._stragglers and (extras := self._speculative_attempts(state, now)):
-            yield Proposal("speculate", Speculate(extras))
+        elif self._stragglers and (placements := self._speculative_attempts(state, now)):
+            yield Proposal("speculate", Speculate(placements))
 
-    def _movable(self, state: MasterState, next: JobRecord | None) -> list[Token]:
+    def _movable(self, state: MasterState, next_job: JobRecord | None) -> list[Token]:
         """Return attempts queued behind a long one, up to the number of free slots on other workers.
 
-        If the job `next` is due a slot, return all of them so that they do not take the next free one.
+        If `next_job` is due a slot, return all such attempts, so that they do not take the next free slot.
         """
         crowded = self._crowded.keys() & state.assigned.waiting.keys()
         if not crowded:
             return []
-        if next:
+        if next_job:
             count_max = self._limits.placements_max
         else:
             count_max = sum(self._capacity.free_slots().values())
@@ -384,18 +385,18 @@ class Controller:
         movable: list[Token] = []
         for id in self._crowded:
             if id in crowded:
-                movable += [token for token in self.workers[id].stuck() if self._may_move(state, token, next)]
+                movable += [token for token in self.workers[id].stuck() if self._may_move(state, token, next_job)]
         return movable[:count_max]
 
-    def _may_move(self, state: MasterState, token: Token, next: JobRecord | None) -> bool:
+    def _may_move(self, state: MasterState, token: Token, next_job: JobRecord | None) -> bool:
         """Return whether a queued attempt can move to another worker. Previously failed tasks are not moved."""
         running = state.assigned.by_token.get(token)
         if running is None or running.size.slots > 1 or running.size.milli_gpus or running.kind in COMMIT_KINDS:
             return False
-        if next is not None and next.submit.job == running.attempt.job:
+        if next_job is not None and next_job.submit.job == running.attempt.job:
             return False
         task = running.attempt
-        if next is None and state.jobs[task.job].exclusions.has_any:
+        if next_job is None and state.jobs[task.job].exclusions.has_any:
             return False  # The free slots may be on workers that the job cannot use.
         return not self._failures.of(task.job, task.stage, task.partition)
 
@@ -404,7 +405,7 @@ class Controller:
             state=state,
             capacity=self._capacity,
             watch=self._watch,
-            memory=self._sharing,
+            usage=self._usage,
             failures=self._failures,
             locator=self._locator,
             attempts_ahead=self._prefetch_depth,
@@ -445,8 +446,8 @@ class Controller:
             self._failures.keep_only(state.active)
             self._stragglers.keep_only(state.active)
             self._locator.keep_only(state.active)
-        if len(self._sharing.used) > 4 * len(state.active) + 100:
-            self._sharing.keep_only(state.active)
+        if len(self._usage.used) > 4 * len(state.active) + 100:
+            self._usage.keep_only(state.active)
         if now >= self._blobs_due:
             self._blobs_due = now + _BLOBS_S
             self.rate_limits.keep_only(state.active)

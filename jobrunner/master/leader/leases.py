@@ -25,7 +25,7 @@ def heartbeat_ms_of(times: SessionSection, workers: int) -> int:
 
 
 def beacon_ms_of(times: SessionSection, workers: int) -> int:
-    """Return the interval of the leader's announcements to a worker. They are limited to the rate of heartbeats."""
+    """Return the interval of the leader's announcements to a worker, which have the same rate limit as heartbeats."""
     return max(times.beacon_ms, workers * 1000 // HEARTBEATS_PER_S_MAX)
 
 
@@ -59,14 +59,14 @@ class Leases:
 
     def lost(self, now: float) -> list[tuple[SessionId, str]]:
         """Return the sessions to end, each with a human-readable reason."""
-        verdicts = list(self._gone.items())
+        expired = list(self._gone.items())
         if now < self._earliest:
-            return verdicts
+            return expired
         self._earliest = min(self._deadlines.values(), default=inf)
         for id, deadline in self._deadlines.items():
             if deadline <= now and id not in self._gone:
-                verdicts.append((id, f"no heartbeat for {self.ttl_s:g} s"))
-        return verdicts
+                expired.append((id, f"no heartbeat for {self.ttl_s:g} s"))
+        return expired
 
     def remaining(self, session: SessionId, now: float) -> float:
         return self._deadlines.get(session, now) - now

@@ -12,7 +12,7 @@ from jobrunner.engine.functions.rate_limit import HORIZON_S, SLICE_S, CallSchedu
 from jobrunner.protocol.worker import RESERVE_TIMEOUT_S, ReserveCalls
 from jobrunner.support.ids import JobId
 
-_FULL_S = 0.25  # If a schedule is full for a shorter time, some attempts have merely collided.
+_FULL_S = 0.25  # A shorter backlog means only that several attempts asked at the same moment.
 _SHOWN_S = 2.0  # A job counts as throttled for this long after the reservation that had to wait.
 
 
@@ -47,16 +47,16 @@ class RateLimits:
                 schedule.free_at = self._elected_at + RESERVE_TIMEOUT_S + HORIZON_S + SLICE_S + interval_s(request.rate)
         reservation = schedule.reserve(request.rate, request.wanted, now)
         if reservation.count < request.wanted or now + reservation.delay_s - schedule.idle_at > _FULL_S:
-            known = self.throttling(request.job, now)
-            since_ms = known.since_ms if known else wall_ms
+            period = self.throttling(request.job, now)
+            since_ms = period.since_ms if period else wall_ms
             self._throttled[request.job] = ThrottledPeriod(request.rate, since_ms, now + reservation.delay_s + _SHOWN_S)
         return reservation
 
     def throttling(self, job: JobId, now: float) -> ThrottledPeriod | None:
         """Return the current period in which a rate limit holds the job back, if any."""
-        known = self._throttled.get(job)
-        if known is not None and now < known.until:
-            return known
+        period = self._throttled.get(job)
+        if period is not None and now < period.until:
+            return period
         return None
 
     def throttled(self, now: float) -> set[JobId]:

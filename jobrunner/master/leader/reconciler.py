@@ -3,8 +3,8 @@
 Any instruction can be lost, so the difference is recomputed each time and correctness never depends on a single
 instruction. `sent`, `stopped` and `forgotten` record what was sent, with the instruction's sequence number.
 
-An attempt that waits for lost map output is stopped only if it cannot lend what it holds to the tasks that recompute
-it: these may need other resources, and a draining worker takes no tasks.
+An attempt that waits for lost map output is stopped only if it cannot lend its slots to the tasks that recompute the
+output. That happens if those tasks need different resources, or if the worker is draining.
 """
 
 from collections.abc import Container
@@ -55,7 +55,7 @@ class WorkerReconciler(msgspec.Struct):
     received: int = 0
     void: int = 0  # Undelivered instructions up to this sequence number are abandoned; their content is resent.
     held: dict[Token, HeldAttempt] = msgspec.field(default_factory=dict)
-    waiting: dict[Token, HeldAttempt] = msgspec.field(default_factory=dict)  # Those of `held` that wait for input.
+    waiting: dict[Token, HeldAttempt] = msgspec.field(default_factory=dict)  # The held attempts that wait for input.
     sent: dict[Token, int] = msgspec.field(default_factory=dict)
     stopped: dict[Token, int] = msgspec.field(default_factory=dict)
     forgotten: dict[JobId, int] = msgspec.field(default_factory=dict)
@@ -68,7 +68,7 @@ class WorkerReconciler(msgspec.Struct):
     # Jobs whose paths the worker has checked, as shown by a finished task.
     checked: dict[JobId, None] = msgspec.field(default_factory=dict)
     heartbeats: int = 0
-    # The workers that each attempt could not reach, with their `heartbeats` at its first report.
+    # For each attempt, the workers that it could not reach, with their heartbeat counts when it first reported that.
     unreachable: dict[Token, dict[SessionId, int]] = msgspec.field(default_factory=dict)
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, epoch: Epoch) -> None:
@@ -147,15 +147,15 @@ class WorkerReconciler(msgspec.Struct):
         _keep_only(self.stopped, self.held)
         _keep_only(self.unreachable, assigned)
         sequence = self.sequence + 1
-        over = [token for token in self.held if token not in assigned and token not in self.stopped][:items_max]
-        self.stopped |= dict.fromkeys(over, sequence)
-        items: list[Instruction] = [Stop(token, EndCause.SUPERSEDED) for token in over]
+        obsolete = [token for token in self.held if token not in assigned and token not in self.stopped][:items_max]
+        self.stopped |= dict.fromkeys(obsolete, sequence)
+        items: list[Instruction] = [Stop(token, EndCause.SUPERSEDED) for token in obsolete]
         slots, capacity = state.assigned.shape_of(session)
         if capacity.reserved is not None and slots not in self.resized and len(items) < items_max:
             self.resized = {slots: sequence}
             items.append(Resize(slots))
-        fresh = [running for token, running in assigned.items() if token not in self.sent and token not in self.held]
-        for running in sorted(fresh, key=attrgetter("token"))[: items_max - len(items)]:
+        unsent = [running for token, running in assigned.items() if token not in self.sent and token not in self.held]
+        for running in sorted(unsent, key=attrgetter("token"))[: items_max - len(items)]:
             start = _start(state, running, is_first=running.attempt.job not in self.checked)
             items_max -= len(start.inputs[1:])
             items_max -= start.schema_bytes // _START_BYTES  # A large schema counts as several items.
@@ -204,8 +204,8 @@ def _is_resumable(job: JobRecord | None) -> bool:
 
 
 def _must_not_wait(state: MasterState, running: AssignedAttempt) -> bool:
-    """Return whether an attempt waits for tasks to which it cannot lend what it holds."""
-    # Such a reader would hold its resources against the very map that it waits for, or keep its worker from leaving.
+    """Return whether an attempt waits for tasks to which it cannot lend its slots."""
+    # Such a reader would block the map that it waits for, or keep a draining worker from leaving.
     job, stage = state.records_of(running.attempt)
     if job.may_lend() and not state.sessions.is_draining(state.sessions.live[running.session]):
         return False
@@ -215,8 +215,8 @@ def _must_not_wait(state: MasterState, running: AssignedAttempt) -> bool:
 def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> Start:
     job, stage = state.records_of(running.attempt)
     inputs = tuple(
-        EdgeInput(one.source.spec.name, one.source.version, one.share, one.kind == EdgeKind.BROADCAST)
-        for one in job.inputs_of(stage, running.attempt.partition)
+        EdgeInput(edge.source.spec.name, edge.source.version, edge.share, edge.kind == EdgeKind.BROADCAST)
+        for edge in job.inputs_of(stage, running.attempt.partition)
         if stage.needs_input(running.attempt.partition)
     )
     return Start(

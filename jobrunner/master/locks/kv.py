@@ -28,7 +28,7 @@ from jobrunner.support.errors import Compacted, Refused
 from jobrunner.support.ids import ClientId
 
 CHANGE_BYTES = 64  # Overhead of a retained change, excluding its key and value.
-_WITHIN = 1 << 40  # Greater than any revision. See `_start_within`.
+_REVISION_LIMIT = 1 << 40  # Greater than any revision. See `_start_within`.
 
 Staged = dict[str, KeyValue | None]
 
@@ -47,7 +47,7 @@ class KvStore:
     def transact(self, client: ClientId, request: Transact, limits: LockLimits) -> TransactionResult:
         """Apply a transaction atomically. Raises Refused, leaving the store unchanged."""
         if len(request.compares) + len(request.then) + len(request.otherwise) > limits.steps_max:
-            raise Refused(f"a transaction has at most {limits.steps_max} steps")
+            raise Refused(f"a transaction may have at most {limits.steps_max} steps")
         succeeded = all(self._holds(compare) for compare in request.compares)
         staged: Staged = {}
         steps = request.then if succeeded else request.otherwise
@@ -62,7 +62,7 @@ class KvStore:
 
     def _holds(self, compare: Compare) -> bool:
         item = self.items.get(compare.key)
-        if item is None:  # A missing key has the revisions 0, and no value.
+        if item is None:  # A missing key has no value, and both of its revisions are 0.
             return compare.modified in (None, 0) and compare.created in (None, 0) and compare.value is None
         return (
             compare.modified in (None, item.modified)
@@ -72,7 +72,7 @@ class KvStore:
 
     def _step(self, client: ClientId, step: KeyStep, staged: Staged, limits: LockLimits) -> KeyValue | None:
         if not step.key or len(step.key.encode()) > limits.name_bytes_max:
-            raise Refused(f"a key has 1 to {limits.name_bytes_max} bytes")
+            raise Refused(f"a key must have 1 to {limits.name_bytes_max} bytes")
         if step.key in staged:
             before = staged[step.key]
         else:
@@ -84,7 +84,7 @@ class KvStore:
             return before
         if len(step.value) > limits.value_bytes_max:
             limit = f"the limit is {limits.value_bytes_max}"
-            raise Refused(f"value of {step.key}: {len(step.value)} bytes; {limit}")
+            raise Refused(f"the value of {step.key} has {len(step.value)} bytes, but {limit}")
         revision = self.revision + 1
         item = KeyValue(
             key=step.key,
@@ -112,7 +112,7 @@ class KvStore:
             self.history.append(KeyChange(self.revision, key, value))
             self.history_bytes += _change_bytes(self.history[-1])
         while self.history and self.history_bytes > limits.history_bytes_max:
-            self._compact_one()
+            self._compact_oldest()
 
     def _replace(self, key: str, item: KeyValue | None) -> None:
         before = self.items.get(key)
@@ -131,7 +131,7 @@ class KvStore:
         if item.client:
             self.of_client.setdefault(item.client, {})[key] = None
 
-    def _compact_one(self) -> None:
+    def _compact_oldest(self) -> None:
         """Discard the entire oldest revision, since a partial one is useless to a watch."""
         self.compacted = self.history[0].revision
         while self.history and self.history[0].revision == self.compacted:
@@ -214,12 +214,12 @@ def _start_within(revision: int, skipped: int) -> int:
 
     It is encoded as a single negative number, which clients pass back unchanged.
     """
-    return -(skipped * _WITHIN + revision)
+    return -(skipped * _REVISION_LIMIT + revision)
 
 
 def _parse_start(start: int) -> tuple[int, int]:
     """Return the revision of `start`, and how many of its changes to skip."""
-    if start > -_WITHIN:
+    if start > -_REVISION_LIMIT:
         return start, 0
-    skipped, revision = divmod(-start, _WITHIN)
+    skipped, revision = divmod(-start, _REVISION_LIMIT)
     return revision, skipped

@@ -16,16 +16,16 @@ class LockLimits(msgspec.Struct, frozen=True, array_like=True):
 
     sessions_max: int = 10_000
     unacknowledged_max: int = 1_024  # Responses per session.
-    locks_max: int = 100_000  # Held, awaited or in their lock delay.
-    waiters_max: int = 1_000  # For one lock.
-    name_bytes_max: int = 1_024  # A lock's name, a key or an owner.
+    locks_max: int = 100_000  # Locks that are held, awaited or in their lock delay.
+    waiters_max: int = 1_000  # Waiters per lock.
+    name_bytes_max: int = 1_024  # Applies to lock names, keys and owners.
     ttl_ms_min: int = TTL_MS_MIN
     ttl_ms_max: int = TTL_MS_MAX
     delay_ms_max: int = DELAY_MS_MAX
     value_bytes_max: int = 65_536
     kv_bytes_max: int = _DEFAULT.kv_bytes_max
     history_bytes_max: int = _DEFAULT.history_bytes_max
-    steps_max: int = 64  # In one transaction.
+    steps_max: int = 64  # Steps per transaction.
 
 
 def limits_of(section: LocksSection) -> LockLimits:

@@ -119,9 +119,9 @@ class NamedLocks:
 
     def _check(self, operation: Acquire, limits: LockLimits) -> None:
         if not operation.name or len(operation.name.encode()) > limits.name_bytes_max:
-            raise Refused(f"a lock's name has 1 to {limits.name_bytes_max} bytes")
+            raise Refused(f"a lock's name must have 1 to {limits.name_bytes_max} bytes")
         if not 0 <= operation.delay_ms <= limits.delay_ms_max:
-            raise Refused(f"delay: found {operation.delay_ms} ms, allowed: 0 to {limits.delay_ms_max} ms")
+            raise Refused(f"the lock delay must be from 0 to {limits.delay_ms_max} ms, not {operation.delay_ms} ms")
         if operation.name not in self.locks and len(self.locks) >= limits.locks_max:
             raise Refused(f"there are {len(self.locks)} locks, which is the limit")
 

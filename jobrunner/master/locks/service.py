@@ -26,9 +26,9 @@ class LockService:
 
     def open(self, key: str, owner: str, ttl_ms: int, at_ms: int) -> ClientId:
         """Return the session for `key`, opening it if necessary. Raises Refused."""
-        known = self.clients.by_key.get(key)
-        if known is not None:
-            return known
+        existing = self.clients.by_key.get(key)
+        if existing is not None:
+            return existing
         self.clients.check_open(key, owner, ttl_ms, self.limits)
         id = ClientId(self._next_token())
         self.clients.open(ClientSession(id=id, key=key, owner=owner, ttl_ms=ttl_ms, opened_ms=at_ms))
@@ -36,9 +36,9 @@ class LockService:
 
     def run(self, client: ClientId, sequence: int, lowest: int, operation: AnyOperation, at_ms: int) -> AnyOutcome:
         """Apply an operation, or return its cached response. Raises SessionEnded or Refused without applying it."""
-        known = self.clients.find_response(client, sequence, lowest, self.limits)
-        if known is not None:
-            return known
+        cached = self.clients.find_response(client, sequence, lowest, self.limits)
+        if cached is not None:
+            return cached
         try:
             response = self._apply(client, sequence, operation, at_ms)
         except Refused as refusal:

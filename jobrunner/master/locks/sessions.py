@@ -18,7 +18,7 @@ from jobrunner.protocol.values import Capacity, HostInfo
 from jobrunner.support.errors import Refused, SessionEnded
 from jobrunner.support.ids import ClientId, SessionId
 
-STOPPING = "it is shutting down"  # The reason of a drain that the worker requested. It ends with the session.
+STOPPING = "it is shutting down"  # The reason recorded when a worker drains itself. Such a drain ends with the session.
 
 
 class WorkerSession(msgspec.Struct, frozen=True):
@@ -68,15 +68,16 @@ class SessionTable:
         Each machine may number its workers from 0. If a worker on another host has the id, use this directory's
         previous id or a free one.
         """
-        before = self.latest(directory)
+        previous = self.latest(directory)
         preferred = wanted
-        if before is not None:
-            preferred = before.name
+        if previous is not None:
+            preferred = previous.name
         if not self._number_counts[preferred]:  # Fast path: the search below scans all workers.
             return preferred
-        taken = {one.name for one in self.live.values() if one.directory != directory and not is_same_machine(one)}
-        if before is not None and before.name not in taken:
-            return before.name
+        others = (worker for worker in self.live.values() if worker.directory != directory)
+        taken = {worker.name for worker in others if not is_same_machine(worker)}
+        if previous is not None and previous.name not in taken:
+            return previous.name
         if wanted not in taken:
             return wanted
         return next(number for number in count() if number not in taken)
@@ -162,7 +163,7 @@ class ClientTable:
     def check_open(self, key: str, owner: str, ttl_ms: int, limits: LockLimits) -> None:
         """Raise Refused if this session may not be opened."""
         if not limits.ttl_ms_min <= ttl_ms <= limits.ttl_ms_max:
-            raise Refused(f"ttl: found {ttl_ms} ms, allowed: {limits.ttl_ms_min} to {limits.ttl_ms_max} ms")
+            raise Refused(f"the ttl must be from {limits.ttl_ms_min} to {limits.ttl_ms_max} ms, not {ttl_ms} ms")
         if not key or max(len(key.encode()), len(owner.encode())) > limits.name_bytes_max:
             raise Refused(f"a session's key or owner is empty or longer than {limits.name_bytes_max} bytes")
         if len(self.live) >= limits.sessions_max:
@@ -199,10 +200,10 @@ class ClientTable:
                 del session.responses[old]
         if sequence < session.lowest:
             raise Refused(f"request {sequence} of client {id} was abandoned: the lowest is now {session.lowest}")
-        known = session.responses.get(sequence)
-        if known is None and len(session.responses) >= limits.unacknowledged_max:
+        cached = session.responses.get(sequence)
+        if cached is None and len(session.responses) >= limits.unacknowledged_max:
             raise Refused(f"client {id} has {len(session.responses)} unacknowledged requests")
-        return known
+        return cached
 
     def save_response(self, id: ClientId, sequence: int, response: AnyOutcome) -> None:
         self.live[id].responses[sequence] = response

@@ -5,8 +5,8 @@ nothing here depends on a clock, randomness or set order.
 
 Winners are stored packed, because they dominate the state of large jobs and are rarely read:
 
-    data   reserved bytes, then alternating msgpack of a partition and of its output, in sealing order
-    at     by partition: the offset of its output in `data`, shifted by 24 bits, plus its size; 0: not sealed
+    data        reserved bytes, then alternating msgpack of a partition and of its output, in sealing order
+    positions   for each partition, its output's offset in `data`, shifted by 24 bits, plus its size; 0 if not sealed
 
 With a msgpack map header prepended, `data` is also the snapshot format, so it is copied rather than re-encoded.
 
@@ -47,7 +47,7 @@ class PackedWinners(Mapping[int, SealedOutput]):
     def __init__(self) -> None:
         # Reserved for the map header, so that a snapshot copies the data only once.
         self._data = bytearray(_HEAD_BYTES_MAX)
-        self._at = array("Q")
+        self._positions = array("Q")
         self._count = 0
 
     def add(self, partition: int, output: SealedOutput) -> None:
@@ -58,27 +58,27 @@ class PackedWinners(Mapping[int, SealedOutput]):
         self._data += key + encoded
 
     def _index(self, partition: int, start: int, size: int) -> None:
-        if partition >= len(self._at):
-            self._at.extend(bytes(partition + partition // 8 + 64 - len(self._at)))
-        if self._at[partition]:
+        if partition >= len(self._positions):
+            self._positions.extend(bytes(partition + partition // 8 + 64 - len(self._positions)))
+        if self._positions[partition]:
             raise ValueError(f"partition {partition} has a winner")
         if size > _SIZE_MAX:
             raise ValueError(f"the output of partition {partition} has {size} bytes")
-        self._at[partition] = start << _SIZE_BITS | size
+        self._positions[partition] = start << _SIZE_BITS | size
         self._count += 1
 
     def __getitem__(self, partition: int) -> SealedOutput:
         if partition not in self:
             raise KeyError(partition)
-        start = self._at[partition] >> _SIZE_BITS
-        size = self._at[partition] & _SIZE_MAX
+        start = self._positions[partition] >> _SIZE_BITS
+        size = self._positions[partition] & _SIZE_MAX
         return _decode(memoryview(self._data)[start : start + size])
 
     def __contains__(self, partition: object) -> bool:
-        return isinstance(partition, int) and 0 <= partition < len(self._at) and self._at[partition] > 0
+        return isinstance(partition, int) and 0 <= partition < len(self._positions) and self._positions[partition] > 0
 
     def __iter__(self) -> Iterator[int]:
-        return (partition for partition, position in enumerate(self._at) if position)
+        return (partition for partition, position in enumerate(self._positions) if position)
 
     def __len__(self) -> int:
         return self._count
@@ -94,16 +94,16 @@ class PackedWinners(Mapping[int, SealedOutput]):
     def unpack(cls, data: msgspec.Raw) -> "PackedWinners":
         """Rebuild the result of `pack`. Raises MsgspecError or ValueError if it is damaged."""
         unpacked = cls()
-        each = _decode_map(data)
-        unpacked._data += memoryview(data)[len(_map_head(len(each))) :]
-        at = _HEAD_BYTES_MAX
-        for partition, output in each.items():
-            at += len(_encode(partition))
+        outputs = _decode_map(data)
+        unpacked._data += memoryview(data)[len(_map_head(len(outputs))) :]
+        offset = _HEAD_BYTES_MAX
+        for partition, output in outputs.items():
+            offset += len(_encode(partition))
             size = len(memoryview(output))
-            unpacked._index(partition, at, size)
-            at += size
-        if at != len(unpacked._data):
-            raise ValueError(f"winners end at {at}, not at {len(unpacked._data)}")
+            unpacked._index(partition, offset, size)
+            offset += size
+        if offset != len(unpacked._data):
+            raise ValueError(f"winners end at {offset}, not at {len(unpacked._data)}")
         return unpacked
 
 

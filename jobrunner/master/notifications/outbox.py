@@ -35,7 +35,7 @@ class NotificationOutbox(msgspec.Struct, array_like=True):
         """Replace the subscriptions, and drop pending notifications that no longer match."""
         self.wanted = wanted
         for job, notifications in list(self.pending.items()):
-            self._keep(job, [one for one in notifications if one.event in wanted.get(one.sink, ())])
+            self._keep(job, [entry for entry in notifications if entry.event in wanted.get(entry.sink, ())])
 
     def add(self, job: JobId, event: str, at_ms: int) -> None:
         """Add a notification for each sink that subscribes to `event`."""
@@ -47,17 +47,19 @@ class NotificationOutbox(msgspec.Struct, array_like=True):
     def record(self, job: JobId, sink: str, event: NotificationEvent, problem: str) -> bool:
         """Record a delivery attempt (`problem` is "" on success). Return True if retries are now exhausted."""
         notifications = self.pending.get(job, [])
-        found = [one for one in notifications if (one.sink, one.event) == (sink, event)]
-        if not found:
+        matching = [entry for entry in notifications if (entry.sink, entry.event) == (sink, event)]
+        if not matching:
             return False  # Already recorded by an earlier leader.
-        one = found[0]
+        notification = matching[0]
         failed = bool(problem)
-        if failed and one.tries + 1 < TRIES_MAX:
-            notifications[notifications.index(one)] = msgspec.structs.replace(one, tries=one.tries + 1)
+        if failed and notification.tries + 1 < TRIES_MAX:
+            notifications[notifications.index(notification)] = msgspec.structs.replace(
+                notification, tries=notification.tries + 1
+            )
             return False
-        self._keep(job, [other for other in notifications if other is not one])
+        self._keep(job, [other for other in notifications if other is not notification])
         if failed:
-            self._count_given_up(one.sink)
+            self._count_given_up(notification.sink)
         return failed
 
     def forget(self, job: JobId) -> None:

@@ -173,7 +173,7 @@ class NotificationSender:
         if secret:
             headers["Authorization"] = f"Bearer {secret}"
             if "\n" in secret or "\r" in secret:
-                raise SpecError("secret_file: found several lines, allowed: one")
+                raise SpecError("secret_file must contain a single line, but it has several")
         return msgspec.json.encode(openlineage.run_event(notification, status, sink.namespace)), headers
 
 

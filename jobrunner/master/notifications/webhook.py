@@ -41,7 +41,7 @@ def webhook_body(notification: Notification, status: JobStatus, ui_url: str) -> 
     if ui_url:
         url = f"{ui_url.rstrip('/')}/?job={notification.job}"
     brief = msgspec.structs.replace(
-        status, counters={}, phases={}, notes=JobNotes(), skew=None, advice=(), error=_short(status.error)
+        status, counters={}, phases={}, notes=JobNotes(), skew=None, advice=(), error=_shortened(status.error)
     )
     webhook = Webhook(
         type=f"job.{notification.event}",
@@ -58,7 +58,7 @@ def webhook_body(notification: Notification, status: JobStatus, ui_url: str) -> 
     return msgspec.json.encode(msgspec.structs.replace(webhook, data=public_fields(brief)))
 
 
-def _short(error: JobError | None) -> JobError | None:
+def _shortened(error: JobError | None) -> JobError | None:
     if error is None:
         return None
     traceback = None
@@ -85,8 +85,6 @@ def signature(secret: str, id: str, timestamp: int, body: bytes) -> str:
     try:
         key = base64.b64decode(secret.strip().removeprefix(_PREFIX), validate=True)
     except (binascii.Error, ValueError):
-        raise SpecError(
-            "secret_file: found an invalid secret, allowed: whsec_ and at least 24 bytes in base64"
-        ) from None
+        raise SpecError("secret_file must contain whsec_ followed by at least 24 bytes in base64") from None
     signed = f"{id}.{timestamp}.".encode() + body
     return f"v1,{base64.b64encode(hmac.digest(key, signed, hashlib.sha256)).decode()}"

@@ -63,7 +63,7 @@ class WorkerCapacity:
         self.slots = 0  # Total across these workers.
         self.free: dict[SessionId, int] = {}  # Load of each worker that has a free slot.
         self.full: dict[SessionId, int] = {}  # Load of the other workers.
-        self.held: dict[SessionId, WideTask] = {}  # Workers reserved for a wide task.
+        self.reserved: dict[SessionId, WideTask] = {}  # Workers reserved for a wide task.
 
     def update(self, id: SessionId, slots: int, attempts: int) -> None:
         self.slots += slots - self.slots_of.get(id, 0)
@@ -80,14 +80,14 @@ class WorkerCapacity:
         self.slots -= self.slots_of.pop(id, 0)
         self.free.pop(id, None)
         self.full.pop(id, None)
-        self.held.pop(id, None)
+        self.reserved.pop(id, None)
 
     def free_slots(self) -> dict[SessionId, int]:
         """Return the number of free slots on each unreserved worker that has any."""
-        return {id: self.slots_of[id] - used for id, used in self.free.items() if id not in self.held}
+        return {id: self.slots_of[id] - used for id, used in self.free.items() if id not in self.reserved}
 
-    def is_held_for(self, job: JobId) -> bool:
-        return any(task.job == job for task in self.held.values())
+    def is_reserved_for(self, job: JobId) -> bool:
+        return any(task.job == job for task in self.reserved.values())
 
     def attempts(self, id: SessionId) -> int:
         used = self.free.get(id)
@@ -109,6 +109,7 @@ class LeastLoadedWorkers:
         self._has_short_attempt = runs_short
         self.fills = False  # When no slot is free, fill one worker's queue before starting on the next.
         slots_of = capacity.slots_of
+        # Ordered by excess load: attempts minus slots, which is negative if a slot is free.
         self._heap = [(used - slots_of[id], id) for id, used in capacity.free.items()]
         if depth:
             self._heap += [
@@ -116,8 +117,8 @@ class LeastLoadedWorkers:
                 for id, used in capacity.full.items()
                 if used <= refill_at(slots := slots_of[id], depth)
             ]
-        if capacity.held:
-            self._heap = [entry for entry in self._heap if entry[1] not in capacity.held]
+        if capacity.reserved:
+            self._heap = [entry for entry in self._heap if entry[1] not in capacity.reserved]
         heapify(self._heap)
 
     def __bool__(self) -> bool:
@@ -126,7 +127,7 @@ class LeastLoadedWorkers:
 
     def count(self) -> int:
         """Return an upper bound on the number of attempts that can be placed."""
-        return sum(prefetch_limit(self._capacity.slots_of[id], self._depth) - over for over, id in self._heap)
+        return sum(prefetch_limit(self._capacity.slots_of[id], self._depth) - excess for excess, id in self._heap)
 
     def take(
         self, refuses: Callable[[SessionId], bool] | None = None, *, first: SessionId | None = None
@@ -137,38 +138,38 @@ class LeastLoadedWorkers:
         """
         heap = self._heap
         capacity = self._capacity
-        passed = []
-        if first in capacity.free and first not in capacity.held and not (refuses is not None and refuses(first)):
+        skipped = []
+        if first in capacity.free and first not in capacity.reserved and not (refuses is not None and refuses(first)):
             capacity.update(first, capacity.slots_of[first], capacity.free[first] + 1)  # `heap` is updated lazily.
             return first
         chosen = None
         while heap and chosen is None:
-            over, id = heap[0]
-            if id in capacity.held:
+            excess, id = heap[0]
+            if id in capacity.reserved:
                 heappop(heap)
                 continue
             slots = capacity.slots_of[id]
             used = capacity.attempts(id)
-            most = prefetch_limit(slots, self._depth)
-            if used - slots != over:  # Another selector placed an attempt on this worker.
-                if used - slots < most:
+            queued_max = prefetch_limit(slots, self._depth)
+            if used - slots != excess:  # Another selector placed an attempt on this worker.
+                if used - slots < queued_max:
                     heapreplace(heap, (used - slots, id))
                 else:
                     heappop(heap)
-            elif over >= 0 and not self._has_short_attempt(id):
+            elif excess >= 0 and not self._has_short_attempt(id):
                 heappop(heap)
             elif refuses is not None and refuses(id):
-                passed.append(heappop(heap))
+                skipped.append(heappop(heap))
             else:
                 chosen = id
                 capacity.update(id, slots, used + 1)
-                if over + 1 >= most:
+                if excess + 1 >= queued_max:
                     heappop(heap)
-                elif self.fills and over >= 0:
-                    heap[0] = over + 1, id  # It stays on top until it is popped.
+                elif self.fills and excess >= 0:
+                    heap[0] = excess + 1, id  # It stays on top until it is popped.
                 else:
-                    heapreplace(heap, (over + 1, id))
-        for entry in passed:
+                    heapreplace(heap, (excess + 1, id))
+        for entry in skipped:
             heappush(heap, entry)
         return chosen
 
@@ -177,7 +178,7 @@ class LeastLoadedWorkers:
 # A wide task needs more than one slot, or a GPU.
 #
 # - It goes to the worker with the most free slots, if it fits there.
-# - If it fits nowhere, one worker is reserved ("held") and gets no other task until it fits. Otherwise short tasks of
+# - If it fits nowhere, one worker is reserved and gets no other task until it fits. Otherwise short tasks of
 #   other jobs would take each slot as it became free, and the wide task would starve.
 # - Only a fraction of the workers can be reserved, and at most one per job, so other jobs keep making progress.
 # - To prevent starvation, an overdue job (one that has long had no slot) overrides the reservations of jobs that are
@@ -187,7 +188,7 @@ class LeastLoadedWorkers:
 #
 # Reservations are not replicated. A new leader simply makes its own.
 
-_HELD_PART = 4  # At most a quarter of the workers are reserved, but one is always allowed.
+_WORKERS_PER_RESERVATION = 4  # At most a quarter of the workers are reserved, but one is always allowed.
 Refuses = Callable[[SessionId], bool]
 
 
@@ -237,44 +238,44 @@ class FittingWorkers:
             slots = slots_for(resources, shape)
             id = None
             if 0 < slots <= slots_max:
-                id = self._take_of(shape, slots, resources.milli_gpus, refuses)
+                id = self._take_of_shape(shape, slots, resources.milli_gpus, refuses)
             if id is not None:
-                self._give(id, slots, resources.milli_gpus)
+                self._allocate(id, slots, resources.milli_gpus)
                 return id, slots
         return None
 
     def take_at(self, id: SessionId, resources: ResourceRequest, slots_max: float) -> int:
         """Place the task on this worker and return the slots it takes, or return 0 if it does not fit now."""
         capacity = self._capacity
-        if id not in capacity.free or id in capacity.held:
+        if id not in capacity.free or id in capacity.reserved:
             return 0
         if resources.milli_gpus and resources.milli_gpus > self._free_milli_gpus(id):
             return 0
         slots = slots_for(resources, self._state.assigned.shape_of(id))
         if not 0 < slots <= min(slots_max, capacity.slots_of[id] - capacity.free[id]):
             return 0
-        self._give(id, slots, resources.milli_gpus)
+        self._allocate(id, slots, resources.milli_gpus)
         return slots
 
-    def _take_of(self, shape: WorkerShape, slots: int, milli_gpus: int, refuses: Refuses) -> SessionId | None:
+    def _take_of_shape(self, shape: WorkerShape, slots: int, milli_gpus: int, refuses: Refuses) -> SessionId | None:
         heap = self._heap(shape, has_gpus=milli_gpus > 0)
         all_slots, _ = shape
-        passed = []
+        skipped = []
         chosen = None
         while heap and chosen is None:
-            over, id = heap[0]
-            now = self._capacity.attempts(id) - all_slots
-            if id in self._capacity.held or now >= 0 or (milli_gpus and not self._free_milli_gpus(id)):
+            excess, id = heap[0]
+            current = self._capacity.attempts(id) - all_slots
+            if id in self._capacity.reserved or current >= 0 or (milli_gpus and not self._free_milli_gpus(id)):
                 heappop(heap)
-            elif now != over:
-                heapreplace(heap, (now, id))
-            elif -over < slots:
+            elif current != excess:
+                heapreplace(heap, (current, id))
+            elif -excess < slots:
                 break  # The others have even fewer free slots.
             elif milli_gpus > self._free_milli_gpus(id) or refuses(id):
-                passed.append(heappop(heap))
+                skipped.append(heappop(heap))
             else:
                 chosen = id
-        for entry in passed:
+        for entry in skipped:
             heappush(heap, entry)
         return chosen
 
@@ -293,23 +294,25 @@ class FittingWorkers:
         taken = self._state.assigned.milli_gpus.get(id, 0) + self._milli_gpus.get(id, 0)
         return 1000 * session.capacity.gpus - taken
 
-    def _give(self, id: SessionId, slots: int, milli_gpus: int) -> None:
+    def _allocate(self, id: SessionId, slots: int, milli_gpus: int) -> None:
         self._capacity.update(id, self._capacity.slots_of[id], self._capacity.attempts(id) + slots)
         if milli_gpus:
             self._milli_gpus[id] = self._milli_gpus.get(id, 0) + milli_gpus
 
     # --- reservations -------------------------------------------------------------------------------------------------
 
-    def hold(self, task: WideTask, resources: ResourceRequest, slots_max: float, barred: Container[SessionId]) -> None:
+    def reserve(
+        self, task: WideTask, resources: ResourceRequest, slots_max: float, barred: Container[SessionId]
+    ) -> None:
         """Reserve the worker on which the task is likely to fit first, within the per-job and cluster limits."""
-        held = self._capacity.held
+        reserved = self._capacity.reserved
         assigned = self._state.assigned
         widths = {shape: slots_for(resources, shape) for shape in assigned.shapes}
         self.wanted[task.job] = max(widths.values(), default=0)
         if self._is_overdue(task.job):
-            held = {id: other for id, other in held.items() if self._is_overdue(other.job)}
-        most = max(1, len(self._capacity.slots_of) // _HELD_PART)
-        if len(held) >= most or self._capacity.is_held_for(task.job):
+            reserved = {id: other for id, other in reserved.items() if self._is_overdue(other.job)}
+        reserved_max = max(1, len(self._capacity.slots_of) // _WORKERS_PER_RESERVATION)
+        if len(reserved) >= reserved_max or self._capacity.is_reserved_for(task.job):
             return
         fitting = {shape for shape, slots in widths.items() if 0 < slots <= slots_max}
         if not fitting:
@@ -321,7 +324,7 @@ class FittingWorkers:
                 for id in among
                 if resources.milli_gpus <= self._free_milli_gpus(id) or not self._may_use_gpus(task.job, id)
             ]
-        candidates = (id for id in among if id not in held and assigned.shape_of(id) in fitting)
+        candidates = (id for id in among if id not in reserved and assigned.shape_of(id) in fitting)
 
         def readiness(id: SessionId) -> tuple[int, int, SessionId]:
             missing_gpus = max(0, resources.milli_gpus - self._free_milli_gpus(id))
@@ -329,33 +332,34 @@ class FittingWorkers:
 
         chosen = min(candidates, key=readiness, default=None)
         if chosen is not None:
-            self._capacity.held[chosen] = task
+            self._capacity.reserved[chosen] = task
 
     def _may_use_gpus(self, job: JobId, id: SessionId) -> bool:
         """Return whether a job is using a worker's GPUs, or may have been allocated some in this tick."""
-        # An overdue job must reserve the worker now: no slot may be free again before the GPU goes to the same rival.
+        # An overdue job must reserve the worker now. Otherwise the other job may get the GPU again before a slot frees.
         if id in self._milli_gpus and (job in self.served or not self._is_overdue(job)):
             return True
         assigned = self._state.assigned
         if id not in assigned.milli_gpus:
             return False
-        return any(one.size.milli_gpus and one.attempt.job == job for one in assigned.by_session[id].values())
+        attempts = assigned.by_session[id].values()
+        return any(running.size.milli_gpus and running.attempt.job == job for running in attempts)
 
-    def serve_held(self, limits: SlotLimits) -> list[tuple[WideTask, SessionId]]:
+    def serve_reserved(self, limits: SlotLimits) -> list[tuple[WideTask, SessionId]]:
         """Return the tasks that now fit on their reserved workers. Cancel reservations whose task cannot run."""
         placed = []
-        for id, task in list(self._capacity.held.items()):
+        for id, task in list(self._capacity.reserved.items()):
             resources = self._assignable_request(task, id)
             slots = 0
             if resources is not None:
                 slots = slots_for(resources, self._state.assigned.shape_of(id))
             if resources is None or not slots or not limits.allows(self._state.jobs[task.job], slots):
-                del self._capacity.held[id]
+                del self._capacity.reserved[id]
                 continue
             free_slots = self._capacity.slots_of[id] - self._capacity.attempts(id)
             if slots <= free_slots and resources.milli_gpus <= self._free_milli_gpus(id):
-                del self._capacity.held[id]
-                self._give(id, slots, resources.milli_gpus)
+                del self._capacity.reserved[id]
+                self._allocate(id, slots, resources.milli_gpus)
                 limits.given.add(self._state.jobs[task.job].submit, slots)
                 placed.append((task, id))
                 self.served.add(task.job)
@@ -366,7 +370,7 @@ class FittingWorkers:
         job = self._state.begun.get(task.job)
         if job is None:
             return None
-        stage = next((one for one in job.open_stages() if one.spec.name == task.stage), None)
+        stage = next((stage for stage in job.open_stages() if stage.spec.name == task.stage), None)
         if stage is None or stage.state_of(task.partition) != TaskState.OPEN:
             return None
         if id in barred_workers(job, stage, task.partition):

@@ -126,8 +126,8 @@ def sharing_rules(settings: Settings) -> SharingRules:
     queues = {DEFAULT_QUEUE: QueueSection()} | settings.queues
     rest = 1 - sum(queue.share for queue in queues.values())
     without_share = [queue for queue in queues.values() if not queue.share]
-    part = max(_SHARE_MIN, rest / max(1, len(without_share)))
-    rules = {name: QueueRule(queue.share or part, queue.share_max) for name, queue in queues.items()}
+    default_share = max(_SHARE_MIN, rest / max(1, len(without_share)))
+    rules = {name: QueueRule(queue.share or default_share, queue.share_max) for name, queue in queues.items()}
     return SharingRules(rules, settings.sharing.aging_ms / 1000)
 
 
@@ -166,7 +166,7 @@ class UsageHistory:
     def keep_only(self, jobs: Mapping[JobId, JobRecord]) -> None:
         """Drop the records of all other jobs, users and queues."""
         submits = [job.submit for job in jobs.values()]
-        kept = {_ROOT} | {key for one in submits for key in (one.job, (one.queue, one.user), one.queue)}
+        kept = {_ROOT} | {key for submit in submits for key in (submit.job, (submit.queue, submit.user), submit.queue)}
         self.used = {key: used for key, used in self.used.items() if key in kept}
         self.aged_at = {key: at for key, at in self.aged_at.items() if key in kept}
 
@@ -194,7 +194,7 @@ class Claimant(msgspec.Struct, eq=False):
 
     @property
     def first(self) -> "Claimant":
-        """The claimant that gets the next of this one's slots."""
+        """The user of this queue, or the job of this user, that gets the next slot."""
         _, claimant = self.heap[0]
         return claimant
 
@@ -203,7 +203,7 @@ def _assigned_slots(job: JobRecord) -> int:
     """Return the slots needed by all of a job's attempts, including queued ones."""
     if job.requests() == {DEFAULT_REQUEST}:
         return job.running_count
-    return sum(one.size.slots for stage in job.stages.values() for one in stage.attempts())
+    return sum(running.size.slots for stage in job.stages.values() for running in stage.attempts())
 
 
 def slots_left(*, used: float, limit: float) -> float:
@@ -228,13 +228,13 @@ class SlotLimits:
     def allows(self, job: JobRecord, slots: int) -> bool:
         """Return whether the job may start an attempt that takes `slots` slots."""
         submit = job.submit
-        of_queue = self._counts.queues.get(submit.queue, 0) + self.given.queues.get(submit.queue, 0)
-        if slots > slots_left(used=of_queue, limit=self._rules.slots_max(submit.queue, self._slots)):
+        queue_slots = self._counts.queues.get(submit.queue, 0) + self.given.queues.get(submit.queue, 0)
+        if slots > slots_left(used=queue_slots, limit=self._rules.slots_max(submit.queue, self._slots)):
             return False
         if not submit.slots_max:
             return True
-        of_job = _assigned_slots(job) + self.given.jobs.get(submit.job, 0)
-        return slots <= slots_left(used=of_job, limit=submit.slots_max)
+        job_slots = _assigned_slots(job) + self.given.jobs.get(submit.job, 0)
+        return slots <= slots_left(used=job_slots, limit=submit.slots_max)
 
 
 class FairOrder:
@@ -244,7 +244,7 @@ class FairOrder:
         self,
         jobs: Iterable[OpenJob],
         counts: SlotCounts,
-        memory: UsageHistory,
+        usage: UsageHistory,
         *,
         slots: int,
         now: float,
@@ -255,11 +255,11 @@ class FairOrder:
         With `once`, each job gets a single slot and aging is disabled.
         """
         self._counts = counts
-        self._memory = memory
+        self._usage = usage
         self._slots = slots
         self._now = now
         self._once = once
-        self._factor = memory.factor(now)
+        self._factor = usage.factor(now)
         self._waits_since: dict[Hashable, float] = {}
         queues: dict[str, Claimant] = {}
         users: dict[tuple[str, str], Claimant] = {}
@@ -282,19 +282,16 @@ class FairOrder:
         self._heap = [(queue.turn, queue) for queue in queues.values() if queue.slots < queue.slots_max]
         self._order(_ROOT, self._heap)
         if not once:
-            memory.waits_since = self._waits_since
+            usage.waits_since = self._waits_since
 
     def _queue(self, name: str, number: int) -> Claimant:
-        rule = self._memory.rules.of(name)
-        if self._once:
-            most = inf
-        else:
-            most = self._memory.rules.slots_max(name, self._slots)
+        rule = self._usage.rules.of(name)
+        slots_max = inf if self._once else self._usage.rules.slots_max(name, self._slots)
         return Claimant(
             key=name,
             number=number,
             slots=self._counts.queues.get(name, 0),
-            slots_max=most,
+            slots_max=slots_max,
             weight=rule.weight,
             used=self._used(name, rule.weight),
         )
@@ -310,45 +307,45 @@ class FairOrder:
             used=self._used(key, 1.0),
         )
 
-    def _job(self, open: OpenJob) -> Claimant:
-        submit = open.job.submit
+    def _job(self, open_job: OpenJob) -> Claimant:
+        submit = open_job.job.submit
         slots = self._counts.jobs.get(submit.job, 0)
-        most = inf
+        slots_max = inf
         weight = PRIORITY_WEIGHTS[submit.priority]
         if self._once:
-            most = slots + 1
+            slots_max = slots + 1
         elif submit.slots_max:  # Queued attempts may get a slot at any time.
-            slots = _assigned_slots(open.job)
-            most = submit.slots_max
-        used = int(self._memory.used.get(submit.job, 0.0) / self._factor)
+            slots = _assigned_slots(open_job.job)
+            slots_max = submit.slots_max
+        used = int(self._usage.used.get(submit.job, 0.0) / self._factor)
         return Claimant(
             key=submit.job,
-            number=open.number,
+            number=open_job.number,
             slots=slots,
-            slots_max=most,
+            slots_max=slots_max,
             weight=weight,
             used=(used.bit_length() + 3) // 4,
-            job=open,
+            job=open_job,
         )
 
     def _used(self, key: Hashable, weight: float) -> float:
-        return self._memory.used.get(key, 0.0) / weight
+        return self._usage.used.get(key, 0.0) / weight
 
     def _order(self, parent: Hashable, heap: list[tuple[Turn, Claimant]]) -> None:
         """Heapify the claimants, promoting the longest waiter if an aging promotion is due."""
         if self._once:
             heapify(heap)
             return
-        before = self._memory.waits_since
+        before = self._usage.waits_since
         oldest = -1
-        since = self._now - self._memory.rules.aging_s
+        since = self._now - self._usage.rules.aging_s
         for position, (_, claimant) in enumerate(heap):
             if not claimant.slots:
                 at = self._waits_since[claimant.key] = before.get(claimant.key, self._now)
                 if at <= since and (at < since or oldest < 0):
                     oldest = position
                     since = at
-        if oldest >= 0 and self._memory.aged_at.get(parent, -inf) <= self._now - self._memory.rules.aging_s:
+        if oldest >= 0 and self._usage.aged_at.get(parent, -inf) <= self._now - self._usage.rules.aging_s:
             _, claimant = heap[oldest]
             heap[oldest] = ((0.0, 0.0, claimant.number), claimant)
         heapify(heap)
@@ -386,7 +383,7 @@ class FairOrder:
         for heap, parent in parents:
             (turn, _, _), claimant = heap[0]
             if not turn:
-                self._memory.aged_at[parent] = self._now
+                self._usage.aged_at[parent] = self._now
             if not claimant.slots:
                 self._waits_since.pop(claimant.key, None)
             claimant.slots += slots

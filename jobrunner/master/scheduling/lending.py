@@ -3,12 +3,11 @@
     worker:  reduce 7 ── fetches ──► waits ······························ fetches the rest ──► reduces
                                        └─► map 3, in the borrowed slot ──┘
 
-Only a job that has waiting attempts borrows, and no more slots than these hold, so its share and its limits stay as
-they are. It borrows them from any waiting attempt, whichever job that belongs to. An attempt that cannot lend is
-restarted (see leader/reconciler.py).
+A job may borrow only as many slots as its own waiting attempts hold, so it stays within its share and its limits. The
+slots may come from a waiting attempt of any job. An attempt that cannot lend is restarted (see leader/reconciler.py).
 
-The state counts a borrower as queued at its worker, which runs it because a slot there is waiting. Who waits is known
-from heartbeats, and is not replicated.
+The replicated state counts a borrower as queued, but its worker runs it in place of a waiting attempt. The leader
+learns from heartbeats which attempts are waiting, and does not replicate that.
 """
 
 from collections import Counter
@@ -27,7 +26,7 @@ from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.worker import HeldAttempt
 from jobrunner.support.ids import JobId, SessionId, StageName, Token
 
-_PASSED_MAX = 16  # Tasks skipped per stage and tick because they fit no worker with room.
+_SKIPPED_MAX = 16  # Tasks skipped per stage and tick because they fit no worker with room.
 
 
 class _Lender(msgspec.Struct, frozen=True):
@@ -55,8 +54,7 @@ class SlotLending:
             held = waiting.get(running.token)
             if held is not None:
                 lender.by_stage[task.job, task.stage] += running.size.slots
-            # An attempt that is only queued behind waiting ones holds no slot. Credit for it would exceed the job's
-            # share.
+            # An attempt that is queued behind waiting attempts holds no slot, so it earns no credit.
             if held is not None and held.running:
                 lender.credit[task.job] += running.size.slots
             elif held is None and running.is_borrowing:
@@ -77,9 +75,9 @@ class SlotLending:
         placements: list[Placement] = []
         if not self._lenders:
             return placements
-        for one in jobs:
-            job = one.job
-            stages = [stage for stage in one.stages if _may_borrow(job, stage)]
+        for open_job in jobs:
+            job = open_job.job
+            stages = [stage for stage in open_job.stages if _may_borrow(job, stage)]
             if not stages:
                 continue
             credit = sum(lender.credit[job.submit.job] for lender in self._lenders.values())
@@ -90,7 +88,7 @@ class SlotLending:
                 key = (job.submit.job, stage.spec.name)
                 # The placements of this tick are not applied yet, so their tasks still look open.
                 taken = {other.partition for other in placed if (other.job, other.stage) == key}
-                tasks = [task for task in job.next_tasks(stage, count + len(taken) + _PASSED_MAX) if task not in taken]
+                tasks = [task for task in job.next_tasks(stage, count + len(taken) + _SKIPPED_MAX) if task not in taken]
                 for placement, slots in self._place_tasks(state, job, stage, tasks, slots_max=count):
                     placements.append(placement)
                     credit -= slots
@@ -101,51 +99,51 @@ class SlotLending:
     ) -> Iterator[tuple[Placement, int]]:
         """Yield placements with their slots. The last one may exceed `slots_max`, or a wide task would never run."""
         capacity = self._capacity
-        rooms = self._rooms((job.submit.job, stage.spec.name))
-        passed = 0
+        available = self._available_slots((job.submit.job, stage.spec.name))
+        skipped = 0
         for partition in tasks:
-            if slots_max <= 0 or not rooms or passed >= _PASSED_MAX:
+            if slots_max <= 0 or not available or skipped >= _SKIPPED_MAX:
                 return
-            chosen = self._choose(state, job, stage, partition, rooms)
+            chosen = self._choose(state, job, stage, partition, available)
             if chosen is None:
-                passed += 1
+                skipped += 1
                 continue
             id, slots = chosen
-            left = rooms.pop(id) - slots
+            left = available.pop(id) - slots
             if left:
-                rooms[id] = left  # Now last, so that the new output is spread over the workers.
+                available[id] = left  # Reinsert the worker last, to spread the new output over the workers.
             capacity.update(id, capacity.slots_of[id], capacity.attempts(id) + slots)
             self._lenders.setdefault(id, _Lender(Counter(), Counter()))  # So that `update` counts the borrower.
             slots_max -= slots
             yield Placement(job.submit.job, stage.spec.name, partition, id, is_borrowing=True), slots
 
-    def _rooms(self, borrower: tuple[JobId, StageName]) -> dict[SessionId, int]:
-        """Return the slots that a stage can use on each worker. They include free ones that a limit keeps from it."""
+    def _available_slots(self, borrower: tuple[JobId, StageName]) -> dict[SessionId, int]:
+        """Return the slots that a stage can use on each worker, including free slots beyond the job's slot limit."""
         capacity = self._capacity
-        rooms = {}
+        available = {}
         for id in (*self._lenders, *capacity.free):
             if id not in capacity.slots_of:
                 continue
-            room = capacity.slots_of[id] - capacity.attempts(id)
+            slots = capacity.slots_of[id] - capacity.attempts(id)
             if (lender := self._lenders.get(id)) is not None:
-                # A stage never borrows from itself. If the borrower came to wait too, it would lend the same slot to
-                # the next task, and the processes on this worker would pile up without limit.
-                room += lender.by_stage.total() - lender.by_stage[borrower]
-            if room > 0:
-                rooms[id] = room
-        return rooms
+                # A stage never borrows from itself. If the borrower had to wait too, it would lend the same slot to the
+                # next task, and the processes on this worker would pile up without limit.
+                slots += lender.by_stage.total() - lender.by_stage[borrower]
+            if slots > 0:
+                available[id] = slots
+        return available
 
     def _choose(
-        self, state: MasterState, job: JobRecord, stage: StageRecord, partition: int, rooms: dict[SessionId, int]
+        self, state: MasterState, job: JobRecord, stage: StageRecord, partition: int, available: dict[SessionId, int]
     ) -> tuple[SessionId, int] | None:
         """Return a worker and the slots that the task takes there. Prefer one where it has not failed."""
         resources = task_resource_request(job, stage, partition, state.assigned.shapes)
         barred = unfit_workers(state, job, stage, partition, self._capacity)
         failed = self._failures.of(job.submit.job, stage.spec.name, partition)
         fallback = None
-        for id, room in rooms.items():
+        for id, slots_max in available.items():
             slots = slots_for(resources, state.assigned.shape_of(id))
-            if id in barred or not 0 < slots <= room:
+            if id in barred or not 0 < slots <= slots_max:
                 continue
             if id not in failed:
                 return id, slots

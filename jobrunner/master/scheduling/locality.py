@@ -45,12 +45,14 @@ class InputLocator:
 
     def nearest(self, job: JobRecord, stage: StageRecord, partition: int) -> SessionId:
         """Return the worker that stores more than half of a task's input, or 0. The worker may no longer be live."""
-        inputs = [one for one in job.inputs_of(stage, partition) if one.kind != EdgeKind.BROADCAST]
-        sources = [one.source for one in inputs]
+        inputs = [edge for edge in job.inputs_of(stage, partition) if edge.kind != EdgeKind.BROADCAST]
+        sources = [edge.source for edge in inputs]
         if not inputs:
             return SessionId(0)
         if inputs[0].kind == EdgeKind.ONE_TO_ONE:
-            outputs = [(one.bytes[partition], one.owner[partition]) for one in sources if partition < len(one.owner)]
+            outputs = [
+                (maps.bytes[partition], maps.owner[partition]) for maps in sources if partition < len(maps.owner)
+            ]
             _, owner = max(outputs, default=(0, 0))
             return SessionId(owner)
         key = job.submit.job, tuple(source.spec.name for source in sources)
@@ -63,20 +65,20 @@ class InputLocator:
 
     def keep_only(self, jobs: Container[JobId]) -> None:
         """Drop the entries of all other jobs."""
-        self._holders = {key: known for key, known in self._holders.items() if key[0] in jobs}
+        self._holders = {key: holder for key, holder in self._holders.items() if key[0] in jobs}
         self._hosts.keep_only(jobs)
 
 
 def _main_holder(sources: list[StageRecord]) -> SessionId:
     """Return the worker that stores more than half of the bytes of these stages' output, or 0."""
-    held: dict[int, int] = {}
+    bytes_by_owner: dict[int, int] = {}
     if sum(len(source.owner) for source in sources) <= _OUTPUTS_MAX:
         for source in sources:
             for owner, size in zip(source.owner, source.bytes, strict=True):
-                held[owner] = held.get(owner, 0) + size
-    most = max(held, key=lambda owner: (held[owner], owner), default=0)
-    if most and 2 * held[most] > sum(held.values()):
-        return SessionId(most)
+                bytes_by_owner[owner] = bytes_by_owner.get(owner, 0) + size
+    largest = max(bytes_by_owner, key=lambda owner: (bytes_by_owner[owner], owner), default=0)
+    if largest and 2 * bytes_by_owner[largest] > sum(bytes_by_owner.values()):
+        return SessionId(largest)
     return SessionId(0)
 
 
@@ -93,7 +95,7 @@ def _main_holder(sources: list[StageRecord]) -> SessionId:
 
 WINDOW = 4_096
 _REOPENED_PART = 64  # The window is rebuilt once 1/64 of its size has been reopened.
-_PASSED_MAX = 256  # Maps skipped per job and tick because they cannot run on any worker with capacity.
+_SKIPPED_MAX = 256  # Maps skipped per job and tick because they cannot run on any worker with capacity.
 Taken = tuple[int, SessionId, int]  # The partition, its worker, and the slots that it takes there.
 Failures = dict[int, set[SessionId]]  # The workers on which each map has failed.
 
@@ -189,12 +191,12 @@ class DataLocalMaps:
             (capacity.free[id] - capacity.slots_of[id], id) for id in self._local.keys() & capacity.free.keys()
         ]
         heapify(self._free)
-        self._retries = sorted(filter(self._is_open, failures), reverse=True)[-_PASSED_MAX:]
+        self._retries = sorted(filter(self._is_open, failures), reverse=True)[-_SKIPPED_MAX:]
         self._rest = self._in_order()
         self._next = next(self._rest, None)
-        self._passed = 0
+        self._skipped = 0
         self._blocked = range(0)  # Maps that are excluded from all workers with capacity.
-        self._has_held = False
+        self._has_reserved = False
 
     @property
     def is_exhausted(self) -> bool:
@@ -237,21 +239,21 @@ class DataLocalMaps:
     def _take_local(self, slots_max: float) -> Taken | None:
         """Place a data-local map on the least loaded worker that has one."""
         while self._free:
-            over, id = self._free[0]
+            excess, id = self._free[0]
             partition = self._local_map(id)
             if partition is not None:
                 resources = self._fitting.resource_request_of(self._job, self._stage, partition)
                 if slots := self._fitting.take_at(id, resources, slots_max):
-                    heapreplace(self._free, (over + slots, id))
+                    heapreplace(self._free, (excess + slots, id))
                     return partition, id, slots
             heappop(self._free)
         return None
 
     def _take_next(self, candidates: LeastLoadedWorkers | None, slots_max: float) -> Taken | None:
         """Place the first open map that fits."""
-        while (partition := self._next) is not None and self._passed < _PASSED_MAX:
+        while (partition := self._next) is not None and self._skipped < _SKIPPED_MAX:
             if partition in self._blocked:
-                self._passed += 1
+                self._skipped += 1
             elif partition not in self._placed:
                 taken = self._take_task(partition, candidates, slots_max)
                 is_ordinary = self._is_ordinary(partition) and partition not in self._stage.memory
@@ -266,7 +268,7 @@ class DataLocalMaps:
                     if not others_may_differ(self._job, self._stage, partition):
                         return None
                     self._blocked = range(partition, same_requirement_until(self._job, self._stage, partition))
-                self._passed += 1
+                self._skipped += 1
             self._next = next(self._rest, None)
         return None
 
@@ -278,11 +280,11 @@ class DataLocalMaps:
         capacity = self._capacity
         fitting = self._fitting
         resources = fitting.resource_request_of(self._job, self._stage, partition)
-        near = [id for host in self._locations.of(partition) for id in self._hosts.workers_on(host)]
-        able = (id for id in capacity.slots_of if slots_for(resources, self._state.assigned.shape_of(id)))
+        local_workers = [id for host in self._locations.of(partition) for id in self._hosts.workers_on(host)]
+        large_enough = (id for id in capacity.slots_of if slots_for(resources, self._state.assigned.shape_of(id)))
         barred = unfit_workers(self._state, self._job, self._stage, partition, capacity)
-        avoided = workers_to_avoid(self._failures.get(partition, set()), among=able, barred=barred)
-        for id in near:
+        avoided = workers_to_avoid(self._failures.get(partition, set()), among=large_enough, barred=barred)
+        for id in local_workers:
             if id not in avoided and (slots := fitting.take_at(id, resources, slots_max)):
                 return partition, id, slots
         if candidates is not None:
@@ -290,10 +292,10 @@ class DataLocalMaps:
             if chosen is None:
                 return None
             return (partition, chosen, 1)
-        if found := fitting.take(resources, slots_max, avoided.__contains__):
-            return partition, *found
-        if not self._has_held:
+        if taken := fitting.take(resources, slots_max, avoided.__contains__):
+            return partition, *taken
+        if not self._has_reserved:
             task = WideTask(self._job.submit.job, self._stage.spec.name, partition)
-            fitting.hold(task, resources, slots_max, barred)
-            self._has_held = True
+            fitting.reserve(task, resources, slots_max, barred)
+            self._has_reserved = True
         return None

@@ -93,7 +93,7 @@ class FailureTracker:
             del self._jobs[job]
 
 
-_PASSED_MAX = 1_000  # Tasks skipped per job and tick because they cannot run on any worker with capacity.
+_SKIPPED_MAX = 1_000  # Tasks skipped per job and tick because they cannot run on any worker with capacity.
 JOBS_AHEAD = 4  # Per-worker limit on jobs that are being set up or awaiting their first task.
 JOBS_BEGUN = 32  # Per-worker limit on started jobs. Each has a process on every worker that runs its tasks.
 _SETUP = StageName(TaskKind.SETUP.value)
@@ -109,7 +109,7 @@ class OpenTasks:
         self.stage: StageRecord | None = next(self._stages, None)
         self._tasks: list[int] = []
         self._position = self._requested = 0
-        self.passed = 0  # Tasks skipped because they cannot run on any worker with capacity.
+        self.skipped = 0  # Tasks skipped because they cannot run on any worker with capacity.
         self.blocked = range(0)  # Tasks of `stage` that are excluded from all workers with capacity.
 
     def next(self, wanted: int = 1) -> int | None:
@@ -147,7 +147,7 @@ class Placer:
         state: MasterState,
         capacity: WorkerCapacity,
         watch: JobWatch,
-        memory: UsageHistory,
+        usage: UsageHistory,
         failures: FailureTracker,
         locator: InputLocator,
         attempts_ahead: AttemptsAhead,
@@ -158,18 +158,18 @@ class Placer:
         self._state = state
         self._capacity = capacity
         self._watch = watch
-        self._memory = memory
+        self._usage = usage
         self._failures = failures
         self._locator = locator
         self._prefetch_depth = attempts_ahead
         self._now = now
         self._max = placements_max
         self._candidates: dict[int, LeastLoadedWorkers] = {}  # By depth.
-        self._fitting = FittingWorkers(state, capacity, lambda job: memory.is_overdue(job, now))
-        self._sized: dict[JobId, bool] = {}  # Cached results of `_needs_extra_resources`.
+        self._fitting = FittingWorkers(state, capacity, lambda job: usage.is_overdue(job, now))
+        self._has_wide_tasks: dict[JobId, bool] = {}  # Cached results of `_needs_extra_resources`.
         self._tasks: dict[JobId, OpenTasks] = {}
         self._data_local: dict[tuple[JobId, StageName], DataLocalMaps] = {}
-        self._commit_places: list[tuple[int, SessionId]] = []  # A heap of workers by attempt count.
+        self._commit_workers: list[tuple[int, SessionId]] = []  # A heap of workers by attempt count.
         self._with_short: set[SessionId] = set()  # Workers for which `_has_short_attempt` is known to be true.
         self._placements_seen = 0  # Placements already scanned by `_has_short_attempt`.
         self.placements: list[Placement] = []
@@ -189,16 +189,17 @@ class Placer:
 
     def _place_tasks(self) -> None:
         """Allocate free slots in fair-share order, then prefetch short attempts in the same order."""
-        if self._capacity.held and self._serve_held():
+        if self._capacity.reserved and self._serve_reserved():
             return  # Continue in the next tick, when these slots count toward shares and limits.
         jobs = list(self._watch.open.values())
         full = not (self._capacity.free or self._state.assigned.waiting)
-        if full and not any(self._prefetch_depth(one.job, one.stages[0]) for one in jobs):
+        if full and not any(self._prefetch_depth(entry.job, entry.stages[0]) for entry in jobs):
             return  # All slots are running long attempts.
         # A job that fits no worker would always be the longest waiter and block aging for all other jobs.
-        jobs = [one for one in jobs if has_fitting_task(one.job, one.stages, self._state.assigned.shapes)]
-        order = FairOrder(jobs, self._state.assigned.slots, self._memory, slots=self._capacity.slots, now=self._now)
-        may_wait = True  # Prefetching is allowed.
+        shapes = self._state.assigned.shapes
+        jobs = [entry for entry in jobs if has_fitting_task(entry.job, entry.stages, shapes)]
+        order = FairOrder(jobs, self._state.assigned.slots, self._usage, slots=self._capacity.slots, now=self._now)
+        may_prefetch = True
         while (first := order.first()) is not None and len(self.placements) < self._max:
             assert first.job is not None
             job = first.job.job
@@ -208,13 +209,10 @@ class Placer:
                 order.dismiss()
                 continue
             if self._needs_extra_resources(job):
-                self._serve_sized(order, job, tasks, slots_left(used=first.slots, limit=first.slots_max))
+                self._serve_wide(order, job, tasks, slots_left(used=first.slots, limit=first.slots_max))
                 continue
-            if order.is_capped:
-                depth = 0
-            else:
-                depth = self._prefetch_depth(job, tasks.stage)
-            if order.is_decided and may_wait and not order.is_capped:
+            depth = 0 if order.is_capped else self._prefetch_depth(job, tasks.stage)
+            if order.is_decided and may_prefetch and not order.is_capped:
                 self._place_rest(job, tasks, depth)
                 return
             if self._place(job, tasks, 0):
@@ -222,9 +220,9 @@ class Placer:
             elif tasks.stage is None:
                 order.dismiss()
             elif self._candidates_for(0):
-                may_wait = False  # Its tasks failed on the workers with free slots, so let another worker free up.
+                may_prefetch = False  # The job's tasks failed on all workers with free slots, so it waits for another.
                 order.dismiss()
-            elif not (depth and may_wait):
+            elif not (depth and may_prefetch):
                 self.waiting = job  # No job may prefetch ahead of this one, or no slot would ever become free.
                 return
             elif self._place_many(job, tasks, depth, depth):
@@ -232,69 +230,69 @@ class Placer:
             else:
                 order.dismiss()
 
-    def _serve_held(self) -> bool:
+    def _serve_reserved(self) -> bool:
         """Place the tasks that now fit on their reserved workers. Return whether there were any."""
-        limits = SlotLimits(self._state.assigned.slots, self._memory.rules, self._capacity.slots)
-        served = self._fitting.serve_held(limits)
+        limits = SlotLimits(self._state.assigned.slots, self._usage.rules, self._capacity.slots)
+        served = self._fitting.serve_reserved(limits)
         self.placements += [Placement(task.job, task.stage, task.partition, session) for task, session in served]
         return bool(served)
 
-    def _serve_sized(self, order: FairOrder, job: JobRecord, tasks: OpenTasks, job_slots_left: float) -> None:
+    def _serve_wide(self, order: FairOrder, job: JobRecord, tasks: OpenTasks, job_slots_left: float) -> None:
         """Schedule the next task of a job with wide tasks.
 
         A task that is blocked by its queue's limit, or is waiting for a reserved worker, reserves its part of that
         limit. Otherwise narrower tasks in the queue would take every slot that the limit allows.
         """
-        if slots := self._place_sized(job, tasks, min(job_slots_left, order.queue_slots_left)):
+        if slots := self._place_wide(job, tasks, min(job_slots_left, order.queue_slots_left)):
             self._fitting.served.add(job.submit.job)
             order.give(slots)
         elif order.is_capped:
             width = self._fitting.wanted.get(job.submit.job, 0)
-            waits = order.queue_slots_left < width <= job_slots_left or self._capacity.is_held_for(job.submit.job)
+            waits = order.queue_slots_left < width <= job_slots_left or self._capacity.is_reserved_for(job.submit.job)
             order.dismiss(reserved=width if waits else 0)
         else:
             order.dismiss()
 
     def _needs_extra_resources(self, job: JobRecord) -> bool:
         """Return whether the job's tasks may need several slots or GPUs."""
-        known = self._sized.get(job.submit.job)
-        if known is None:
-            known = self._sized[job.submit.job] = needs_extra_resources(job, self._state.assigned.shapes)
-        return known
+        is_wide = self._has_wide_tasks.get(job.submit.job)
+        if is_wide is None:
+            is_wide = self._has_wide_tasks[job.submit.job] = needs_extra_resources(job, self._state.assigned.shapes)
+        return is_wide
 
-    def _place_sized(self, job: JobRecord, tasks: OpenTasks, most: float) -> int:
+    def _place_wide(self, job: JobRecord, tasks: OpenTasks, slots_max: float) -> int:
         """Place the next task of a job with wide tasks. Return the slots it takes, or 0 if no task fits now.
 
-        The task may take at most `most` slots. A worker is reserved for the first task that does not fit.
+        The task may take at most `slots_max` slots. A worker is reserved for the first task that does not fit.
         """
         if tasks.stage is not None and tasks.stage.spec.locations:
-            return self._place_map(job, tasks, None, most)
+            return self._place_map(job, tasks, None, slots_max)
         id = job.submit.job
-        holds = False
-        while (partition := tasks.next()) is not None and tasks.passed < _PASSED_MAX:
+        has_reserved = False
+        while (partition := tasks.next()) is not None and tasks.skipped < _SKIPPED_MAX:
             assert tasks.stage is not None
             if tasks.stage.spec.locations:  # `next` has advanced to this stage.
-                return self._place_map(job, tasks, None, most)
+                return self._place_map(job, tasks, None, slots_max)
             name = tasks.stage.spec.name
             resources = self._fitting.resource_request_of(job, tasks.stage, partition)
             failed = self._failures.of(id, name, partition)
             barred = unfit_workers(self._state, job, tasks.stage, partition, self._capacity)
             refuses = self._refuses(failed, barred)
             nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.edges else None
-            taken = self._fitting.take(resources, most, refuses, first=nearest)
+            taken = self._fitting.take(resources, slots_max, refuses, first=nearest)
             if taken is None and failed:  # The other workers may all be too small.
-                taken = self._fitting.take(resources, most, barred.__contains__)
+                taken = self._fitting.take(resources, slots_max, barred.__contains__)
             if taken is not None:
                 session, slots = taken
                 self.placements.append(Placement(id, name, partition, session))
                 return slots
-            if not holds:
-                self._fitting.hold(WideTask(id, name, partition), resources, most, barred)
-                holds = True
+            if not has_reserved:
+                self._fitting.reserve(WideTask(id, name, partition), resources, slots_max, barred)
+                has_reserved = True
             is_typical = resources == tasks.stage.spec.resources and not (tasks.stage.memory or tasks.stage.moving)
             if is_typical and not others_may_differ(job, tasks.stage, partition):
-                tasks.leave_stage()  # None of its tasks fits, but another stage may have another request.
-            tasks.passed += 1
+                tasks.leave_stage()  # No task of this stage fits, but another stage may need fewer resources.
+            tasks.skipped += 1
         return 0
 
     def _place_rest(self, job: JobRecord, tasks: OpenTasks, depth: int) -> None:
@@ -330,11 +328,11 @@ class Placer:
         new = self.placements[self._placements_seen :]
         self._placements_seen = len(self.placements)
         self._with_short.update(
-            one.session for one in new if one.session not in self._with_short and self._is_short(one)
+            placed.session for placed in new if placed.session not in self._with_short and self._is_short(placed)
         )
         waiting = self._state.assigned.waiting.get(id, ())
         assigned = self._state.assigned.by_session[id]
-        if any(token not in waiting and self._is_short(one.attempt) for token, one in assigned.items()):
+        if any(token not in waiting and self._is_short(running.attempt) for token, running in assigned.items()):
             self._with_short.add(id)
         return id in self._with_short
 
@@ -353,8 +351,8 @@ class Placer:
             assert tasks.stage is not None
             if tasks.stage.spec.locations:  # `next` has advanced to this stage.
                 return bool(self._place_map(job, tasks, candidates, inf))
-            if partition in tasks.blocked and tasks.passed < _PASSED_MAX:
-                tasks.passed += 1
+            if partition in tasks.blocked and tasks.skipped < _SKIPPED_MAX:
+                tasks.skipped += 1
                 continue
             failed = self._failures.of(id, tasks.stage.spec.name, partition)
             refuses = None
@@ -367,16 +365,18 @@ class Placer:
             if session is not None:
                 self.placements.append(Placement(id, tasks.stage.spec.name, partition, session))
                 return True
-            may_pass = bool(failed) or others_may_differ(job, tasks.stage, partition)
-            if not may_pass or not candidates or tasks.passed >= _PASSED_MAX:
+            may_skip = bool(failed) or others_may_differ(job, tasks.stage, partition)
+            if not may_skip or not candidates or tasks.skipped >= _SKIPPED_MAX:
                 tasks.put_back()
                 return False
             if not failed:
                 tasks.blocked = range(partition, same_requirement_until(job, tasks.stage, partition))
-            tasks.passed += 1
+            tasks.skipped += 1
         return False
 
-    def _place_map(self, job: JobRecord, tasks: OpenTasks, candidates: LeastLoadedWorkers | None, most: float) -> int:
+    def _place_map(
+        self, job: JobRecord, tasks: OpenTasks, candidates: LeastLoadedWorkers | None, slots_max: float
+    ) -> int:
         """Place a map of a stage with locations and return its slots, or 0. See `DataLocalMaps.take`."""
         assert tasks.stage is not None
         id = job.submit.job
@@ -390,7 +390,7 @@ class Placer:
                 self._state, job, stage, hosts=hosts, capacity=self._capacity, fitting=self._fitting, failures=failures
             )
             self._data_local[id, name] = maps
-        taken = maps.take(candidates, most)
+        taken = maps.take(candidates, slots_max)
         if maps.is_exhausted:
             tasks.leave_stage()
         if taken is None:
@@ -425,7 +425,7 @@ class Placer:
         ]
         counts = state.assigned.slots
         slots = self._capacity.slots
-        order = FairOrder(waiting, counts, self._memory, slots=slots, now=self._now, once=True)
+        order = FairOrder(waiting, counts, self._usage, slots=slots, now=self._now, once=True)
         while allowance > 0 and (first := order.first()) is not None:
             assert first.job is not None
             self._place_commit_task(first.job.job, first.job.stages[0])
@@ -449,19 +449,19 @@ class Placer:
         """Place a commit task on the least loaded eligible worker, if there is one."""
         failed = self._failures.of(job.submit.job, stage.spec.name, 0)
         by_session = self._state.assigned.by_session
-        if not self._commit_places:
-            self._commit_places = [(len(by_session[id]), id) for id in self._capacity.slots_of]
-            heapify(self._commit_places)
-        load, chosen = self._commit_places[0]
+        if not self._commit_workers:
+            self._commit_workers = [(len(by_session[id]), id) for id in self._capacity.slots_of]
+            heapify(self._commit_workers)
+        load, chosen = self._commit_workers[0]
         refuses = self._refuses(failed, unfit_workers(self._state, job, stage, 0, self._capacity))
         if job.exclusions.denied or refuses(chosen):
             near = self._workers_near_input(job)
-            others = [(id not in near, load, id) for load, id in self._commit_places if not refuses(id)]
+            others = [(id not in near, load, id) for load, id in self._commit_workers if not refuses(id)]
             if not others:
                 return
             _, _, chosen = min(others)
         else:
-            heapreplace(self._commit_places, (load + 1, chosen))
+            heapreplace(self._commit_workers, (load + 1, chosen))
         self.placements.append(Placement(job.submit.job, stage.spec.name, 0, chosen))
 
     def _workers_near_input(self, job: JobRecord) -> set[SessionId]:

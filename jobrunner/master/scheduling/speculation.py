@@ -40,7 +40,7 @@ class StragglerFinder:
     def __init__(self, slow_ms_min: float = SLOW_MS_MIN) -> None:
         self._slow_ms_min = slow_ms_min
         self._run_ms: dict[tuple[JobId, StageName], deque[float]] = {}
-        self._medians: dict[tuple[JobId, StageName], float] = {}  # Of `_run_ms`, until a run time is added.
+        self._medians: dict[tuple[JobId, StageName], float] = {}  # Cached medians of `_run_ms`.
         self._long: dict[SessionId, dict[Token, int]] = {}  # Run times of candidate stragglers.
         self._slow: dict[Token, float] = {}  # Each straggler's run time as a multiple of the typical one.
         # Original attempts that are racing a speculative one, by worker.
@@ -62,7 +62,7 @@ class StragglerFinder:
         """Record the run times in a heartbeat. The caller must then call `find_stragglers`."""
         for token in self._long.pop(session, ()):
             self._slow.pop(token, None)
-        long = {one.token: one.run_ms for one in held if one.run_ms >= self._slow_ms_min}
+        long = {attempt.token: attempt.run_ms for attempt in held if attempt.run_ms >= self._slow_ms_min}
         if long:
             self._long[session] = long
 
@@ -70,11 +70,11 @@ class StragglerFinder:
         """Identify a worker's stragglers. `slowdown` is its typical run time relative to other workers."""
         for token, run_ms in self._long.get(session, {}).items():
             running = state.assigned.by_token.get(token)
-            times = 0.0
+            factor = 0.0
             if running is not None:
-                times = self._slowdown(state, running, run_ms * max(1.0, slowdown))
-            if times >= SLOW_FACTOR:
-                self._slow[token] = times
+                factor = self._slowdown(state, running, run_ms * max(1.0, slowdown))
+            if factor >= SLOW_FACTOR:
+                self._slow[token] = factor
             else:
                 self._slow.pop(token, None)
 
@@ -91,11 +91,11 @@ class StragglerFinder:
             return 0.0
         if key not in self._medians:
             self._medians[key] = median(self._run_ms[key])
-        if run_ms < SLOW_FACTOR * self._medians[key]:  # Most attempts end here, without a look at partition sizes.
+        if run_ms < SLOW_FACTOR * self._medians[key]:  # The common case, which needs no partition sizes.
             return 0.0
         return run_ms / max(1.0, self._medians[key] * _relative_size(job, stage, partition))
 
-    def excuse(self, state: MasterState, jobs: Collection[JobId]) -> None:
+    def ignore_jobs(self, state: MasterState, jobs: Collection[JobId]) -> None:
         """Drop the stragglers of these jobs until their workers' next heartbeats."""
         if not jobs:
             return
@@ -187,9 +187,9 @@ def _relative_size(job: JobRecord, stage: StageRecord, partition: int) -> float:
     sizes = job.partition_sizes(stage)
     if sizes is None:
         return 1.0
-    own = stage.slice_of(partition)
-    size = sum(sizes.bytes.get(number, 0) for number in range(own.first, own.end))
-    return max(1.0, size / own.pieces * stage.spec.tasks / max(1, sizes.total_bytes))
+    task_slice = stage.slice_of(partition)
+    size = sum(sizes.bytes.get(number, 0) for number in range(task_slice.first, task_slice.end))
+    return max(1.0, size / task_slice.pieces * stage.spec.tasks / max(1, sizes.total_bytes))
 
 
 def _budget_left(job: JobRecord) -> int:

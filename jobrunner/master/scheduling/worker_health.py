@@ -1,6 +1,6 @@
 """Detection of faulty or slow workers, which are temporarily excluded from scheduling.
 
-A worker is blamed only by comparison with other workers:
+A worker is judged only by comparison with other workers:
 
 - Tasks failed on it and succeeded elsewhere.
 - A speculative attempt beat one of its attempts.
@@ -29,7 +29,7 @@ _AVOID_FACTOR_MAX = 16
 class WorkerRecord(msgspec.Struct):
     slowdown: float = 1.0  # Typical run time of its attempts, relative to all attempts of the same stage.
     faults: float = 0.0  # Decaying count of tasks that failed here and succeeded elsewhere.
-    doubled: int = 0
+    doubled: int = 0  # How often the duration of consecutive exclusions has doubled.
     avoided_s: float = 0.0  # Duration of the last exclusion.
     until: float = -math.inf
 

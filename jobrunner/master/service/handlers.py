@@ -108,7 +108,7 @@ from jobrunner.support.errors import JobEnded, NotLeader, Refused, SessionEnded
 from jobrunner.support.ids import Hash, JobId, SessionId
 
 _ENVELOPE_BYTES = 1_024  # Size of a response, excluding the job status in it.
-_HEARTBEAT_BATCHES = 80  # In each interval of a large cluster: one every 50 ms for 2,000 workers.
+_HEARTBEAT_BATCHES = 80  # Batches per heartbeat interval in a large cluster: one every 50 ms for 2,000 workers.
 
 
 class Master(StateAccess, Protocol):
@@ -200,9 +200,9 @@ class RequestDispatcher:
 
     async def _register(self, message: RegisterWorker) -> Registration:
         controller = self._master.leading()
-        known = self._master.state.sessions.find_process(message.directory, message.process)
-        if known is not None:  # A retry: the lease must not expire before the response is sent.
-            controller.leases.renew(known.id, self._master.now())
+        existing = self._master.state.sessions.find_process(message.directory, message.process)
+        if existing is not None:  # A retry: the lease must not expire before the response is sent.
+            controller.leases.renew(existing.id, self._master.now())
         session: SessionId = await self._master.propose(
             RegisterSession(
                 directory=message.directory,
@@ -264,14 +264,14 @@ class RequestDispatcher:
     async def _report(self, message: Report) -> ReportResponse:
         controller = self._master.leading()
         jobs = self._master.state.jobs
-        items = [validate_result(jobs.get(one.attempt.job), one) for one in message.items]
+        items = [validate_result(jobs.get(result.attempt.job), result) for result in message.items]
         verdicts = await self._master.propose(EndAttempts(message.session, items))
         controller.reported(message.session, message.items, message.run_us, self._master.now())
         return ReportResponse(verdicts)
 
     async def _offer(self, message: OfferBlocks) -> OfferResponse:
         jobs = self._master.state.jobs
-        blocks = [without_invalid_weights(jobs.get(one.attempt.job), one) for one in message.blocks]
+        blocks = [without_invalid_weights(jobs.get(block.attempt.job), block) for block in message.blocks]
         return OfferResponse(await self._master.propose(Offer(message.session, blocks)))
 
     async def _lost_output(self, message: ReportLostOutput) -> Ack:
@@ -295,7 +295,7 @@ class RequestDispatcher:
         if planned_slots := self._master.leading().scaling.planned_slots:
             return SlotCount(planned_slots)
         sessions = self._master.state.sessions
-        return SlotCount(sum(one.slots for one in sessions.live.values() if not sessions.is_draining(one)))
+        return SlotCount(sum(worker.slots for worker in sessions.live.values() if not sessions.is_draining(worker)))
 
     async def _scale_workers(self, message: ScaleWorkers) -> SlotDemand:
         self._master.leading().scaling = message
@@ -311,11 +311,12 @@ class RequestDispatcher:
         state = self._master.state
         sessions = [session for session in state.sessions.live.values() if session.name == message.worker]
         if not sessions:
-            known = ", ".join(str(name) for name in sorted({one.name for one in state.sessions.live.values()})[:50])
-            raise Refused(f"worker: found {message.worker}, allowed: {known or 'none is live'}")
+            ids = sorted({session.name for session in state.sessions.live.values()})
+            listed = ", ".join(map(str, ids[:50])) or "none"
+            raise Refused(f"there is no live worker {message.worker} (live workers: {listed})")
         is_change = any(state.sessions.is_draining(session) != message.on for session in sessions)
         if is_change or any(state.sessions.is_stopping(session.directory) for session in sessions):
-            await self._master.propose(DrainWorkers([one.id for one in sessions], message.on, message.reason))
+            await self._master.propose(DrainWorkers([session.id for session in sessions], message.on, message.reason))
             self._master.wake()
         return views.draining(state, [session.id for session in sessions])
 
@@ -344,7 +345,7 @@ class RequestDispatcher:
     def _check_blob(self, total_bytes: int) -> None:
         limits = self._master.settings.limits
         if total_bytes > limits.job_bytes_max:
-            raise Refused(f"a blob of {total_bytes} bytes: limits.job_bytes_max is {limits.job_bytes_max}")
+            raise Refused(f"a blob of {total_bytes} bytes is too large: limits.job_bytes_max is {limits.job_bytes_max}")
 
     async def _submit(self, message: SubmitJob, blobs: dict[Hash, bytes]) -> SubmitResponse:
         self._master.leading()
@@ -357,7 +358,7 @@ class RequestDispatcher:
         for spec in message.stages:
             if spec.tasks > limits.tasks_max:
                 raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
-        if message.report is not None:  # It needs no slot or lock.
+        if message.report is not None:  # A run with nothing to do needs no slot or lock.
             return SubmitResponse(message.job, await self._master.propose(Submit(message)))
         if message.job not in self._master.state.jobs:
             self._check_new(message)
@@ -381,12 +382,12 @@ class RequestDispatcher:
         settings = self._master.settings
         queues = {DEFAULT_QUEUE: None} | settings.queues
         if message.queue not in queues:
-            raise Refused(f"queue: found {message.queue}, allowed: {', '.join(queues)}")
+            raise Refused(f"there is no queue {message.queue!r}; the queues are {', '.join(queues)}")
         for spec in message.stages:
             if text := views.explain_unsatisfiable(state, spec.resources):
                 raise Refused(f"job {message.job}: {text}")
         if len(state.active) >= settings.limits.jobs_running_max:
-            raise Refused(f"{len(state.active)} jobs are already running: limits.jobs_running_max")
+            raise Refused(f"{len(state.active)} jobs are already running, which reaches limits.jobs_running_max")
 
     async def _kill(self, message: KillJob) -> JobStatus:
         await self._master.propose(Kill(message.job, message.reason))

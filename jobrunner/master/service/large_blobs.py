@@ -1,10 +1,10 @@
-"""A master's store of large blobs: a job's items, standard input, large files and long plan. They bypass the log.
+"""A master's store of large blobs, which bypass the log: a job's items, standard input, large files or large plan.
 
     master-N/blobs/JOB/HASH
 
-    put          store the bytes that follow the answer 100
-    replicate    have a commit quorum store this master's copy; 202 until they do
-    copy         fetch a copy from another master; 202 until it is stored
+    put          respond with status 100, then store the bytes that the client sends
+    replicate    have a commit quorum store this master's copy; the status is 202 until they have
+    copy         fetch a copy from another master; the status is 202 until it is stored
     get          return the blob, in compressed chunks for another master
 
 A worker can also request one record of a blob, over its usual connection. That is how a task gets its own split.
@@ -64,7 +64,7 @@ _BACKOFF = Backoff(first_s=1.0, max_s=60.0)  # After a failed copy.
 _POLL_S = 2.0  # A request for a copy waits this long before it is answered with 202.
 _TRANSFERS_MAX = 32  # Concurrent uploads and downloads that this master serves.
 _COPIES_MAX = 4  # Concurrent downloads from other masters.
-# A blob must leave its own size free for the log, within these bounds.
+# After a blob is stored, as many bytes as it takes must remain free for the log, within these bounds.
 _RESERVE_BYTES_MIN = 64 << 20
 _RESERVE_BYTES_MAX = 1 << 30
 _REQUEST_BYTES_MAX = 1_024
@@ -78,12 +78,12 @@ class _CopyFailures(msgspec.Struct, frozen=True):
     """The failed copies of one blob."""
 
     count: int
-    at: float  # This and `error` describe the last one.
+    at: float  # The time of the last failure, which raised `error`.
     error: BaseException
 
 
 def _parse_request(frame: bytes) -> BlobRequest:
-    """Raises Refused, above all for names that could lead out of the store's directory."""
+    """Decode a request. Raises Refused if it is malformed, or if a name could escape the store's directory."""
     try:
         request = msgspec.msgpack.decode(frame, type=BlobRequest)
         blob = BlobId(parse_job_id(request.blob.job), request.blob.hash)
@@ -110,15 +110,15 @@ class LargeBlobs:
         self._state = state
         self._voters = voters
         self._root = os.path.join(config.directory, DIRECTORY)
-        self._used_at: dict[JobId, float] = {}  # For each job that has a directory.
+        self._used_at: dict[JobId, float] = {}  # The time of last use of each job's directory.
         self._held: set[BlobId] = set()
         self._copies: dict[BlobId, asyncio.Task[None]] = {}
         self._failures: dict[BlobId, _CopyFailures] = {}
-        self._lost: set[BlobId] = set()  # No other voter has an intact copy, so waiting for one would be futile.
+        self._lost: set[BlobId] = set()  # Blobs of which no other voter has an intact copy. They are not awaited.
         self._backlog: set[BlobId] | None = None  # None until the log has caught up.
         self._may_copy = asyncio.Semaphore(_COPIES_MAX)
         self._transfers = 0
-        self._receiving: list[tuple[JobId, int]] = []  # With the size, for which space is reserved.
+        self._receiving: list[tuple[JobId, int]] = []  # The job and the reserved bytes of each incoming blob.
         if os.path.isdir(self._root):
             for job in os.listdir(self._root):
                 self._adopt(JobId(job))
@@ -260,7 +260,7 @@ class LargeBlobs:
         voters = self._voters()
         quorum = quorums_of(len(voters), self._config.settings.cluster.commit_quorum).commit
         errors: list[JobrunnerError] = []
-        calls = [asyncio.create_task(post(self._http, one.address, request)) for one in self._others()]
+        calls = [asyncio.create_task(post(self._http, voter.address, request)) for voter in self._others()]
         statuses = [200] * (len(voters) - len(calls))
         try:
             for call in asyncio.as_completed(calls):
@@ -295,7 +295,7 @@ class LargeBlobs:
     # --- copies from other masters -----------------------------------------------------------------------------------
 
     def _others(self) -> list[Member]:
-        return [one for one in self._voters() if one.id != self._config.member]
+        return [voter for voter in self._voters() if voter.id != self._config.member]
 
     def _is_backing_off(self, blob: BlobId, now: float) -> bool:
         failed = self._failures.get(blob)
@@ -334,7 +334,7 @@ class LargeBlobs:
         others = self._others()
         random.shuffle(others)
         failure: JobrunnerError = Unavailable("there is no other master")
-        doubt: JobrunnerError | None = None  # The error of a voter that may have the blob.
+        transient_error: JobrunnerError | None = None  # The error of a voter that may have the blob.
         for other in others:
             try:
                 await download(self._http, [other.address], blob, path, bytes_max=size, is_durable=True)
@@ -342,11 +342,11 @@ class LargeBlobs:
             except (Unavailable, Refused, CorruptData) as error:
                 failure = error
                 has_no_copy = isinstance(error, CorruptData) or error.fields.get("status") == _NOT_FOUND
-                is_predecessor = other.master_id == self._config.master_id  # It is being replaced as lost.
+                is_predecessor = other.master_id == self._config.master_id  # This master replaces that lost voter.
                 if not has_no_copy and not is_predecessor:
-                    doubt = error
-        if doubt is not None:
-            raise doubt
+                    transient_error = error
+        if transient_error is not None:
+            raise transient_error
         self._lost.add(blob)
         raise failure
 
@@ -369,7 +369,8 @@ class LargeBlobs:
         """Store a blob durably with `write(path)`. Raises Refused if it does not fit, and propagates other errors."""
         bytes_max = self._config.settings.limits.job_data_bytes_max
         if size > bytes_max:
-            raise Refused(f"a blob of {size} bytes: limits.job_data_bytes_max is {bytes_max}", status=_TOO_LARGE)
+            text = f"a blob of {size} bytes is too large: limits.job_data_bytes_max is {bytes_max}"
+            raise Refused(text, status=_TOO_LARGE)
         directory = os.path.join(self._root, blob.job)
         self._used_at[blob.job] = time.monotonic()
         self._receiving.append((blob.job, size))
@@ -389,8 +390,8 @@ class LargeBlobs:
         """Create a job's directory. Raises Refused if the pending blobs could make the log run out of space."""
         needed = pending_bytes + min(max(size, _RESERVE_BYTES_MIN), _RESERVE_BYTES_MAX)
         if size and (free := shutil.disk_usage(self._config.directory).free) < needed:
-            found = f"{self._config.directory} has {free >> 20} MiB free"
-            raise Refused(f"{found}, but the job's data and the log need {needed >> 20} MiB", status=_NO_SPACE)
+            space = f"{self._config.directory} has {free >> 20} MiB free"
+            raise Refused(f"{space}, but the job's data and the log need {needed >> 20} MiB", status=_NO_SPACE)
         make_directories(directory, levels=2)
 
     async def _delete(self, job: JobId) -> None:

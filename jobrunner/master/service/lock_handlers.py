@@ -48,7 +48,7 @@ from jobrunner.support.settings.structs import Settings
 
 _PAGE_BYTES_MAX = 262_144
 _OWNERS_SHOWN_MAX = 200  # Holders and waiters per page of the lock listing.
-_FOUND_BYTES = 80  # Maximum size of a response item, excluding its key and value.
+_ITEM_BYTES = 80  # Maximum size of a response item, excluding its key and value.
 _ENVELOPE_BYTES = 256  # Maximum size of a response, excluding its items.
 
 Handler = Callable[[Any], Awaitable[msgspec.Struct]]
@@ -86,7 +86,7 @@ class LockRequests:
         self._master = master
         self._grants: dict[Ticket, set[asyncio.Future[None]]] = {}  # Requests waiting for a lock.
         self._watchers: set[asyncio.Future[None]] = set()  # Requests waiting for key changes.
-        # As of the last wake-up.
+        # The store's revision and the client table's version when waiters were last woken.
         self._revision_seen = 0
         self._clients_seen = 0
         self.handlers: dict[type, Handler] = {
@@ -109,9 +109,9 @@ class LockRequests:
 
     async def _open(self, message: OpenClient) -> OpenClientResponse:
         controller = self._master.leading()
-        known = self._service.clients.by_key.get(message.key)
-        if known is not None:  # A retry: the lease must not expire before the response is sent.
-            controller.lock_timers.renew(self._service, known, self._master.now())
+        existing = self._service.clients.by_key.get(message.key)
+        if existing is not None:  # A retry: the lease must not expire before the response is sent.
+            controller.lock_timers.renew(self._service, existing, self._master.now())
         client: ClientId = await self._master.propose(BeginClient(message.key, message.owner, message.ttl_ms))
         controller.lock_timers.renew(self._service, client, self._master.now())
         return OpenClientResponse(client)
@@ -143,11 +143,11 @@ class LockRequests:
         session = self._service.clients.live.get(message.client)
         if session is not None and message.sequence in session.responses:
             return
-        most = FRAME_BYTES_MAX - _ENVELOPE_BYTES
+        limit = FRAME_BYTES_MAX - _ENVELOPE_BYTES
         for steps in (request.then, request.otherwise):
-            size = sum(_FOUND_BYTES + self._service.keys.result_bytes(step) for step in steps)
-            if size > most:
-                raise Refused(f"the results of these {len(steps)} steps take {size} bytes; the message limit is {most}")
+            size = sum(_ITEM_BYTES + self._service.keys.result_bytes(step) for step in steps)
+            if size > limit:
+                raise Refused(f"the results of these {len(steps)} steps take {size} bytes; the limit is {limit}")
 
     # --- locks -------------------------------------------------------------------------------------------------------
 
@@ -173,15 +173,15 @@ class LockRequests:
 
     async def _list(self, message: ListLocks) -> LockList:
         await self._master.barrier()
-        found: list[LockInfo] = []
+        locks: list[LockInfo] = []
         shown = 0
         names = self._service.names
         for info in names.infos(message.prefix, message.after, self._master.wall_ms()):
             if shown >= _OWNERS_SHOWN_MAX:
-                return LockList(found, list(names.forced), next=found[-1].name)
-            found.append(info)
+                return LockList(locks, list(names.forced), next=locks[-1].name)
+            locks.append(info)
             shown += 1 + len(info.holders) + len(info.waiters) + len(info.delayed_by)
-        return LockList(found, list(names.forced))
+        return LockList(locks, list(names.forced))
 
     async def _force(self, message: ForceRelease) -> Ack:
         self._master.leading()
@@ -191,7 +191,7 @@ class LockRequests:
             await self._master.propose(TakeLock(message.name, message.token, message.reason))
         except Refused:
             wanted = (message.name, message.token, message.reason)
-            if wanted not in [(one.name, one.token, one.reason) for one in self._service.names.forced]:
+            if wanted not in [(forced.name, forced.token, forced.reason) for forced in self._service.names.forced]:
                 raise  # Otherwise this is a retry of a request that already succeeded.
         return Ack()
 

@@ -1,4 +1,4 @@
-"""What a personal token may ask of a master. A request that is not listed here needs the cluster token."""
+"""The requests that a personal token may send to a master. All other requests need the cluster token."""
 
 import msgspec
 
@@ -41,7 +41,7 @@ async def check_permitted(grant: Grant, message: msgspec.Struct, master: StateAc
     if isinstance(message, client.SubmitWithBlobs):
         message = message.job
     if isinstance(message, client.SubmitJob) and message.user != grant.user:
-        raise Denied(f"user: found {message.user}, allowed: {grant.user}, whose token this is")
+        raise Denied(f"cannot submit a job as {message.user}, because the token belongs to {grant.user}")
     if isinstance(message, client.KillJob | client.PrioritizeJob):
         await master.barrier()
         check_owner(grant.role, grant.user, owner=master.state.job(message.job).submit.user)

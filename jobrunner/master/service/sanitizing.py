@@ -1,7 +1,7 @@
 """The one place where free text enters the replicated state: the leader passes every command through `sanitized`.
 
-Status, history, notifications, backups and the web UI all derive from that state, so none of them can show a secret
-that is masked here, or a terminal control. Names that identify something, such as an output or a lock, stay exact.
+Status, history, notifications, backups and the web UI all derive from that state, so none of them can show a masked
+secret or a terminal control character. Identifiers, such as the name of an output or a lock, are not changed.
 """
 
 from typing import TypeVar
@@ -42,13 +42,13 @@ def sanitized(command: AnyCommand) -> AnyCommand:
         case commands.RecordNotification():
             return replace(command, problem=sanitize(command.problem))
         case commands.RecordExternalLock():
-            responses = [replace(one, detail=sanitize(one.detail)) for one in command.responses]
+            responses = [replace(response, detail=sanitize(response.detail)) for response in command.responses]
             return replace(command, responses=responses)
     return command
 
 
 def _job(job: SubmitJob) -> SubmitJob:
-    """The submitter has masked the command and the parameters word by word, which keeps their quoting intact."""
+    """Sanitize a submission. The submitter has already masked its command and parameters, preserving their quoting."""
     if job.operations:
         job = replace(job, operations={stage: sanitize(name) for stage, name in job.operations.items()})
     if job.labels:
@@ -75,16 +75,17 @@ def _result(item: Ended) -> Ended:
         traceback=sanitize(item.traceback),
         tail=sanitize(item.tail),
         record=mask_text(item.record),  # It is data, so it is escaped only for display.
-        denials=tuple(replace(one, reason=sanitize(one.reason)) for one in item.denials),
+        denials=tuple(replace(denial, reason=sanitize(denial.reason)) for denial in item.denials),
     )
 
 
 def _notes(item: _Counted) -> _Counted:
     notes = item.notes
-    has_plain_names = all(str(one.label).isprintable() for one in notes.functions)
+    has_plain_names = all(str(function.label).isprintable() for function in notes.functions)
     if has_plain_names and not (notes.warnings or notes.rerun_reason or notes.calls):
         return item
-    notes = replace(notes, functions=tuple(one for one in notes.functions if str(one.label).isprintable()))
+    functions = tuple(function for function in notes.functions if str(function.label).isprintable())
+    notes = replace(notes, functions=functions)
     warnings = tuple(map(sanitize, notes.warnings))
     calls = {sanitize(name): replace(counts, reason=sanitize(counts.reason)) for name, counts in notes.calls.items()}
     notes = replace(notes, warnings=warnings, rerun_reason=sanitize(notes.rerun_reason), calls=calls)

@@ -126,11 +126,11 @@ TICK_S = 0.05
 # A killed worker's process may remain visible briefly after its sockets close.
 _PROBES_S = (0.0, 0.02, 0.1, 0.5)
 _LEVEL_S = 1.0  # Time between checks of the other masters' log levels.
-_OVERDUE_MS = 1_000  # However frequent heartbeats are, a shorter delay is normal on a busy host.
-_FAILING_S = 10.0  # Interval between reports of failing ticks. A second consecutive report transfers leadership.
+_OVERDUE_MS = 1_000  # The minimum delay at which a heartbeat is overdue. Shorter delays are normal on a busy host.
+_FAILURE_REPORT_S = 10.0  # Interval between reports of failing ticks. A second consecutive report transfers leadership.
 _STALE_S_MAX = 10.0
 _WORKERS_PER_TICK = 64
-_READS_PER_TURN = 32  # One read barrier can release a request from every worker.
+_READS_PER_TURN = 32  # Reads served per event loop iteration. One read barrier can release a read from every worker.
 
 
 def _engine_of(rules: GroupRules) -> type[Engine]:
@@ -180,7 +180,7 @@ class MasterServer:
         self._controller: Controller | None = None
         self._leader_address = ""
         self._epoch = 0
-        self._awake = False
+        self._is_tick_scheduled = False
         self._ticked_at = self._clock.now()
         self._timer: asyncio.TimerHandle | None = None
         self._lock_holders: LockHolders | None = None  # Created on the leader once a job needs an external lock.
@@ -343,7 +343,7 @@ class MasterServer:
 
         This is bounded by the transfer timeout. If all masters stop at once, it returns when the others are gone.
         """
-        if self._controller is not None and any(self._links.connected(one.id) for one in self._voters()):
+        if self._controller is not None and any(self._links.connected(voter.id) for voter in self._voters()):
             try:
                 await self._driver.transfer()
             except JobrunnerError as error:
@@ -468,8 +468,8 @@ class MasterServer:
         return self._controller
 
     def wake(self) -> None:
-        if not self._awake:
-            self._awake = True
+        if not self._is_tick_scheduled:
+            self._is_tick_scheduled = True
             self._loop.call_soon(self._tick)
 
     def _on_timer(self) -> None:
@@ -484,7 +484,7 @@ class MasterServer:
         self.wake()
 
     def _tick(self) -> None:
-        self._awake = False
+        self._is_tick_scheduled = False
         self._requests.changed()
         controller = self._controller
         if controller is None:
@@ -513,14 +513,14 @@ class MasterServer:
         that triggers the bug would crash every leader in turn, and could never be killed.
         """
         since_s = self.now() - self._failure_logged_at
-        if since_s < _FAILING_S:
+        if since_s < _FAILURE_REPORT_S:
             return
         self._failure_logged_at = self.now()
         logger.error("the leader's tick failed", exc_info=error)
-        who = f"master {self._config.master_id} ({self._roster.own_address})"
-        event = RecordEvent(who, "cannot schedule", f"{type(error).__name__}: a bug; its log has the traceback")
+        master = f"master {self._config.master_id} ({self._roster.own_address})"
+        event = RecordEvent(master, "cannot schedule", f"{type(error).__name__}: a bug; its log has the traceback")
         self._propose_for(controller, Proposal("tick failed", event))
-        if since_s < 2 * _FAILING_S:
+        if since_s < 2 * _FAILURE_REPORT_S:
             self._start_task(self.hand_over())
 
     def _instruct(self, controller: Controller, instruct: Instruct) -> None:
@@ -587,8 +587,8 @@ class MasterServer:
                 "personal token: ask another master, or use the cluster token"
             )
         keys = self.state.service.keys
-        found = keys.read(generation_key(user), exact=True, after="", bytes_max=1024).items
-        return found[0].modified if found else 0
+        entries = keys.read(generation_key(user), exact=True, after="", bytes_max=1024).items
+        return entries[0].modified if entries else 0
 
     def is_stale(self) -> bool:
         return self._driver.stale_s() >= _STALE_S_MAX
@@ -720,7 +720,7 @@ class MasterServer:
 
     async def cluster_info(self, after: int | None) -> ClusterInfo:
         infos = []
-        if after is None:  # Asking a master that is down takes long.
+        if after is None:  # Only the first page lists the masters, because querying one that is down is slow.
             infos = await self._roster.infos(self.own_info())
         jobs: dict[str, int] = dict(self.state.ended_counts)
         for job in self.state.active.values():
@@ -732,11 +732,11 @@ class MasterServer:
             avoided = self._controller.health.reasons(self.now())
             loads = self._controller.loads
         workers, next = views.worker_page(self.state, self.suspects(), avoided, loads, after=after)
-        leads = self._roster.master_id_of(self._leader_address)
+        leader_id = self._roster.master_id_of(self._leader_address)
         consensus = consensus_info(self.settings.cluster, len(self._voters()))
         return ClusterInfo(
             cluster_id=self._config.cluster_id,
-            leader=leads,
+            leader=leader_id,
             epoch=self._epoch,
             masters=infos,
             workers=workers,

@@ -82,18 +82,18 @@ def validate(message: msgspec.Struct) -> msgspec.Struct:
 
 def _check_range(field: str, value: float, low: float, high: float) -> None:
     if not low <= value <= high:
-        raise SpecError(f"{field}: found {value}, allowed: {low} to {high}")
+        raise SpecError(f"{field} must be from {low} to {high}, not {value}")
 
 
 def _check_lengths(chars_max: int, texts: Mapping[str, str]) -> None:
     for field, text in texts.items():
         if len(text) > chars_max:
-            raise SpecError(f"{field}: found {len(text)} characters, allowed: at most {chars_max}")
+            raise SpecError(f"{field} must have at most {chars_max} characters, not {len(text)}")
 
 
-def _check_form(field: str, text: str, pattern: re.Pattern[str], allowed: str) -> None:
+def _check_form(field: str, text: str, pattern: re.Pattern[str], expected: str) -> None:
     if not pattern.fullmatch(text):
-        raise SpecError(f"{field}: found {text[:100]!r}, allowed: {allowed}")
+        raise SpecError(f"{field} must be {expected}, not {text[:100]!r}")
 
 
 def _check_amounts(field: str, amounts: msgspec.Struct) -> None:
@@ -108,7 +108,7 @@ def _check_amounts(field: str, amounts: msgspec.Struct) -> None:
 
 
 def _check_job(job: SubmitJob) -> None:
-    _check_form("job", job.job, _JOB_ID, "j- and 26 characters")
+    _check_form("job", job.job, _JOB_ID, "j- followed by 26 characters")
     _check_lengths(NAME_CHARS_MAX, {"name": job.name, "user": job.user, "queue": job.queue})
     _check_lengths(URL_CHARS_MAX, {"output": job.output, "output.external_lock": job.lock_service})
     _check_lengths(_ID_CHARS_MAX, {"plan": job.plan, "code": job.code})
@@ -116,16 +116,16 @@ def _check_job(job: SubmitJob) -> None:
     if job.key is not None:
         _check_key(job.key)
     if job.report is None:
-        _check_range("length of the output", len(job.output), 1, URL_CHARS_MAX)  # "" would overlap every path.
-        _check_range("number of stages", len(job.stages), 1, STAGES_MAX)
+        _check_range("the length of the output", len(job.output), 1, URL_CHARS_MAX)  # "" would overlap every path.
+        _check_range("the number of stages", len(job.stages), 1, STAGES_MAX)
         check_stages(job.stages)
     else:
-        _check_range("number of stages", len(job.stages), 0, 0)
+        _check_range("the number of stages", len(job.stages), 0, 0)
         _check_run_report(job.report)
     for spec in job.stages:
         _check_lengths(_ID_CHARS_MAX, {"locations": spec.locations})
         _check_amounts("resources", spec.resources)
-    _check_range("number of large blobs", len(job.large_blobs), 0, _LARGE_BLOBS_MAX)
+    _check_range("the number of large blobs", len(job.large_blobs), 0, _LARGE_BLOBS_MAX)
     for large in job.large_blobs:
         _check_form("blob", large.hash, _HASH, "a SHA-256 hash")
     for name, label in [*job.labels.items(), *job.operations.items()]:
@@ -160,7 +160,7 @@ def _check_master(master: AddMaster) -> None:
     _check_form("member", master.member, _MEMBER_ID, "32 hexadecimal digits")
     _check_lengths(NAME_CHARS_MAX, {"address": master.address})
     _, port = parse_host_port(master.address, "address")
-    _check_range("port of the address", port, 1, 65_535)
+    _check_range("the port of the address", port, 1, 65_535)
 
 
 def _truncate_reason(message: KillJob | DrainWorker) -> KillJob | DrainWorker:
@@ -211,7 +211,8 @@ def validate_result(job: JobRecord | None, item: Ended) -> Ended:
         return replace(item, detail=item.detail[:MESSAGE_CHARS_MAX])
     if isinstance(item, AttemptFailure):
         position = item.position and replace(item.position, url=item.position.url[:URL_CHARS_MAX])
-        denials = tuple(replace(one, reason=one.reason[:NAME_CHARS_MAX]) for one in item.denials[: INPUT_PATHS_MAX + 1])
+        reported = item.denials[: INPUT_PATHS_MAX + 1]
+        denials = tuple(replace(denial, reason=denial.reason[:NAME_CHARS_MAX]) for denial in reported)
         return replace(
             item,
             message=item.message[:MESSAGE_CHARS_MAX],
@@ -233,7 +234,7 @@ def _check_files(item: OutputResult) -> None:
         _check_range("bytes", file.bytes, 0, _INT64_MAX)
         _check_lengths(NAME_CHARS_MAX, {"file": file.file, "output": file.output, "checksum": file.checksum})
         if file.schema and not is_schema(file.schema):
-            raise SpecError(f"schema: found {file.schema[:100]!r}, allowed: the column types of pairs or rows")
+            raise SpecError(f"schema must be the column types of pairs or rows, not {file.schema[:100]!r}")
         _check_range("count", file.count, 0, 1 << 31)
 
 
@@ -253,8 +254,8 @@ def _are_valid(weights: Weights, partitions: int) -> bool:
     return (
         len(weights.partitions) <= PARTITIONS_MAX
         and len(weights.keys) <= KEYS_MAX
-        and all(0 <= one.partition < partitions and one.bytes >= 0 and one.rows >= 0 for one in weights.partitions)
-        and all(len(one.key) <= NAME_CHARS_MAX and one.rows >= 0 for one in weights.keys)
+        and all(0 <= size.partition < partitions and size.bytes >= 0 and size.rows >= 0 for size in weights.partitions)
+        and all(len(key.key) <= NAME_CHARS_MAX and key.rows >= 0 for key in weights.keys)
     )
 
 

@@ -90,7 +90,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
     stage: StageName
     partition: int
     session: SessionId
-    is_borrowing: bool = False  # It takes the slots of attempts that wait. See scheduling/lending.py.
+    is_borrowing: bool = False  # The attempt uses the slots of waiting attempts. See scheduling/lending.py.
 
 
 class Assign(Command, frozen=True):

@@ -130,7 +130,7 @@ class JobEventLog(msgspec.Struct, array_like=True):
     ordinary: list[HistoryEvent] = msgspec.field(default_factory=list)
     notable: list[HistoryEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Total number of events added.
-    erased: int = 0
+    erased: int = 0  # Number of events that `erase` has deleted.
 
     def add(self, event: HistoryEvent, *, kept_max: int) -> None:
         """Add the event with the number `count + 1`. Events of the job itself, and those with a cause, are notable."""
@@ -190,7 +190,7 @@ class WorkerLoss(msgspec.Struct, frozen=True, array_like=True):
     directory: str
     worker: str  # Display name.
     at_ms: int
-    is_witness: bool  # The worker ran no suspect: see apply/lost_output.py.
+    is_independent: bool  # The worker was running no suspect task. See apply/lost_output.py.
     is_excused: bool = False  # It was part of a mass loss, and does not count against the task.
 
 
@@ -198,7 +198,7 @@ TaskLosses = dict[StageName, dict[int, list[WorkerLoss]]]
 
 
 class TaskInput(msgspec.Struct, frozen=True):
-    """The map output that one task reads over one edge. `share` None: its own partition of every output."""
+    """The map output that a task reads over one edge. Without `share`, it reads its own partition of every output."""
 
     source: StageRecord
     kind: EdgeKind
@@ -249,7 +249,7 @@ class JobRecord(msgspec.Struct):
     exclusions: Exclusions = msgspec.field(default_factory=Exclusions)
     # Worker losses of each unfinished task. The list is empty if the task was only queued at the lost worker.
     losses: TaskLosses = msgspec.field(default_factory=dict)
-    report: RunReport | None = None  # From the publisher.
+    report: RunReport | None = None  # Reported by the task that published the output.
 
     def __post_init__(self) -> None:
         if not self.stages:
@@ -343,7 +343,8 @@ class JobRecord(msgspec.Struct):
 
     def edges_from(self, name: StageName) -> list[tuple[StageRecord, EdgeKind]]:
         """Return the consumer and kind of each edge from a stage."""
-        return [(one, edge.kind) for one in self.stages.values() for edge in one.spec.edges if edge.source == name]
+        stages = self.stages.values()
+        return [(stage, edge.kind) for stage in stages for edge in stage.spec.edges if edge.source == name]
 
     def readers(self, name: StageName) -> list[StageRecord]:
         """Return the stages that read this stage's output, each once."""
@@ -363,7 +364,8 @@ class JobRecord(msgspec.Struct):
 
     def _unfinished_edges(self, name: StageName) -> list[tuple[StageRecord, EdgeKind]]:
         """Return the edges from a stage whose consumers have tasks that need input."""
-        return [(one, kind) for one, kind in self.edges_from(name) if one.done + len(one.moving) < one.spec.tasks]
+        edges = self.edges_from(name)
+        return [(stage, kind) for stage, kind in edges if stage.done + len(stage.moving) < stage.spec.tasks]
 
     def needed_outputs(self, name: StageName, partitions: Iterable[int]) -> list[int]:
         """Filter a stage's partitions to those whose output an unfinished task may still read."""
@@ -376,13 +378,13 @@ class JobRecord(msgspec.Struct):
 
     def input_lost(self, stage: StageRecord, partition: int) -> bool:
         """Return whether part of this task's input was lost and is being recomputed."""
-        return not all(one.is_available for one in self.inputs_of(stage, partition))
+        return not all(task_input.is_available for task_input in self.inputs_of(stage, partition))
 
     def input_digest(self, stage: StageRecord, partition: int) -> int | None:
-        """Return the digest over all edges that a valid result of a task has, or None if some input is not recorded."""
+        """Return the input digest that a task's result must report, or None if some of its input is not recorded."""
         digests = []
-        for one in self.inputs_of(stage, partition):
-            if (digest := one.digest) is None:
+        for task_input in self.inputs_of(stage, partition):
+            if (digest := task_input.digest) is None:
                 return None
             digests.append(digest)
         return combine_digests(digests)
@@ -401,10 +403,10 @@ class JobRecord(msgspec.Struct):
 
     def partition_sizes(self, stage: StageRecord) -> PartitionSizes | None:
         """Return the sizes of a reduce stage's partitions over all its shuffle edges, or None if they are unknown."""
-        known = [maps.sizes for maps in self.shuffle_parents(stage) if maps.sizes is not None]
-        if len(known) > 1:
-            return PartitionSizes.combine(known)
-        return next(iter(known), None)
+        sizes = [maps.sizes for maps in self.shuffle_parents(stage) if maps.sizes is not None]
+        if len(sizes) > 1:
+            return PartitionSizes.combine(sizes)
+        return next(iter(sizes), None)
 
     def balance_readers(self, maps: StageRecord) -> None:
         """Decide the input of each reduce task that reads a stage, if every task of its parents has finished once.
@@ -419,9 +421,9 @@ class JobRecord(msgspec.Struct):
             if reduces.spec.balancing is not None:
                 self._choose_slices(reduces, reduces.spec.balancing)
             for parent in parents:
-                readers = [one for one in self.readers(parent.spec.name) if one.spec.kind == TaskKind.REDUCE]
-                if parent.sizes is not None and all(one.is_balanced for one in readers):
-                    parent.sizes.keep_largest(max(one.partitions for one in readers))
+                readers = [stage for stage in self.readers(parent.spec.name) if stage.spec.kind == TaskKind.REDUCE]
+                if parent.sizes is not None and all(reader.is_balanced for reader in readers):
+                    parent.sizes.keep_largest(max(reader.partitions for reader in readers))
 
     def _choose_slices(self, reduces: StageRecord, rule: BalancingRule) -> None:
         names = with_followers(self.submit.stages, reduces.spec.name)
@@ -447,7 +449,7 @@ class JobRecord(msgspec.Struct):
     def may_start(self, stage: StageRecord) -> bool:
         """Return whether a stage's tasks may be assigned: its input is complete, or all that was lost is being rerun.
 
-        Where workers are lost all the time, the input may never be complete.
+        The second case matters in a cluster that loses workers all the time, where the input may never be complete.
         """
         missing = [parent for parent in self.parents(stage) if not parent.complete]
         if not missing:
@@ -484,8 +486,10 @@ class JobRecord(msgspec.Struct):
         if sizes is None or count <= 0:
             return stage.next_open(count)
         partitions = [partition for partition in sizes.largest() if 0 <= partition < stage.partitions]
-        known = dict.fromkeys(task for partition in partitions for task in tasks_reading(stage.slices, partition))
-        large = [task for task in known if stage.state_of(task) == TaskState.OPEN][:count]
+        largest_first = dict.fromkeys(
+            task for partition in partitions for task in tasks_reading(stage.slices, partition)
+        )
+        large = [task for task in largest_first if stage.state_of(task) == TaskState.OPEN][:count]
         return large + stage.next_open(count - len(large), set(large))
 
     # --- totals, errors and history ----------------------------------------------------------------------------------
@@ -511,19 +515,19 @@ class JobRecord(msgspec.Struct):
             del self.unsuccessful[kept_max // 2]
         self.unsuccessful.append(info)
 
-    def add_event(self, at_ms: int, what: str, *, cause: str = "", worker: str = "") -> None:
+    def add_event(self, at_ms: int, description: str, *, cause: str = "", worker: str = "") -> None:
         """Add a job event to the event history."""
-        event = HistoryEvent(self.history.count + 1, at_ms, what, worker=worker, cause=cause[:CAUSE_CHARS_MAX])
+        event = HistoryEvent(self.history.count + 1, at_ms, description, worker=worker, cause=cause[:CAUSE_CHARS_MAX])
         self.history.add(event, kept_max=self.submit.attempts_kept_max)
 
     def add_attempt_event(
-        self, attempt: AttemptId, at_ms: int, what: str, *, worker: str = "", cause: str = ""
+        self, attempt: AttemptId, at_ms: int, description: str, *, worker: str = "", cause: str = ""
     ) -> None:
         """Add an attempt event to the event history. With the attempt number NO_TASK, it is an event of the task."""
         event = HistoryEvent(
             number=self.history.count + 1,
             at_ms=at_ms,
-            what=what,
+            what=description,
             stage=attempt.stage,
             partition=attempt.partition,
             attempt=attempt.attempt,

@@ -41,7 +41,7 @@ class EventLog(msgspec.Struct):
 
     events: list[ClusterEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Total number of events added.
-    witnesses_ms: list[int] = msgspec.field(default_factory=list)  # Times of losses: see apply/lost_output.py.
+    independent_losses_ms: list[int] = msgspec.field(default_factory=list)  # See apply/lost_output.py.
 
     def add(self, at_ms: int, who: str, what: str, cause: str = "") -> None:
         self.count += 1
@@ -51,13 +51,13 @@ class EventLog(msgspec.Struct):
             ClusterEvent(number=self.count, at_ms=at_ms, who=who, what=what, cause=cause[:_CAUSE_CHARS_MAX])
         )
 
-    def add_witness(self, at_ms: int) -> None:
-        if len(self.witnesses_ms) >= KEPT_MAX:
-            del self.witnesses_ms[0]
-        self.witnesses_ms.append(at_ms)
+    def add_independent_loss(self, at_ms: int) -> None:
+        if len(self.independent_losses_ms) >= KEPT_MAX:
+            del self.independent_losses_ms[0]
+        self.independent_losses_ms.append(at_ms)
 
-    def count_witnesses(self, *, since_ms: int) -> int:
-        return sum(at_ms >= since_ms for at_ms in self.witnesses_ms)
+    def count_independent_losses(self, *, since_ms: int) -> int:
+        return sum(at_ms >= since_ms for at_ms in self.independent_losses_ms)
 
     def losses(self) -> dict[str, str]:
         """Return the cause of each worker's most recent loss, by display name."""
@@ -83,8 +83,8 @@ class NameTotals(msgspec.Struct, array_like=True):
     """Totals for the jobs with one name and final state."""
 
     count: int = 0
-    ended_ms: int = 0  # When the last one ended.
-    ran_ms: int = 0  # The last one's time from submission to end.
+    ended_ms: int = 0  # When the latest of these jobs ended.
+    ran_ms: int = 0  # That job's time from submission to end.
 
 
 class EndedTotals(msgspec.Struct, array_like=True):
@@ -116,7 +116,8 @@ class EndedTotals(msgspec.Struct, array_like=True):
     def copy(self) -> "EndedTotals":
         """Return a copy that another thread can safely update and read."""
         attempts = {
-            kind: AttemptTotals(dict(one.ends), list(one.run_times), one.run_ms) for kind, one in self.attempts.items()
+            kind: AttemptTotals(dict(total.ends), list(total.run_times), total.run_ms)
+            for kind, total in self.attempts.items()
         }
         return EndedTotals(attempts, {name: dict(states) for name, states in self.names.items()})
 
@@ -172,8 +173,8 @@ class AssignmentIndex:
     A worker starts attempts in assignment order. The earliest hold its slots and the rest are queued, even if they
     would fit, so that a multi-slot attempt is not starved. Commit tasks need no slot.
 
-    A snapshot has only `by_session`. Anything else that a command reads must follow from that alone, whatever attempts
-    came and went before. Only `by_session` and each queue in `waiting` are rebuilt in their original order.
+    A snapshot stores only `by_session`, so everything else that a command reads must be derivable from it, regardless
+    of earlier attempts. Only `by_session` and each queue in `waiting` are rebuilt in their original order.
     """
 
     def __init__(self) -> None:
@@ -182,7 +183,7 @@ class AssignmentIndex:
         self._free: dict[SessionId, int] = {}  # Unoccupied slots.
         self.slots_total = 0  # Across all live workers.
         self.shapes: dict[WorkerShape, int] = {}  # Number of live workers of each shape that has slots.
-        self.milli_gpus: dict[SessionId, int] = {}  # Assigned to attempts.
+        self.milli_gpus: dict[SessionId, int] = {}  # Thousandths of GPUs assigned to each worker's attempts.
         self.waiting: dict[SessionId, OrderedDict[int, SubmitJob]] = {}  # Queued attempts, by token.
         self.set_ups: dict[JobId, int] = {}  # Assigned setup attempts of each job, including speculative ones.
         self.by_session: dict[SessionId, dict[int, AssignedAttempt]] = {}  # By token, in assignment order.
@@ -431,8 +432,8 @@ class MasterState:
         job = self.active.get(attempt.job)
         if job is None or attempt.stage not in job.stages:
             return None
-        of_task = job.stages[attempt.stage].attempts_of(attempt.partition)
-        return next((running for running in of_task if running.attempt == attempt), None)
+        attempts = job.stages[attempt.stage].attempts_of(attempt.partition)
+        return next((running for running in attempts if running.attempt == attempt), None)
 
     def blobs_in_use(self) -> set[str]:
         return {hash for job in self.active.values() for hash in job.submit.blobs}
@@ -462,12 +463,12 @@ class MasterState:
         job.version += 1
 
     def drop_attempt(
-        self, running: AssignedAttempt, cause: EndCause, reason: str, *, number: int | None = None
+        self, running: AssignedAttempt, cause: EndCause, reason: str, *, worker_id: int | None = None
     ) -> None:
         """Revoke an attempt without charging its task. The leader will instruct the worker to stop it.
 
-        An attempt that never started leaves no trace, unless the task has a later one. `number` identifies the worker
-        if its session has already ended.
+        An attempt that never started is erased from the history, unless the task has a later attempt. `worker_id`
+        identifies the worker if its session has already ended.
         """
         attempt = running.attempt
         job, stage = self.records_of(attempt)
@@ -483,7 +484,7 @@ class MasterState:
         address = ""
         if session is not None:
             address = session.address
-            number = session.name
+            worker_id = session.name
         job.add_unsuccessful(
             AttemptInfo(
                 attempt=attempt,
@@ -496,7 +497,7 @@ class MasterState:
                 tail="",
                 began_ms=running.at_ms,
                 ended_ms=self.at_ms,
-                worker_id=number,
+                worker_id=worker_id,
             )
         )
 
@@ -534,8 +535,8 @@ class MasterState:
             return
         job.version += 1
         self.index_job(job)
-        what = "cleaned up" if job.cleaned_up else job.phase
-        job.add_event(self.at_ms, what, cause=job.reason())
+        description = "cleaned up" if job.cleaned_up else job.phase
+        job.add_event(self.at_ms, description, cause=job.reason())
         if not job.cleaned_up:
             self.outbox.add(job.submit.job, job.phase, self.at_ms)
         if job.phase == JobPhase.COMMITTED:
@@ -582,11 +583,11 @@ class MasterState:
 
     def prioritize(self, job: JobRecord, priority: Priority) -> None:
         """Change a job's priority, keeping its new queue in submission order."""
-        waits = job.phase == JobPhase.QUEUED
-        if waits:
+        is_queued = job.phase == JobPhase.QUEUED
+        if is_queued:
             self._leave_queue(job)
         job.submit = msgspec.structs.replace(job.submit, priority=priority)
-        if waits:
+        if is_queued:
             queue = setup_queue_of(job)
             self.setup_queues[queue] = {
                 id: other for id, other in self.queued.items() if setup_queue_of(other) == queue

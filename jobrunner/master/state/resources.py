@@ -116,7 +116,7 @@ def has_fitting_task(job: JobRecord, stages: Iterable[StageRecord], shapes: Iter
 
 
 def largest_memory(shapes: Iterable[WorkerShape], resources: ResourceRequest) -> int:
-    """Return the memory of the largest worker that satisfies this request, or 0 if it is elastic."""
+    """Return the memory of the largest worker that satisfies this request, or 0 if that worker is elastic."""
     fitting = (shape for shape in shapes if slots_for(resources, shape))
     return max((capacity.memory_bytes for _, capacity in fitting), default=0)
 
@@ -129,8 +129,8 @@ def size_at(resources: ResourceRequest, session: WorkerSession) -> AttemptSize |
     if not taken:
         return None
     # Running in isolation does not raise the memory limit.
-    own = slots_for(ResourceRequest(*astuple(resources)), (session.slots, session.capacity))
-    return AttemptSize(taken, resources.memory_bytes or _memory_of(own, session), resources.milli_gpus)
+    requested_slots = slots_for(ResourceRequest(*astuple(resources)), (session.slots, session.capacity))
+    return AttemptSize(taken, resources.memory_bytes or _memory_of(requested_slots, session), resources.milli_gpus)
 
 
 def _memory_of(slots: int, session: WorkerSession) -> int:
@@ -145,13 +145,13 @@ def grow_memory(
     stage: StageRecord, running: AssignedAttempt, session: WorkerSession, shapes: Iterable[WorkerShape]
 ) -> bool:
     """Double the memory for a task's next attempt. Return False if no worker has more."""
-    had = running.size.memory_bytes or _memory_of(running.size.slots, session)
-    grown = 2 * had
+    previous = running.size.memory_bytes or _memory_of(running.size.slots, session)
+    grown = 2 * previous
     bytes_max = largest_memory(shapes, stage.spec.resources)
     if session.capacity.reserved is not None:
         bytes_max = session.capacity.reserved.retry_bytes_max
         grown = min(grown, bytes_max)
-    if running.kind in COMMIT_KINDS or not had or bytes_max <= had:
+    if running.kind in COMMIT_KINDS or not previous or bytes_max <= previous:
         return False
     stage.memory[running.attempt.partition] = grown
     return True
@@ -159,7 +159,7 @@ def grow_memory(
 
 def describe_workers(shapes: Iterable[WorkerShape]) -> str:
     """Describe the capacity of the largest workers."""
-    sizes = {ResourceRequest(one.milli_cpus, one.memory_bytes, 1000 * one.gpus): None for _, one in shapes}
+    sizes = {ResourceRequest(total.milli_cpus, total.memory_bytes, 1000 * total.gpus): None for _, total in shapes}
     by_size = attrgetter("memory_bytes", "milli_cpus", "milli_gpus")
     texts = [str(size) for size in sorted(sizes, key=by_size, reverse=True)[:_NAMED_MAX]]
     return f"the workers have {'; '.join(texts)}"

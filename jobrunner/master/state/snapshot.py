@@ -164,7 +164,7 @@ class SnapshotEncoder:
 
     def __init__(self) -> None:
         # Entries include the record itself, because a dropped job can be resubmitted under the same id.
-        self._unchanging: dict[JobId, tuple[JobRecord, bytes]] = {}
+        self._encoded_jobs: dict[JobId, tuple[JobRecord, bytes]] = {}
 
     def encode(self, state: MasterState, buffer: bytearray | None = None) -> bytearray:
         """Encode the state into `buffer` or a new one, which shares no memory with the state.
@@ -172,7 +172,9 @@ class SnapshotEncoder:
         This blocks the event loop, so data is written directly to the buffer without intermediate copies. Page faults
         can double the time for a new buffer.
         """
-        self._unchanging = {id: known for id, known in self._unchanging.items() if state.jobs.get(id) is known[0]}
+        self._encoded_jobs = {
+            id: cached for id, cached in self._encoded_jobs.items() if state.jobs.get(id) is cached[0]
+        }
         if buffer is None:
             buffer = bytearray()
         buffer[: _HEAD.size] = _HEAD.pack(_MAGIC, VERSION, state.level)
@@ -208,9 +210,9 @@ class SnapshotEncoder:
     def _job(self, id: JobId, job: JobRecord) -> msgspec.Raw:
         if not job.cleaned_up:
             return cast(msgspec.Raw, _job(job))  # The struct encodes to the same bytes as its Raw form.
-        if id not in self._unchanging:
-            self._unchanging[id] = job, _encoder.encode(_job(job))
-        return msgspec.Raw(self._unchanging[id][1])
+        if id not in self._encoded_jobs:
+            self._encoded_jobs[id] = job, _encoder.encode(_job(job))
+        return msgspec.Raw(self._encoded_jobs[id][1])
 
 
 def encode_state(state: MasterState) -> bytes:
@@ -318,7 +320,8 @@ def _restore(saved: _StateImage) -> MasterState:
 
 def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]]]) -> None:
     """Rebuild an empty `state.assigned` from each live session's attempt tokens, given in assignment order."""
-    running = {one.token: one for job in state.jobs.values() for stage in job.all_stages() for one in stage.attempts()}
+    stages = (stage for job in state.jobs.values() for stage in job.all_stages())
+    running = {attempt.token: attempt for stage in stages for attempt in stage.attempts()}
     for session, tokens in attempts:
         worker = state.sessions.live[session]
         state.assigned.begin_session(session, worker.slots, worker.capacity)
@@ -332,16 +335,16 @@ def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]
 
 def _restore_job(saved: _JobImage) -> JobRecord:
     fields = msgspec.structs.asdict(saved)
-    fields["stages"] = {one.spec.name: _restore_stage(one) for one in saved.stages}
-    fields["commit_stages"] = {one.spec.name: _restore_stage(one) for one in saved.commit_stages}
+    fields["stages"] = {stage.spec.name: _restore_stage(stage) for stage in saved.stages}
+    fields["commit_stages"] = {stage.spec.name: _restore_stage(stage) for stage in saved.commit_stages}
     fields["workers_used"] = dict.fromkeys(saved.workers_used)
     return JobRecord(**fields)
 
 
 def _restore_stage(saved: _StageImage) -> StageRecord:
     rest: dict[str, Any] = {name: getattr(saved, name) for name in _STAGE_FIELDS}
-    running = {one.attempt.partition: one for one in saved.running}
-    speculative = {one.attempt.partition: one for one in saved.speculative}
+    running = {assigned.attempt.partition: assigned for assigned in saved.running}
+    speculative = {assigned.attempt.partition: assigned for assigned in saved.speculative}
     stage = StageRecord(saved.spec, state=bytearray(saved.state), running=running, speculative=speculative, **rest)
     for name, data in zip(_COLUMNS, saved.columns, strict=True):
         column = from_little_endian(getattr(stage, name).typecode, data)
@@ -361,7 +364,7 @@ def _restore_locks(locks: LockTable, saved: _StateImage) -> None:
 
 def _restore_service(service: LockService, saved: _LockServiceImage) -> None:
     service.limits = saved.limits
-    service.clients.live = {one.id: one for one in saved.clients}
+    service.clients.live = {client.id: client for client in saved.clients}
     service.clients.by_key = saved.by_key
     service.clients.version = saved.clients_version
     _restore_names(service.names, saved)
@@ -376,12 +379,12 @@ def _restore_service(service: LockService, saved: _LockServiceImage) -> None:
 
 
 def _restore_names(names: NamedLocks, saved: _LockServiceImage) -> None:
-    for one in saved.locks:
-        lock = names.locks[one.name] = NamedLock()
-        lock.holders = dict(one.holders)
-        lock.waiters = dict(one.waiters)
-        lock.delays = one.delays
-        lock.job = one.job
+    for image in saved.locks:
+        lock = names.locks[image.name] = NamedLock()
+        lock.holders = dict(image.holders)
+        lock.waiters = dict(image.waiters)
+        lock.delays = image.delays
+        lock.job = image.job
     names.of_client = {client: dict(tickets) for client, tickets in saved.of_client}
     names.delayed = saved.delayed
     names.forced = saved.forced

@@ -84,8 +84,8 @@ def estimate_start_ms(running: AssignedAttempt | None, *, ended_ms: int, ran_ms:
 RUN_TIMES = 24  # Buckets in the run time histogram. The last one is unbounded.
 RUN_FIELDS = 5  # Fields per task in StageRecord.runs.
 _WORKER = struct.Struct("=I")
-_REST = struct.Struct("=4I")
-_RUN_BYTES = _WORKER.size + _REST.size
+_STATISTICS = struct.Struct("=4I")
+_RUN_BYTES = _WORKER.size + _STATISTICS.size
 _NO_RUN = array("I", [0]) * RUN_FIELDS
 _U32_MAX = (1 << 32) - 1
 
@@ -128,7 +128,7 @@ class StageRecord(msgspec.Struct):
     # Tokens of the attempts before the last one.
     earlier: dict[int, dict[int, Token]] = msgspec.field(default_factory=dict)
     running: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)
-    speculative: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)  # Speculative attempts.
+    speculative: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)
     reopened: list[int] = msgspec.field(default_factory=list)  # A heap. These tasks run before those without a row.
     faults: dict[int, int] = msgspec.field(default_factory=dict)  # Failures that are charged to the task.
     corruptions: dict[int, int] = msgspec.field(default_factory=dict)  # Times its output was corrupt or missing.
@@ -138,10 +138,10 @@ class StageRecord(msgspec.Struct):
     done: int = 0
     digest_sum: int = 0  # Sum of the recorded digests, modulo 2^64.
     recorded: int = 0  # Tasks with a recorded digest. Their output may be lost.
-    version: int = 0  # Incremented whenever a task's output or its place changes. See `note_change`.
+    version: int = 0  # Incremented whenever a task's output or its location changes. See `note_change`.
     sizes: PartitionSizes | None = None  # Only in a map stage with reducers, once a map has reported sizes.
     is_balanced: bool = False  # Only in a reduce stage: `slices` and `spec.tasks` are final.
-    slices: list[Slice] = msgspec.field(default_factory=list)  # The input of each task. Empty: its own partition.
+    slices: list[Slice] = msgspec.field(default_factory=list)  # Each task's input, if partitions were rebalanced.
     # Increased memory request, in bytes, of tasks that ran out of memory.
     memory: dict[int, int] = msgspec.field(default_factory=dict)
     outputs: dict[SessionId, int] = msgspec.field(default_factory=dict)  # Number of outputs stored on each worker.
@@ -190,17 +190,20 @@ class StageRecord(msgspec.Struct):
             return [self.running[partition]]
         return []
 
-    def next_open(self, count: int, held: Container[int] = ()) -> list[int]:
-        """Return up to `count` open tasks that are not in `held`, reopened tasks first."""
-        first: list[int] = []
+    def next_open(self, count: int, excluded: Container[int] = ()) -> list[int]:
+        """Return up to `count` open tasks that are not in `excluded`, reopened tasks first."""
+        reopened: list[int] = []
         for partition in _ascending(self.reopened):
-            if len(first) >= count:
+            if len(reopened) >= count:
                 break
-            fitting = self.state[partition] == TaskState.OPEN and partition not in held
-            if fitting and (not first or partition != first[-1]):
-                first.append(partition)
+            is_eligible = self.state[partition] == TaskState.OPEN and partition not in excluded
+            if is_eligible and (not reopened or partition != reopened[-1]):
+                reopened.append(partition)
         fresh = range(len(self.state), self.spec.tasks)
-        return [*first, *islice((partition for partition in fresh if partition not in held), count - len(first))]
+        return [
+            *reopened,
+            *islice((partition for partition in fresh if partition not in excluded), count - len(reopened)),
+        ]
 
     def move(self, partition: int, event: TaskEvent) -> None:
         """Apply an event to a task according to TRANSITIONS."""
@@ -334,7 +337,7 @@ class StageRecord(msgspec.Struct):
                 self.index.add(SessionId(owner), partition)
 
     def note_change(self, partition: int) -> None:
-        """Start a new version, in which this task's output or its place differs."""
+        """Record that a task's output or its location has changed, which starts a new version."""
         self.version += 1
         self.index.changes.append(partition)
         if len(self.index.changes) > 2 * self.changes_kept:
@@ -342,7 +345,7 @@ class StageRecord(msgspec.Struct):
 
     @property
     def changes_kept(self) -> int:
-        """The number of changes that are remembered. With more, the whole table is not much larger than they are."""
+        """The number of changes to retain. Beyond that, sending the whole table costs little more than the changes."""
         return self.spec.tasks // 2 + 1
 
     def changed_between(self, known: int, version: int) -> list[int] | None:
@@ -364,23 +367,23 @@ class StageRecord(msgspec.Struct):
     def note_begun(self, partition: int, began_ms: int, worker: int) -> None:
         """Record a task's worker and start time, in milliseconds since job submission."""
         _WORKER.pack_into(self.runs, _RUN_BYTES * partition, worker & _U32_MAX)
-        self._note(partition, began_ms, 0, 0, 0)
+        self._store_statistics(partition, began_ms, 0, 0, 0)
 
     def note_run(self, partition: int, began_ms: int, ran_ms: int, read: int, written: int) -> None:
         """Record the timing of the accepted attempt and the bytes that it read and wrote."""
-        self._note(partition, began_ms, ran_ms, (read + 1023) // 1024, (written + 1023) // 1024)
+        self._store_statistics(partition, began_ms, ran_ms, (read + 1023) // 1024, (written + 1023) // 1024)
         self.run_ms += ran_ms
         self.run_times = self.run_times or [0] * RUN_TIMES
         power = ran_ms.bit_length()
         self.run_times[min(power, RUN_TIMES - 1)] += 1
 
-    def _note(self, partition: int, began_ms: int, ran_ms: int, read_kib: int, written_kib: int) -> None:
-        at = _RUN_BYTES * partition + _WORKER.size
+    def _store_statistics(self, partition: int, began_ms: int, ran_ms: int, read_kib: int, written_kib: int) -> None:
+        offset = _RUN_BYTES * partition + _WORKER.size
         try:  # Hot path: clamp only on failure.
-            _REST.pack_into(self.runs, at, began_ms, ran_ms, read_kib, written_kib)
+            _STATISTICS.pack_into(self.runs, offset, began_ms, ran_ms, read_kib, written_kib)
         except struct.error:  # Clocks can jump, and a duration can exceed 49 days.
             run = (min(max(0, number), _U32_MAX) for number in (began_ms, ran_ms, read_kib, written_kib))
-            _REST.pack_into(self.runs, at, *run)
+            _STATISTICS.pack_into(self.runs, offset, *run)
 
     # --- lost output -------------------------------------------------------------------------------------------------
 
@@ -432,20 +435,20 @@ def _ascending(heap: list[int]) -> Iterator[int]:
     """Yield the items of a heap in order, without changing the heap. Each item costs O(log n)."""
     if not heap:
         return
-    edge = [(heap[0], 0)]
-    while edge:
-        item, index = heappop(edge)
+    frontier = [(heap[0], 0)]
+    while frontier:
+        item, index = heappop(frontier)
         yield item
         for child in (2 * index + 1, 2 * index + 2):
             if child < len(heap):
-                heappush(edge, (heap[child], child))
+                heappush(frontier, (heap[child], child))
 
 
 def check_stages(stages: Sequence[StageSpec]) -> None:
     """Raise SpecError unless the masters can schedule these stages. Changing the rules needs a new log level."""
     for spec in stages:
         if not _STAGE_NAME.fullmatch(spec.name):
-            raise SpecError(f"stage: found {spec.name[:100]!r}, allowed: up to 32 letters, digits, and _ . -")
+            raise SpecError(f"a stage's name must be up to 32 letters, digits, and _ . -, not {spec.name[:100]!r}")
         if str(spec.name) in COMMIT_KINDS:
-            raise SpecError(f"stage: found {spec.name}, allowed: names that the masters do not use themselves")
+            raise SpecError(f"a stage cannot be named {spec.name}, because the masters use that name themselves")
     check_graph(stages)

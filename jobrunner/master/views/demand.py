@@ -1,4 +1,4 @@
-"""What the scaler of an elastic cluster must know: the slots that jobs could use, and the workers that they need."""
+"""Input for the autoscaler of an elastic cluster: the slots that jobs could use, and the workers that they need."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.ids import SessionId
 
-FAILURE_KEPT_MS = 900_000  # How long the workers of a failed job stay, with its logs and its finished work.
+FAILURE_KEPT_MS = 900_000  # How long a failed job's workers are kept, for the sake of its logs and finished work.
 
 
 def slot_demand(state: MasterState, now_ms: int) -> SlotDemand:
@@ -34,7 +34,7 @@ def slot_demand(state: MasterState, now_ms: int) -> SlotDemand:
 
 
 def with_shortage(state: MasterState, status: JobStatus, shortages: Sequence[Shortage]) -> JobStatus:
-    """Return the status with the scaler's wait reason, if the job has tasks for which there is no slot at all."""
+    """Return the status with the autoscaler's wait reason, if the job has tasks for which there is no slot at all."""
     job = state.active.get(status.id)
     if not shortages or job is None or job.ended:
         return status

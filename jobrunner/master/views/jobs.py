@@ -96,10 +96,10 @@ def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
     return int(low), int(high)
 
 
-def _quantile_ms(run_times: Sequence[int], part: float) -> int:
+def _quantile_ms(run_times: Sequence[int], quantile: float) -> int:
     """Return an upper bound on a quantile of a histogram whose bucket N covers [2^(N-1), 2^N) ms."""
     sums = list(accumulate(run_times))
-    return 1 << bisect_left(sums, sums[-1] * part)
+    return 1 << bisect_left(sums, sums[-1] * quantile)
 
 
 # --- pagination ------------------------------------------------------------------------------------------------------
@@ -108,9 +108,9 @@ _SCANNED_MAX = 5_000  # Jobs scanned per list request.
 WORKERS_MAX = 500  # Workers per response.
 _JOBS_MAX = 50  # Statuses per response. The leader builds them on its event loop.
 _EVENTS_MAX = 500  # Events of a job per response, unless the request sets a limit.
-_FOUND_MAX = 10  # Ids per response to FindJobs.
+_MATCHES_MAX = 10  # Ids per response to FindJobs.
 _HEAVY_ROWS_MIN = 100
-_HEAVY_SHARE = 100  # A heavy key also has at least one of this many rows.
+_HEAVY_SHARE = 100  # A heavy key must also account for at least 1/100 of all rows.
 _TEXT_MAX = 1_000  # Length to which the strings of an oversized status are truncated.
 OMITTED = "jobrunner.omitted"
 _Row = TypeVar("_Row")
@@ -144,7 +144,7 @@ def job_status(
 ) -> JobStatus:
     """Return a job's status. `workers` (leader only) distinguishes running attempts from those still importing.
 
-    `now_ms` is the Unix time, from which the advice knows how long the running attempts have taken.
+    `now_ms` is the current Unix time, which is needed for advice about attempts that are still running.
     """
     stages = [_stage_status(job, stage) for stage in job.stages.values()]
     status = replace(
@@ -153,7 +153,7 @@ def job_status(
         version=job.version,
         written=job.written,
         lock=external_lock_status(state, job),
-        undelivered=tuple(sorted({one.sink for one in state.outbox.pending.get(job.submit.job, ())})),
+        undelivered=tuple(sorted({pending.sink for pending in state.outbox.pending.get(job.submit.job, ())})),
     )
     if job.ended:
         status = _with_outcome(status, job)
@@ -164,8 +164,8 @@ def job_status(
         status = replace(status, left_s=(low_ms / 1000, high_ms / 1000))
     if in_list:
         brief = [
-            replace(one, label=None, rows=None, bytes=None, input_rows=None, input_bytes=None, functions=())
-            for one in stages
+            replace(stage, label=None, rows=None, bytes=None, input_rows=None, input_bytes=None, functions=())
+            for stage in stages
         ]
         return replace(status, stages=brief)
     status = replace(status, skew=_skew(job), excluded=excluded_workers(job))
@@ -189,9 +189,9 @@ def _with_outcome(status: JobStatus, job: JobRecord) -> JobStatus:
 def _with_report(status: JobStatus, job: JobRecord) -> JobStatus:
     submit = job.submit
     report = job.report
-    if report is None:  # Only a retraction found the job published, and another job had replaced its output by then.
+    if report is None:  # A retraction found that the job had been published, but its output was already replaced.
         report = make_report(submit.job, submit.key, submit.output, job.counters, rows_written=job.written.records)
-    if report.outcome is not RunOutcome.COMMITTED:  # Its own files were discarded.
+    if report.outcome is not RunOutcome.COMMITTED:  # The job's files were discarded.
         return replace(status, report=report, written=OutputTotals())
     return replace(status, report=report)
 
@@ -207,7 +207,7 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
         status = replace(status, error=JobError(error.kind, error.message[:_TEXT_MAX], error.task))
     if status.params:
         status = replace(status, params={OMITTED: str(len(status.params))})
-    warnings = tuple(text[:_TEXT_MAX] for text in status.warnings[:_FOUND_MAX])
+    warnings = tuple(text[:_TEXT_MAX] for text in status.warnings[:_MATCHES_MAX])
     status = replace(status, command=status.command[:_TEXT_MAX], sources=(), skew=None, advice=(), warnings=warnings)
     if len(big_integers.encode(status)) <= bytes_max:
         return status
@@ -232,7 +232,7 @@ def _stage_status(job: JobRecord, stage: StageRecord) -> StageStatus:
 def _quartiles(run_times: Sequence[int]) -> Quartiles | None:
     if not any(run_times):
         return None
-    p25, p50, p75 = (_quantile_ms(run_times, part) / 1000 for part in (0.25, 0.5, 0.75))
+    p25, p50, p75 = (_quantile_ms(run_times, quantile) / 1000 for quantile in (0.25, 0.5, 0.75))
     return Quartiles(p25, p50, p75)
 
 
@@ -281,10 +281,7 @@ def job_list(state: MasterState, request: ListJobs, *, bytes_max: int = PAGE_BYT
 
 def _job_filter(request: ListJobs) -> Callable[[JobRecord], bool]:
     has_name = re.compile(fnmatch.translate(request.name or "*")).match
-    if request.until_ms is None:
-        until_ms = math.inf
-    else:
-        until_ms = request.until_ms
+    until_ms = math.inf if request.until_ms is None else request.until_ms
 
     def wanted(job: JobRecord) -> bool:
         submit = job.submit
@@ -301,9 +298,9 @@ def _job_filter(request: ListJobs) -> Callable[[JobRecord], bool]:
 
 def jobs_found(state: MasterState, prefix: str) -> JobMatches:
     """Find jobs by id prefix."""
-    found = [id for id in state.jobs if id.startswith(prefix)]
-    found.reverse()
-    return JobMatches(found[:_FOUND_MAX], len(found))
+    matches = [id for id in state.jobs if id.startswith(prefix)]
+    matches.reverse()
+    return JobMatches(matches[:_MATCHES_MAX], len(matches))
 
 
 # --- event history ---------------------------------------------------------------------------------------------------
@@ -314,13 +311,13 @@ def job_history(state: MasterState, request: GetHistory, *, bytes_max: int = PAG
     job = state.job(request.job)
     task = request.task
     if task is None:
-        now = _job_activity(state, job)
+        activity = _job_activity(state, job)
     else:
-        now = _task_activity(state, job, task)
+        activity = _task_activity(state, job, task)
     events = (event for event in job.history.events() if event.number > request.after)
     entries = (_history_entry(event) for event in events if task is None or event.concerns(task))
     page, more = _page(entries, bytes_max, request.limit or _EVENTS_MAX)
-    history = JobHistory(of=str(task or request.job), now=now, events=page, dropped=job.history.dropped)
+    history = JobHistory(of=str(task or request.job), now=activity, events=page, dropped=job.history.dropped)
     if more:
         return replace(history, next=page[-1].number)
     return history
@@ -343,10 +340,10 @@ def cluster_events(state: MasterState, request: GetClusterEvents, *, bytes_max: 
     log = state.event_log
     entries = (
         ClusterHistoryEntry(
-            number=one.number, at=rfc3339(one.at_ms), who=one.who, what=one.what, cause=one.cause or None
+            number=event.number, at=rfc3339(event.at_ms), who=event.who, what=event.what, cause=event.cause or None
         )
-        for one in log.events
-        if one.number > request.after
+        for event in log.events
+        if event.number > request.after
     )
     page, more = _page(entries, bytes_max)
     dropped = log.count - len(log.events)
@@ -370,7 +367,7 @@ def _task_activity(state: MasterState, job: JobRecord, task: TaskId) -> str:
     stage = job.stage(task.stage)
     if stage is None or not 0 <= task.partition < stage.spec.tasks:
         raise UnknownTask(f"job {task.job} has no task {task.stage}/{task.partition}", job=task.job)
-    running = [_describe_assigned(state, one) for one in stage.attempts_of(task.partition)]
+    running = [_describe_assigned(state, assigned) for assigned in stage.attempts_of(task.partition)]
     if running:
         return ", and ".join(running)
     if stage.state_of(task.partition) == TaskState.DONE:
@@ -425,7 +422,7 @@ def explain_unsatisfiable(state: MasterState, resources: ResourceRequest) -> str
     """
     if resources == DEFAULT_REQUEST or not state.assigned.shapes:
         return ""
-    shapes = {**state.assigned.shapes, **{(one.slots, one.capacity): 0 for one in state.sessions.lost.values()}}
+    shapes = {**state.assigned.shapes, **{(lost.slots, lost.capacity): 0 for lost in state.sessions.lost.values()}}
     if fits_any(resources, shapes) or any(capacity.reserved for _, capacity in shapes):
         return ""
     return f"each task needs {resources}, but {describe_workers(shapes)}"
@@ -562,10 +559,10 @@ class ChangeLog:
     def since(self, state: MasterState, index: int, after: int) -> Changes:
         """Return the changes after log index `after`. `index` is the last entry applied to `state`."""
         self._update(state, index)
-        found = [id for id, changed in self._changed.items() if changed > after and id in state.jobs]
-        if after < self._begun or len(found) > _SHOWN_MAX:
+        ids = [id for id, changed in self._changed.items() if changed > after and id in state.jobs]
+        if after < self._begun or len(ids) > _SHOWN_MAX:
             return Changes(index, reset=True)
-        return Changes(index, tuple(_change(state.jobs[id]) for id in found), cluster=self._cluster_changed > after)
+        return Changes(index, tuple(_change(state.jobs[id]) for id in ids), cluster=self._cluster_changed > after)
 
     def _update(self, state: MasterState, index: int) -> None:
         if self._begun < 0:

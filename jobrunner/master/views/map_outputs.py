@@ -1,7 +1,7 @@
 """The locations of map outputs, as the leader serves them (see protocol/map_outputs.py).
 
-A request costs at most the bytes of its response. The whole table of a stage is encoded once, and stays in use until
-many of its rows have changed, because a worker that has read it then asks for the changes anyway.
+The cost of a request is proportional to the size of its response. A stage's whole table is encoded once, and reused
+until many of its rows have changed, because a worker that has read it then asks for the changes anyway.
 """
 
 import zlib
@@ -20,8 +20,8 @@ from jobrunner.support.encoding.integers import little_endian
 from jobrunner.support.errors import Refused, Unavailable
 from jobrunner.support.ids import JobId, SessionId, StageName
 
-PART_BYTES = 131_072  # Larger parts cost more per byte, and a turn of the event loop sends dozens.
-_ROW_BYTES = 80  # The usual size of a row that has an owner of its own.
+PART_BYTES = 131_072  # Larger parts cost more per byte, and one iteration of the event loop may send dozens.
+_ROW_BYTES = 80  # The typical size of a row, including the address of its worker.
 _CHANGES_KEPT = 64  # Encoded sets of changes per stage. After a loss, most workers ask for the same few.
 _STAGES_KEPT = 64
 _IS_DONE = bytes(value == TaskState.DONE for value in range(256))  # For bytes.translate.
@@ -34,7 +34,7 @@ class _EncodedLocationTable(msgspec.Struct, frozen=True):
 
 
 class _StageCache(msgspec.Struct):
-    stage: StageRecord  # A restored snapshot, or a job that is submitted again, has other StageRecord objects.
+    stage: StageRecord  # Compared by identity, because restoring a snapshot or resubmitting a job replaces it.
     whole: _EncodedLocationTable | None = None
     changes: dict[int, _EncodedLocationTable] = {}  # By the version that they start from.
 
@@ -49,10 +49,10 @@ class MapOutputsCache:
         self._stages: dict[tuple[JobId, StageName], _StageCache] = {}  # Least recently used first.
 
     def part(self, state: MasterState, request: GetMapOutputs) -> MapOutputsPart:
-        """Return the changes since `request.known` if they are known, or else a part of the whole table.
+        """Return the changes since version `request.known` if they are retained, or else a part of the whole table.
 
-        Raises UnknownJob. Raises Unavailable if this master has not reached `request.version`, and Refused if outputs
-        are gone that no task needs any more.
+        Raises UnknownJob. Raises Unavailable if this master has not reached `request.version`, and Refused if some
+        outputs are lost and no task needs them any more.
         """
         job = state.job(request.job)
         stage = _stage_of(state, job, request)
@@ -129,7 +129,7 @@ def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Sta
 def _encode(
     state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int] | None, version: int
 ) -> _EncodedLocationTable:
-    """Encode the rows of some partitions, or with None the whole table."""
+    """Encode the rows of `partitions`, or the whole table if it is None."""
 
     def picked(column: "array[int]") -> "array[int]":
         if partitions is None:
@@ -168,7 +168,7 @@ def _live_owners(state: MasterState, owners: Iterable[SessionId]) -> list[tuple[
 
 
 def _fallback(job: JobRecord) -> OutputPlace:
-    """Return the place of a finished task's output whose worker is lost."""
+    """Return where to find a finished task's output if its worker is lost."""
     if job.submit.keeps is WorkRetention.CHECKPOINT:
         return OutputPlace.CHECKPOINT
     return OutputPlace.MISSING

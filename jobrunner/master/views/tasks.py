@@ -24,7 +24,8 @@ from jobrunner.support.system.clock import rfc3339
 
 SCANNED_MAX = 2_000  # Tasks scanned per GetAttempts request.
 _ATTEMPTS_MAX = 250
-_Step = tuple[str, list[AttemptInfo]]  # The cursor after a group of attempts, and the group, which stays on one page.
+# A group of attempts that must stay on one page, preceded by the cursor that follows the group.
+_AttemptGroup = tuple[str, list[AttemptInfo]]
 
 
 def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
@@ -32,7 +33,8 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
     job = state.job(request.job)
     stage = job.stage(request.stage)
     if stage is None:
-        raise UnknownTask(f"stage: found {request.stage}, allowed: {', '.join(job.stages)}", job=request.job)
+        stages = ", ".join(job.stages)
+        raise UnknownTask(f"the job has no stage {request.stage}; its stages are {stages}", job=request.job)
     first = request.offset
     last = min(request.offset + COLUMN_ROWS_MAX, len(stage.state))
     runs = stage.runs[RUN_FIELDS * first : RUN_FIELDS * last]
@@ -41,7 +43,7 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
         state=bytes(stage.state[first:last]),
         began_ms=little_endian(began_ms),
         ran_ms=little_endian(ran_ms),
-        worker=little_endian(_short(worker)),
+        worker=little_endian(_to_uint16(worker)),
         read_kib=little_endian(read_kib),
         written_kib=little_endian(written_kib),
     )
@@ -49,7 +51,7 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
     return TaskColumns(stage=request.stage, offset=first, tasks=stage.spec.tasks, began_at=began_at, columns=columns)
 
 
-def _short(column: "array[int]") -> "array[int]":
+def _to_uint16(column: "array[int]") -> "array[int]":
     """Truncate each number in the column to its low 16 bits."""
     halves = from_little_endian("H", little_endian(column))
     return halves[::2]
@@ -66,13 +68,13 @@ def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) ->
     size = 0
     cursor = request.after
     limit = min(request.limit or _ATTEMPTS_MAX, _ATTEMPTS_MAX)
-    for scanned, (behind, infos) in enumerate(_AttemptWalk(state, job, request)):
+    for scanned, (next_cursor, infos) in enumerate(_AttemptWalk(state, job, request)):
         if infos:
             size += len(big_integers.encode(infos))
         if scanned == SCANNED_MAX or len(page) >= limit or (page and size > bytes_max):
             return AttemptList(page, cursor, dropped)
         page += infos
-        cursor = behind
+        cursor = next_cursor
     return AttemptList(page, "", dropped)
 
 
@@ -88,10 +90,10 @@ class _AttemptWalk:
         self._request = request
         self._lost = {session.id: session for session in state.sessions.lost.values()}
 
-    def __iter__(self) -> Iterator[_Step]:
+    def __iter__(self) -> Iterator[_AttemptGroup]:
         stage, _, number = self._request.after.rpartition("/")
         if not (number or "0").isdecimal() or (stage and self._job.stage(StageName(stage)) is None):
-            raise Refused(f"after: found {self._request.after!r}, allowed: `next` of the previous page")
+            raise Refused(f"`after` must be the value of `next` from the previous page, not {self._request.after!r}")
         if not stage:
             yield from self._unsuccessful(int(number or 0))
         if self._request.failed_only:
@@ -100,34 +102,34 @@ class _AttemptWalk:
             yield from self._of_one_task()
             return
         is_later = not stage
-        for one in self._job.all_stages():
-            if one.spec.name == stage:
-                yield from self._of_stage(one, int(number))
+        for record in self._job.all_stages():
+            if record.spec.name == stage:
+                yield from self._of_stage(record, int(number))
             elif is_later:
-                yield from self._of_stage(one, 0)
-            is_later |= one.spec.name == stage
+                yield from self._of_stage(record, 0)
+            is_later |= record.spec.name == stage
 
-    def _unsuccessful(self, after: int) -> Iterator[_Step]:
+    def _unsuccessful(self, after: int) -> Iterator[_AttemptGroup]:
         task = self._request.task
-        wanted = [one for one in self._job.unsuccessful if one.token > after and task in (None, one.attempt.task)]
+        wanted = [info for info in self._job.unsuccessful if info.token > after and task in (None, info.attempt.task)]
         for info in sorted(wanted, key=lambda info: info.token):
             yield str(info.token), [info]
 
-    def _of_one_task(self) -> Iterator[_Step]:
+    def _of_one_task(self) -> Iterator[_AttemptGroup]:
         assert self._request.task is not None
         stage = self._job.stage(self._request.task.stage)
         if stage is not None and self._request.task.partition < len(stage.state):
             yield "", list(self._of_task(stage, self._request.task.partition))
 
-    def _of_stage(self, stage: StageRecord, first: int) -> Iterator[_Step]:
+    def _of_stage(self, stage: StageRecord, first: int) -> Iterator[_AttemptGroup]:
         for partition in range(first, len(stage.state)):
             yield f"{stage.spec.name}/{partition + 1}", list(self._of_task(stage, partition))
 
     def _of_task(self, stage: StageRecord, partition: int) -> Iterator[AttemptInfo]:
         """Yield a task's running attempts and its winning attempt."""
         for running in stage.attempts_of(partition):
-            waits = running.token in self._state.assigned.waiting.get(running.session, ())
-            began_ms = None if waits else running.at_ms
+            is_queued = running.token in self._state.assigned.waiting.get(running.session, ())
+            began_ms = None if is_queued else running.at_ms
             yield _info(running, "running", self._state.sessions.live[running.session], began_ms=began_ms)
         done = self._done(stage, partition)
         if done is not None:
@@ -156,7 +158,7 @@ class _AttemptWalk:
 
 
 def _info(
-    one: AssignedAttempt,
+    assigned: AssignedAttempt,
     state: str,
     session: WorkerSession | None,
     *,
@@ -169,9 +171,9 @@ def _info(
         address = session.address
         number = session.name
     return AttemptInfo(
-        attempt=one.attempt,
-        token=one.token,
-        kind=one.kind,
+        attempt=assigned.attempt,
+        token=assigned.token,
+        kind=assigned.kind,
         state=state,
         worker=address,
         message="",

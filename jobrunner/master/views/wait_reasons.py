@@ -123,7 +123,7 @@ def without_quorum(status: JobStatus) -> JobStatus:
 
 def with_throttling(status: JobStatus, throttling: ThrottledPeriod | None) -> JobStatus:
     """Return the status with a rate limit as its wait reason, if one holds back the running attempts."""
-    if throttling is None or status.waiting_since is not None or not any(one.running for one in status.stages):
+    if throttling is None or status.waiting_since is not None or not any(stage.running for stage in status.stages):
         return status
     text = f"its rate limit of {throttling.rate:g} call{'s' if throttling.rate != 1 else ''} per second"
     return msgspec.structs.replace(status, waiting_for=text, waiting_since=rfc3339(throttling.since_ms))
@@ -175,8 +175,8 @@ def _failures(job: JobRecord, stage: StageRecord) -> str:
     count = sum(stage.faults.values())
     if not count:
         return ""
-    failed = (one for one in reversed(job.unsuccessful) if one.attempt.stage == stage.spec.name)
-    message = next((" ".join(one.message.split())[:_MESSAGE_CHARS_MAX] for one in failed), "")
+    failed = (info for info in reversed(job.unsuccessful) if info.attempt.stage == stage.spec.name)
+    message = next((" ".join(info.message.split())[:_MESSAGE_CHARS_MAX] for info in failed), "")
     return f", which has failed {count} time{'s' if count > 1 else ''} and is being retried: {message}"
 
 
@@ -184,15 +184,15 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
     """Return whether the job has attempts in slots, but none is running or has finished yet."""
     if job.phase != JobPhase.RUNNING or any(stage.done for stage in job.stages.values()):
         return False
-    running = (one for stage in job.stages.values() for one in stage.running.values())
+    running = (attempt for stage in job.stages.values() for attempt in stage.running.values())
     waiting = state.assigned.waiting
-    in_slots = [one for one in islice(running, _SCANNED_MAX) if one.token not in waiting.get(one.session, ())]
-    held = [workers[one.session].held.get(one.token) for one in in_slots if one.session in workers]
-    return bool(held) and all(one is not None and not one.running for one in held)
+    in_slots = [task for task in islice(running, _SCANNED_MAX) if task.token not in waiting.get(task.session, ())]
+    held = [workers[task.session].held.get(task.token) for task in in_slots if task.session in workers]
+    return bool(held) and all(attempt is not None and not attempt.running for attempt in held)
 
 
 def _delay(job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
-    running = (one for stage in job.all_stages() for one in stage.running.values())
+    running = (attempt for stage in job.all_stages() for attempt in stage.running.values())
     for attempt in islice(running, _SCANNED_MAX):
         held = workers[attempt.session].held.get(attempt.token) if attempt.session in workers else None
         if held is not None and held.delay:
@@ -212,10 +212,7 @@ def _slot_of(job: JobRecord) -> str:
 
 
 def _capacity_for(job: JobRecord, resources: ResourceRequest) -> str:
-    if job.submit.queue == DEFAULT_QUEUE:
-        queue = ""
-    else:
-        queue = f"in queue {job.submit.queue} and "
+    queue = "" if job.submit.queue == DEFAULT_QUEUE else f"in queue {job.submit.queue} and "
     return f"capacity for {resources} {queue}at one worker"
 
 
@@ -229,7 +226,7 @@ def _whole_worker_for(job: JobRecord) -> str:
 
 
 def _full_queue(state: MasterState, job: JobRecord) -> str:
-    """Return the job's queue if it is waiting despite free slots, so other queues are not the cause. Else ""."""
+    """Return the job's queue if the job waits although slots are free, so the queue is at its limit. Else return ""."""
     queues = state.assigned.slots.queues
     if job.submit.queue in queues and sum(queues.values()) < state.assigned.slots_total:
         return job.submit.queue
@@ -247,8 +244,8 @@ def _blocked_by_jobs(state: MasterState, text: str, since_ms: int, *, queue: str
 
 
 def _lost_input(job: JobRecord, stage: StageRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
-    """Describe the input for which a stage's attempts wait, or will once they have fetched the rest. Else return ""."""
-    lost = {one.spec.name: one.spec.tasks - one.done for one in job.parents(stage) if one.is_recorded}
+    """Describe the lost or unreachable input that a stage's attempts need, or return "" if there is none."""
+    lost = {maps.spec.name: maps.spec.tasks - maps.done for maps in job.parents(stage) if maps.is_recorded}
     texts = [f"{count} of the outputs of {name}" for name, count in lost.items() if count]
     if texts:
         return f", waiting for {' and '.join(texts)} to be recomputed"

@@ -32,7 +32,7 @@ class RunAttempt(msgspec.Struct, frozen=True):
 
 
 class ResumeAttempt(msgspec.Struct, frozen=True):
-    """Give a waiting attempt the current locations of its input. It has its slot again."""
+    """Give a waiting attempt, which has regained its slot, the current locations of its input."""
 
     slot: int
     token: Token
@@ -42,7 +42,7 @@ class KillSlot(msgspec.Struct, frozen=True):
     """Kill the slot's process group. Call `slot_exited` once it has exited."""
 
     slot: int
-    why: str
+    reason: str
 
 
 class KeepResult(msgspec.Struct, frozen=True):
@@ -68,7 +68,7 @@ class ForgetJob(msgspec.Struct, frozen=True):
 class RefuseAttempt(msgspec.Struct, frozen=True):
     """Log why an instruction was rejected."""
 
-    why: str
+    reason: str
 
 
 Action = (

@@ -81,7 +81,7 @@ class AttemptTable:
         self._sequence_last = 0  # The last accepted Instruct. Exceeds `sequence` if there is a gap.
         self.token_peak = Token(0)
         self._attempts: dict[Token, LocalAttempt] = {}
-        # Heaps of (turn, token), for user code and commit tasks. The turn is the token, unless the attempt has waited.
+        # Heaps of (position, token): True for user code, False for commit tasks. The position is normally the token.
         self._ready: dict[bool, list[tuple[Token, Token]]] = {True: [], False: []}
         self._ended: set[Token] = set()  # Attempts awaiting a verdict.
         self._slots: dict[int, Slot] = {}
@@ -145,9 +145,8 @@ class AttemptTable:
             if verdict in (Verdict.ACCEPTED, Verdict.WON):
                 actions.append(KeepResult(report, verdict))
             if verdict is Verdict.REFUSED:
-                actions.append(
-                    RefuseAttempt(f"{report.attempt}: its token sealed a different result; keeping its files")
-                )
+                reason = f"{report.attempt}: its token sealed a different result; keeping its files"
+                actions.append(RefuseAttempt(reason))
             if verdict in (Verdict.LOST, Verdict.GONE) or isinstance(report, AttemptFailure):
                 actions.append(DeleteFiles(attempt.start))
         return actions
@@ -252,7 +251,7 @@ class AttemptTable:
     ) -> list[Action]:
         """Handle the exit of a slot's process. The agent must first deliver all of the slot's pending reports.
 
-        Unless the slot `has_begun` its attempt, the attempt is not to blame and moves to another slot.
+        If the slot had not begun its attempt (`has_begun`), the attempt does not fail but moves to another slot.
         """
         slot = self._slots.pop(number, None)
         if slot is None:
@@ -304,7 +303,7 @@ class AttemptTable:
     # --- queries -----------------------------------------------------------------------------------------------------
 
     def delayed(self, token: Token, reason: str, *, seconds: float) -> None:
-        """Record what holds up the attempt. That is no lack of progress, since the wait has its own limit."""
+        """Record reason an attempt is delayed. The delay has its own limit, so it suspends the progress timeout."""
         attempt = self._attempts.get(token)
         if attempt is not None:
             attempt.delay = reason
@@ -315,7 +314,7 @@ class AttemptTable:
         """Return all attempts, ordered by token."""
         now = self._now or 0.0
         waiting_stages = self._waiting_stages()
-        return [one.describe(now, waiting_stages) for _, one in sorted(self._attempts.items())]
+        return [attempt.describe(now, waiting_stages) for _, attempt in sorted(self._attempts.items())]
 
     def reports(self, count_max: int) -> list[Ended]:
         """Return the reports awaiting a verdict, oldest token first."""
@@ -378,8 +377,8 @@ class AttemptTable:
 
     def busy_jobs(self) -> set[JobId]:
         """Return the jobs with unfinished attempts that run user code."""
-        some = (one for one in self._attempts.values() if one.phase is not AttemptPhase.ENDED)
-        return {one.start.attempt.job for one in some if one.start.kind in USER_KINDS}
+        unfinished = (attempt for attempt in self._attempts.values() if attempt.phase is not AttemptPhase.ENDED)
+        return {attempt.start.attempt.job for attempt in unfinished if attempt.start.kind in USER_KINDS}
 
     def phase(self, attempt: AttemptId) -> AttemptPhase | None:
         return next((held.phase for held in self._attempts.values() if held.start.attempt == attempt), None)
@@ -408,7 +407,7 @@ class AttemptTable:
         self._ended.discard(token)
         self._attempts.pop(token, None)
 
-    def _withdraw(self, token: Token, why: str) -> list[Action]:
+    def _withdraw(self, token: Token, reason: str) -> list[Action]:
         """Drop an attempt without a report. A finished attempt is kept, because it may be the winner."""
         attempt = self._attempts.get(token)
         if attempt is None or attempt.phase is AttemptPhase.ENDED:
@@ -421,10 +420,10 @@ class AttemptTable:
         slot.end = None
         if slot.is_dying:
             return [DeleteFiles(attempt.start)]
-        return [self._kill(attempt.slot, why), DeleteFiles(attempt.start)]
+        return [self._kill(attempt.slot, reason), DeleteFiles(attempt.start)]
 
     def _give_back(self, token: Token) -> list[Action]:
-        """Drop an attempt if it has not started. The masters reuse its number, so a started one must stay."""
+        """Drop an attempt if it has not started. A started attempt must stay, since the masters would reuse its id."""
         attempt = self._attempts.get(token)
         if attempt is None or attempt.phase in (AttemptPhase.RUNNING, AttemptPhase.ENDED):
             return []
@@ -442,7 +441,7 @@ class AttemptTable:
             if attempt.start.attempt.job == item.job:
                 actions += self._withdraw(token, "the job has ended")
                 if token in self._attempts and attempt.start.kind in (TaskKind.SETUP, TaskKind.PUBLISH):
-                    # It may have written after the cleanup, and its verdict would arrive too late to say so.
+                    # The attempt may have written files after the cleanup, and it will get no verdict now.
                     actions.append(DeleteFiles(attempt.start))
                 self._drop(token)
         return [*actions, ForgetJob(item.job, item.is_resumable)]
@@ -460,23 +459,23 @@ class AttemptTable:
         self._slots[self._slot_last] = Slot(owner, width=size.slots, gpus=gpus, milli_gpus=size.milli_gpus)
         return StartSlot(self._slot_last, owner)
 
-    def _kill(self, number: int, why: str) -> Action:
+    def _kill(self, number: int, reason: str) -> Action:
         slot = self._slots[number]
         assert not slot.is_dying, number
         slot.is_dying = True
-        return KillSlot(number, why)
+        return KillSlot(number, reason)
 
     def _fill_slots(self) -> list[Action]:
         """Dispatch ready and woken attempts in turn, stopping at the first that cannot be placed.
 
-        Those that are held back by waiting attempts are passed over, or they would block the tasks that these wait for.
+        Attempts that are queued behind waiting attempts are skipped, so as not to block the tasks that recompute input.
         """
         actions: list[Action] = []
         for user, ready in self._ready.items():
             if not ready:
                 continue
             waiting_stages = self._waiting_stages()
-            passed = []
+            skipped = []
             while ready:
                 _, token = ready[0]
                 attempt = self._attempts.get(token)
@@ -486,13 +485,13 @@ class AttemptTable:
                         break
                 elif attempt is not None and attempt.phase is AttemptPhase.READY:
                     if attempt.stage in waiting_stages and is_held_back(self._slots, attempt, slots_max=self.slots_max):
-                        passed.append(heappop(ready))
+                        skipped.append(heappop(ready))
                         continue
                     actions += self._place(attempt, user=user)
                     if attempt.phase is AttemptPhase.READY:
                         break
                 heappop(ready)
-            for entry in passed:
+            for entry in skipped:
                 heappush(ready, entry)
         return actions
 
@@ -521,15 +520,11 @@ class AttemptTable:
         Idle slots of other owners are killed if there is no capacity for a new slot.
         """
         size = attempt.start.size
-        owner: JobId | None
-        if user:
-            owner = attempt.start.attempt.job
-            slots_max = self.slots_max
-        else:
-            owner = None
-            slots_max = _COMMIT_SLOTS_MAX
-        reuses = JobId("") if attempt.start.is_isolated else owner  # Only a fresh process can fork safely.
-        choice = choose_slot(self._slots, reuses, size, slots_max=slots_max, gpus=self.gpus)
+        owner = attempt.start.attempt.job if user else None
+        slots_max = self.slots_max if user else _COMMIT_SLOTS_MAX
+        # No idle slot matches an isolated attempt, because only a fresh process can fork safely.
+        reusable_owner = JobId("") if attempt.start.is_isolated else owner
+        choice = choose_slot(self._slots, reusable_owner, size, slots_max=slots_max, gpus=self.gpus)
         actions = [self._kill(idle, "evicted for another job") for idle in choice.to_evict]
         if not choice.has_capacity:
             return actions

@@ -28,7 +28,7 @@ class LocalAttempt(msgspec.Struct):
     timeout_s: float = 0.0
     started_at: float = 0.0
     progress_at: float = 0.0
-    delay: str = ""
+    delay: str = ""  # Why the attempt is held up, until the time `delayed_until`.
     delayed_until: float = 0.0
     waiting_since: float | None = None  # Set while it waits for input, and then for its slot.
     is_woken: bool = False  # It waits only for its slot.
@@ -71,7 +71,7 @@ class Slot(msgspec.Struct):
     width: int = 1  # Number of slots that it occupies.
     gpus: tuple[str, ...] = ()
     milli_gpus: int = 0  # Its share of these devices, in total.
-    waits_in: JobStage | None = None  # The stage of its attempt, while that waits for input and occupies no slot.
+    waits_in: JobStage | None = None  # The stage of its attempt while the attempt waits for input, else None.
 
     def vacate(self) -> None:
         """Remove the finished or dropped attempt."""
@@ -141,7 +141,7 @@ def room_to_resume(slots: Mapping[int, Slot], width: int, *, slots_max: int) -> 
 def is_held_back(slots: Mapping[int, Slot], attempt: LocalAttempt, *, slots_max: int) -> bool:
     """Return whether an attempt would need the slots of waiting attempts of its own stage.
 
-    It would probably wait too, and so would each one after it, until the worker ran out of processes.
+    Such an attempt would probably wait too, as would the next, until the worker ran out of processes.
     """
     busy = [slot for slot in slots.values() if slot.token and slot.owner is not None and not slot.is_dying]
     taken = sum(slot.width for slot in busy if slot.waits_in in (None, attempt.stage))

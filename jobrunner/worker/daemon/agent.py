@@ -129,7 +129,7 @@ class Agent:
         self._has_replay_blobs: set[JobId] = set()  # Unfinished jobs whose large blobs are kept for replay.
         self._memory = MemoryWatch()
         self._thread_variables = unset_thread_variables()
-        self._actions: deque[actions.Action] = deque()  # The head is in progress.
+        self._actions: deque[actions.Action] = deque()  # The first action is being performed.
         self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots or 1)
         self._totals = WorkerTotals()
         self._log_store = LogArchive(config.settings, config.cluster_dir)
@@ -179,9 +179,7 @@ class Agent:
             finished=self._finished,
             limits=self._settings.resume,
         )
-        number = self._directory.number
-        if number is None:
-            number = config.name
+        number = config.name if self._directory.number is None else self._directory.number
         hello = RegisterWorker(
             directory=self._directory.uuid,
             process=uuid.uuid4().hex,
@@ -310,10 +308,8 @@ class Agent:
 
     def _memory_limit(self, start: Start) -> int:
         plan = self._artifacts.cached_plan(start.plan)
-        of_job = 0
-        if plan is not None:
-            of_job = plan.attempt.memory_bytes
-        return start.size.memory_bytes or of_job or self._slot_memory
+        job_limit = 0 if plan is None else plan.attempt.memory_bytes
+        return start.size.memory_bytes or job_limit or self._slot_memory
 
     # --- from the masters --------------------------------------------------------------------------------------------
 
@@ -323,7 +319,7 @@ class Agent:
             if message.address and self._core.leader(message.epoch):
                 self._session.send_heartbeat()
         elif isinstance(message, MasterList):
-            self._masters.set_masters(message.index, [one.address for one in message.masters])
+            self._masters.set_masters(message.index, [master.address for master in message.masters])
         elif isinstance(message, Instruct):
             if message.session > self._core.session:
                 self._early.append(message)  # It overtook the registration response.
@@ -336,7 +332,8 @@ class Agent:
         if any(isinstance(item, Start) for item in message.items):
             failpoint("worker.assigned")
         self.perform(self._core.instruct(message))
-        if not self._core.slots_max:  # A job's modules may hold a model, for which nothing is reserved any longer.
+        # Release the jobs' modules, which may hold a model whose memory is no longer reserved.
+        if not self._core.slots_max:
             for job in self._idle_jobs():
                 self._pool.forget(job)
         if message.wants_heartbeat:
@@ -382,8 +379,8 @@ class Agent:
                 self._run(slot, start, gpus)
             case actions.ResumeAttempt(slot, token):
                 self._pool.respond(slot, self._input_waits.take(token))
-            case actions.KillSlot(slot, why):
-                logger.debug("stopping slot %d: %s", slot, why)
+            case actions.KillSlot(slot, reason):
+                logger.debug("stopping slot %d: %s", slot, reason)
                 self._pool.kill_slot(slot)
             case actions.KeepResult(report, verdict):
                 self._log_store.keep(report)
@@ -395,8 +392,8 @@ class Agent:
                 self._delete_files(start)
             case actions.ForgetJob(job, is_resumable):
                 self._forget(job, is_resumable=is_resumable)
-            case actions.RefuseAttempt(why):
-                logger.info("refused: %s", why)
+            case actions.RefuseAttempt(reason):
+                logger.info("refused: %s", reason)
 
     # --- preparation -------------------------------------------------------------------------------------------------
 
@@ -568,7 +565,7 @@ class Agent:
     def _on_input_missing(self, slot: int, wanted: ipc.InputStalled | ipc.InputWanted) -> None:
         start = self._core.running_on(slot)
         if start is None or start.token != wanted.token:
-            return  # It has been stopped.
+            return  # The attempt has been stopped.
         if isinstance(wanted, ipc.InputStalled):
             self._pool.respond(slot, self._input_waits.moved(start.attempt.job, wanted))
             return
@@ -667,7 +664,7 @@ class Agent:
         self._spawn(asyncio.to_thread(delete_attempt, self._directory, start, plan))
         if plan is None:
             return
-        # These tasks may still write to the staging directory. A local publish cannot once that is deleted.
+        # These tasks may still write to the staging directory. A local publish cannot, once the directory is deleted.
         if start.kind is TaskKind.SETUP or (start.kind is TaskKind.PUBLISH and not is_local(plan.output.url)):
             self._spawn(self._clean_up_late(plan))
 

@@ -43,7 +43,7 @@ T = TypeVar("T")
 Key = TypeVar("Key")
 
 _FETCHES_MAX = 8  # Maximum concurrent fetches. Each uses its own connection.
-_DOWNLOADS_MAX = 4  # The same for large blobs, which must not delay the plans of other jobs.
+_DOWNLOADS_MAX = 4  # Maximum concurrent downloads of large blobs. A separate limit keeps them from delaying plans.
 
 
 class _OutputLocations(msgspec.Struct, frozen=True):
@@ -68,7 +68,7 @@ class ArtifactCache:
         *,
         in_use: Callable[[], Iterable[GetMapOutputs | GetWinners]],
     ) -> None:
-        """`in_use` returns the requests of the worker's attempts, whose responses must stay."""
+        """Create the cache. `in_use` returns the requests whose responses must not be evicted."""
         self._in_use = in_use
         self._cluster_dir = cluster_dir
         self._directory = directory
@@ -108,10 +108,10 @@ class ArtifactCache:
     async def large_blob(self, job: JobId, blob: Hash) -> str:
         """Return the path of a large blob, fetching it if necessary."""
         self._large.setdefault(job, set()).add(blob)
-        return await self._once(self._files, ("large", blob), lambda: self._fetch_large(BlobId(job, blob)))
+        return await self._get_or_fetch(self._files, ("large", blob), lambda: self._fetch_large(BlobId(job, blob)))
 
     async def fetch_listing(self, start: Start, plan: JobPlan) -> None:
-        """Fetch what an attempt needs of a stored listing."""
+        """Fetch the parts of a stored input listing that an attempt needs."""
         listing = plan.listing
         if listing is None:
             return
@@ -120,7 +120,7 @@ class ArtifactCache:
         if not plan.reads_split(start.attempt):
             return
         number = plan.split_of(start.attempt)
-        # Resuming needs one copy of the run's record. Those for splits 0, 1, 2, 4, 8 ... spread over time and workers.
+        # Resuming needs only one copy of the run's journal, so only the tasks of splits 0, 1, 2, 4, 8 ... fetch it.
         if listing.journal is not None and number.bit_count() <= 1:
             await self.large_blob(plan.job, listing.journal)
         record = await self._fetch_record(GetBlobRecord(job=plan.job, blob=listing.splits, number=number))
@@ -140,7 +140,7 @@ class ArtifactCache:
 
     async def blob(self, blob: Hash) -> str:
         """Return the path of a blob, fetching it if necessary."""
-        return await self._once(self._files, ("blob", blob), lambda: self._fetch_blob(blob))
+        return await self._get_or_fetch(self._files, ("blob", blob), lambda: self._fetch_blob(blob))
 
     def cached_outputs(self, start: Start) -> tuple[EncodedOutputs, ...] | None:
         """Return the result of `outputs` if it is cached, else None."""
@@ -151,10 +151,10 @@ class ArtifactCache:
 
     async def outputs(self, start: Start) -> tuple[EncodedOutputs, ...]:
         """Return the MapOutputs of each edge of an attempt, or the Winners that it publishes."""
-        found = []
+        encoded = []
         for request in requests_of(start):
-            found.append(await self._once(self._outputs, request, partial(self._fetch_outputs, request)))
-        return tuple(found)
+            encoded.append(await self._get_or_fetch(self._outputs, request, partial(self._fetch_outputs, request)))
+        return tuple(encoded)
 
     async def map_outputs(self, job: JobId, stage: StageName, version: int = 0) -> MapOutputs:
         """Return the leader's current locations of a stage's outputs. Only what has changed is transferred."""
@@ -170,7 +170,7 @@ class ArtifactCache:
         return table.reader.outputs
 
     def keep_latest(self, job: JobId, stage: StageName, outputs: MapOutputs) -> EncodedOutputs:
-        """Encode a result of `map_outputs` for slots. It replaces the previous one, which slots may still be given."""
+        """Encode a result of `map_outputs` for slots, replacing the previous file. References to it stay valid."""
         return keep_outputs(self._directory, job, f"outputs-{stage}-latest", outputs)
 
     def plan_of(self, job: JobId) -> JobPlan | None:
@@ -183,11 +183,11 @@ class ArtifactCache:
     def forget(self, job: JobId, running: set[JobId]) -> list[Hash]:
         """Evict a job's artifacts and return the blobs that are now unused. `running` is the jobs with attempts."""
         dropped = self._large.pop(job, set())
-        for plan in [plan for plan, kept in self._plans.items() if kept.job == job]:
+        for plan in [plan for plan, cached in self._plans.items() if cached.job == job]:
             dropped |= {plan, self._plans.pop(plan).code}
         if running <= self.jobs():  # All needed blobs are known, so the rest were fetched for withdrawn attempts.
             dropped |= {name for _, name in self._files}
-        used = set(self._plans) | {kept.code for kept in self._plans.values()}
+        used = set(self._plans) | {cached.code for cached in self._plans.values()}
         used.update(*self._large.values())
         for blob in dropped - used:
             self._files.pop(("blob", blob), None)
@@ -247,8 +247,8 @@ class ArtifactCache:
 
     def _evict_older(self, new: GetMapOutputs) -> None:
         """Drop the older versions of a stage's locations that no attempt needs. Each loss makes new versions."""
-        of_job = (old for old in self._outputs if isinstance(old, GetMapOutputs) and old.job == new.job)
-        older = {old for old in of_job if old.stage == new.stage and old.version < new.version}
+        same_job = (old for old in self._outputs if isinstance(old, GetMapOutputs) and old.job == new.job)
+        older = {old for old in same_job if old.stage == new.stage and old.version < new.version}
         if not older:
             return
         for other in older.difference(self._in_use()):
@@ -257,20 +257,20 @@ class ArtifactCache:
                 with contextlib.suppress(OSError):  # It is deleted with the job at the latest.
                     os.unlink(evicted.file)
 
-    async def _once(self, kept: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _get_or_fetch(self, cache: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return an artifact, coalescing concurrent fetches. If the fetch fails, all waiters get the error."""
-        if key in kept:
-            return kept[key]
+        if key in cache:
+            return cache[key]
         task: asyncio.Task[T] | None = self._fetching.get(key)
         if task is None:
-            task = self._fetching[key] = asyncio.create_task(self._fetch(kept, key, fetch))
+            task = self._fetching[key] = asyncio.create_task(self._fetch(cache, key, fetch))
             task.add_done_callback(lambda done: done.cancelled() or done.exception())  # There may be no waiter left.
         return await asyncio.shield(task)
 
-    async def _fetch(self, kept: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _fetch(self, cache: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
         try:
-            kept[key] = await fetch()
-            return kept[key]
+            cache[key] = await fetch()
+            return cache[key]
         finally:
             if self._fetching.get(key) is asyncio.current_task():  # Otherwise it was cancelled and removed.
                 del self._fetching[key]
@@ -279,9 +279,9 @@ class ArtifactCache:
 async def update_locations(masters: MasterClient, reader: MapOutputsReader, version: int, *, timeout_s: float) -> None:
     """Update a copy of a stage's locations to at least `version`. Raises MasterClient's errors.
 
-    The first request goes to the leader. If the response has more parts, a follower sends them, to spare the leader. A
-    follower has the same bytes, or else the reader starts again with that follower's. If it fails or does not
-    respond within `timeout_s`, the leader continues.
+    The first request goes to the leader. To reduce the leader's load, further parts come from a follower. If the
+    follower's encoding differs, the reader starts over with that encoding. If the follower fails or does not respond
+    within `timeout_s`, the remaining parts come from the leader.
     """
     follower = None
     has_chosen = False

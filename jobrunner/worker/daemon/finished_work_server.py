@@ -40,8 +40,8 @@ def finished_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]:
         token = int(_checked(request.query.get("attempt"), _NUMBER))
         for name in store.names(lineage):
             is_of_run = name.startswith(f"{request.query.get('run')}.") and name.endswith(JOURNAL)
-            if is_of_run and (found := find_task(store.read(f"{lineage}/{name}"), token)):
-                return web.Response(body=encode_records(found))
+            if is_of_run and (task := find_task(store.read(f"{lineage}/{name}"), token)):
+                return web.Response(body=encode_records(task))
         return web.Response(body=b"")
 
     def file(request: web.Request) -> web.StreamResponse:
@@ -51,7 +51,7 @@ def finished_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]:
             start = int(_checked(request.query.get("start"), _NUMBER))
             length = int(_checked(request.query["length"], _NUMBER))
             return web.Response(body=store.read(name, start, min(length, os.path.getsize(path))))
-        os.stat(path)  # Raises the error here, where it becomes a status.
+        os.stat(path)  # Raise any error here, where `_in_thread` converts it to an HTTP status.
         return web.FileResponse(path)
 
     def delete(request: web.Request) -> web.StreamResponse:

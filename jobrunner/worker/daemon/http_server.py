@@ -64,22 +64,22 @@ async def _serve_log(request: web.Request, cluster_dir: str, store: LogArchive) 
     except ValueError as error:
         return web.Response(status=400, text=f"{error}\n")
     if stream not in STREAMS or not _OFFSET.fullmatch(offset) or not _STAGE.fullmatch(path["stage"]):
-        return web.Response(status=400, text=f"stream is one of {', '.join(STREAMS)}; offset is an integer\n")
+        return web.Response(status=400, text=f"stream must be one of {', '.join(STREAMS)}, and offset an integer\n")
     assert isinstance(attempt, AttemptId)
-    found, origin = await asyncio.to_thread(_read_log, cluster_dir, store, attempt, stream, int(offset))
-    if found is None:
+    chunk, origin = await asyncio.to_thread(_read_log, cluster_dir, store, attempt, stream, int(offset))
+    if chunk is None:
         return web.Response(status=404)
-    headers = {"offset": str(found.offset), "size": str(found.total), "from": origin}
+    headers = {"offset": str(chunk.offset), "size": str(chunk.total), "from": origin}
     headers = {f"jobrunner-log-{name}": value for name, value in headers.items()}
-    return web.Response(body=found.data, content_type="application/octet-stream", headers=headers)
+    return web.Response(body=chunk.data, content_type="application/octet-stream", headers=headers)
 
 
 def _read_log(
     cluster_dir: str, store: LogArchive, attempt: AttemptId, stream: str, offset: int
 ) -> tuple[LogRead | None, str]:
     """Read a log from local disk, falling back to the log store. Return the data and its origin."""
-    found = read_log(cluster_dir, attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX)
-    if found is None or not found.total:  # The attempt may have run on another host.
+    chunk = read_log(cluster_dir, attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX)
+    if chunk is None or not chunk.total:  # The attempt may have run on another host.
         try:
             stored = store.read(attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX)
         except Exception as error:  # Each storage library raises its own exception types.
@@ -87,7 +87,7 @@ def _read_log(
             stored = None
         if stored is not None:
             return stored, "store"
-    return found, "worker"
+    return chunk, "worker"
 
 
 async def _serve_replay_file(request: web.Request, cluster_dir: str, owner_of: OwnerOf) -> web.StreamResponse:

@@ -1,7 +1,7 @@
 """The attempts that wait for map output, and the polling of its locations on their behalf.
 
     slot ── InputWanted ──► agent ── ReportLostOutput, GetMapOutputs ──► leader
-         ◄─ InputLocated ──   once one of its missing outputs has a place, and it has its slot back
+         ◄─ InputLocated ──   once a missing output is available and the attempt has regained its slot
     slot ── InputStalled ─► agent ── GetMapOutputs ──► leader
          ◄─ InputMoved ────   at once, from the previous poll
 
@@ -34,7 +34,7 @@ _BACKOFF = Backoff(first_s=0.05, max_s=1.0)
 class _InputWait(msgspec.Struct):
     attempt: AttemptId
     wanted: ipc.InputWanted
-    polled_at: float  # The last response of the leader, or the start of the wait.
+    polled_at: float  # When the leader last responded, or else when the wait began.
     outputs: ipc.EncodedOutputs | None = None  # Set when the attempt is woken.
 
 
@@ -80,7 +80,7 @@ class InputWaits:
         return ipc.InputLocated(outputs)
 
     async def run(self) -> None:
-        """Poll whenever an attempt waits or stalls. The pauses grow, and shrink after a quiet second."""
+        """Poll whenever an attempt waits or stalls, with a backoff that is reset after an idle second."""
         loop = asyncio.get_running_loop()
         while True:
             idle_since = loop.time()
@@ -109,7 +109,7 @@ class InputWaits:
         return [wait for wait in self._asleep() if (wait.attempt.job, wait.wanted.stage) == (job, stage)]
 
     def _poll_failed(self, job: JobId, stage: StageName, error: Exception) -> None:
-        """Fail the waiting attempts unless the error may pass, because nothing else would end them."""
+        """Fail the waiting attempts unless the error is transient, because nothing else would end them."""
         message = f"cannot update the locations of the output of {stage}: {error}"
         logger.info("%s: %s", job, message)
         for wait in self._asleep_on(job, stage):
@@ -120,14 +120,14 @@ class InputWaits:
     async def _poll(self, job: JobId, stage: StageName) -> None:
         outputs = await self._artifacts.map_outputs(job, stage)
         # Collect the waits only now, because attempts may have been killed or begun to wait during the request.
-        of_stage = self._asleep_on(job, stage)
-        for wait in of_stage:
+        waits = self._asleep_on(job, stage)
+        for wait in waits:
             wait.polled_at = time.monotonic()
-        woken = [wait for wait in of_stage if is_worth_fetching(outputs, wait.wanted.missing)]
+        woken = [wait for wait in waits if is_worth_fetching(outputs, wait.wanted.missing)]
         if not woken:
             return
-        kept = self._artifacts.keep_latest(job, stage, outputs)
+        encoded = self._artifacts.keep_latest(job, stage, outputs)
         for wait in woken:
             # If the attempt's slot is free, `wake` resumes it at once, and `take` needs the locations then.
-            wait.outputs = kept
+            wait.outputs = encoded
             self._perform(self._core.wake(wait.wanted.token))

@@ -241,11 +241,12 @@ class MasterSession:
         kept: set[JobId] = set()
         session = self._core.session
         while blocks:
-            some = self._prefix_that_fits(blocks[:_OFFER_COUNT_MAX])
-            blocks = blocks[len(some) :]
-            offered = await self._call(OfferBlocks(session, some), OfferResponse)
-            await self._owner.delete_blocks([block for block, keep in zip(some, offered.keep, strict=True) if not keep])
-            kept |= {block.attempt.job for block, keep in zip(some, offered.keep, strict=True) if keep}
+            batch = self._prefix_that_fits(blocks[:_OFFER_COUNT_MAX])
+            blocks = blocks[len(batch) :]
+            offered = await self._call(OfferBlocks(session, batch), OfferResponse)
+            verdicts = list(zip(batch, offered.keep, strict=True))
+            await self._owner.delete_blocks([block for block, keep in verdicts if not keep])
+            kept |= {block.attempt.job for block, keep in verdicts if keep}
         while self._core.has_reports:
             await self._report()
         self._owner.forget_all_but(kept)
@@ -266,7 +267,7 @@ class MasterSession:
             reader, lost, kind = self._lost[0]
             await self._call(ReportLostOutput(self._core.session, reader, lost, kind), Ack)
             self._lost.popleft()
-        reports = self._prefix_that_fits([self._masked(one) for one in self._core.reports(_REPORT_COUNT_MAX)])
+        reports = self._prefix_that_fits([self._masked(ended) for ended in self._core.reports(_REPORT_COUNT_MAX)])
         if len(reports) == 1:  # A single report may exceed the limit.
             reports = [self._fail_if_too_large(reports[0])]
         if reports:
@@ -285,12 +286,12 @@ class MasterSession:
         backoff = Backoff(first_s=_DRAIN_POLL_S, max_s=self._heartbeat_s)
         for polls in itertools.count():
             try:
-                left = await self._masters.call(request, deadline_s=self._ttl_s)
+                status = await self._masters.call(request, deadline_s=self._ttl_s)
             except JobrunnerError as error:
                 logger.warning("cannot drain: %s", error)
                 return
-            assert isinstance(left, DrainStatus), left
-            if left.drained:
+            assert isinstance(status, DrainStatus), status
+            if status.drained:
                 logger.info("drained")
                 self._is_drained = True
                 return
@@ -335,9 +336,7 @@ class MasterSession:
         size_max = _REPORT_BYTES_MAX - _ENVELOPE_BYTES
         if size <= size_max:
             return report
-        message = (
-            f"the report of the attempt, with its counters and column names, has {size} bytes; allowed: {size_max}"
-        )
+        message = f"the attempt's report, with its counters and column names, has {size} bytes; the limit is {size_max}"
         return AttemptFailure(report.attempt, report.token, EndCause.FATAL, message)
 
     def _prefix_that_fits(self, rows: list[_Row]) -> list[_Row]:

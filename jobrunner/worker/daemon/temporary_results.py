@@ -1,4 +1,4 @@
-"""The deletion of results that killed clients have left in `output.temporary_url`."""
+"""Deletion of the results that killed clients have left in `output.temporary_url`."""
 
 import asyncio
 import logging

@@ -117,34 +117,34 @@ class AttemptSocket:
     """
 
     def __init__(self) -> None:
-        self._ours, self._theirs = portability.packet_socketpair(ipc.ATTEMPT_BYTES_MAX)
+        self._agent_end, self._slot_end = portability.packet_socketpair(ipc.ATTEMPT_BYTES_MAX)
 
     def other_end(self) -> int:
         """Return a duplicate descriptor for the slot's end."""
-        return os.dup(self._theirs.fileno())
+        return os.dup(self._slot_end.fileno())
 
     def send(self, run: ipc.ExecuteAttempt) -> None:
-        self._ours.send(ipc.encode(run))
+        self._agent_end.send(ipc.encode(run))
 
     def discard_unread(self) -> bool:
         """Discard the attempt if the slot has not read it. Return whether there was one."""
         try:
-            return bool(self._theirs.recv(ipc.ATTEMPT_BYTES_MAX, socket.MSG_DONTWAIT))
+            return bool(self._slot_end.recv(ipc.ATTEMPT_BYTES_MAX, socket.MSG_DONTWAIT))
         except BlockingIOError:
             return False
 
     def close(self) -> None:
-        self._ours.close()
-        self._theirs.close()
+        self._agent_end.close()
+        self._slot_end.close()
 
 
 class LogPipe:
     """The read end of a child's stdout or stderr."""
 
-    def __init__(self, fd: int, take: Callable[[bytes], None]) -> None:
+    def __init__(self, fd: int, on_data: Callable[[bytes], None]) -> None:
         os.set_blocking(fd, False)
         self._fd = fd
-        self._take = take
+        self._on_data = on_data
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(fd, self._read)
         self._open = True
@@ -172,7 +172,7 @@ class LogPipe:
         except OSError:
             data = b""
         if data:
-            self._take(data)
+            self._on_data(data)
         else:
             self.close()
         return len(data)

@@ -30,8 +30,8 @@ from jobrunner.support.spec.plan_values import InputFile, is_external
 
 _PROGRESS_S = 5.0
 _PROOF_VALID_S = 5.0
-_OF_THIS_HOST = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.
-_proven_until: dict[str, float] = {}  # For the last job that this process has set up.
+_HOST_SPECIFIC_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.
+_proven_until: dict[str, float] = {}  # When the proof of access expires, for the job that this process last set up.
 
 
 def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
@@ -57,7 +57,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
             if not committer.clean_up():
                 committer.prove_access()
     except CommitRefused as error:
-        if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _OF_THIS_HOST:
+        if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _HOST_SPECIFIC_ERRORS:
             raise StorageFailed(error.message, url=plan.output.url) from error
         outcome, detail = CommitOutcome.REFUSED, str(error)
     return CommitTaskResult(start.attempt, start.token, outcome, detail, report=report)
@@ -75,7 +75,7 @@ def _delete_checkpoint(plan: JobPlan) -> None:
 
 
 class ProgressTicker:
-    """A thread that reports progress periodically, since commit tasks can be long and the committer has its own limits.
+    """A thread that reports progress periodically. Commit tasks can be long, and the committer has its own timeouts.
 
     All tasks of a slot share one thread, because starting a thread takes as long as a short task.
     """
@@ -109,7 +109,7 @@ class ProgressTicker:
 # input, one file must have the size and version that the submitter saw, since a file of the same name may be stale.
 
 HANG_S = 20.0  # A mount that is unresponsive for this long is treated as missing.
-_FULL = (errno.ENOSPC, errno.EDQUOT)  # The storage is accessible, and would be full for other workers too.
+_NO_SPACE_ERRORS = (errno.ENOSPC, errno.EDQUOT)  # The storage is accessible, and would be full for other workers too.
 _TRIED_ONCE = ("file", "s3", "gs", "abfs")  # Each request to these stores has its own retries.
 _Check = tuple[int, str, Callable[[], None]]  # Path number, a URL under it, and a function that raises on failure.
 
@@ -119,7 +119,7 @@ def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
     wanted = start.check
     checks = [_input_check(number, file) for number, file in enumerate(plan.path_files, 1) if wanted >> number & 1]
     if wanted >> OUTPUT_PATH & 1:
-        # These steps prove access themselves, and a store's answer stays valid for a moment.
+        # Setup and cleanup verify access themselves, and a recent verification on an object store is still valid.
         is_recent = time.monotonic() < _proven_until.get(plan.job, 0)
         is_proven = is_object_store(plan.output.url) and (start.kind in (TaskKind.SETUP, TaskKind.CLEANUP) or is_recent)
         checks.append(_output_check(plan, thorough=False, is_proven=is_proven))
@@ -130,7 +130,7 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
     """Return the paths of a failed attempt that this host cannot access. If there are none, the task is at fault."""
     spec = plan.find_stage(start.attempt.stage)
     inputs = dict[int, InputFile]()
-    is_split_known = plan.listing is None or plan.own_split is not None  # Reading it may be what has failed.
+    is_split_known = plan.listing is None or plan.own_split is not None  # Reading the split may have failed.
     if is_split_known and (split := plan.split_for(start.attempt)):
         numbered = zip(split.file_numbers, split.files, strict=True)
         inputs = {number: file for number, file in numbered if is_external(file)}
@@ -138,10 +138,10 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
     if isinstance(error, InputChanged):
         changed = [file for file in files if inputs[file].url == error.fields["url"]]
         return tuple(_denial(path_of_file(plan.input_paths, file), error) for file in changed[:1])
-    suspects = files
+    candidates = files
     if isinstance(error, OSError) and error.filename:
-        suspects = [file for file in files if inputs[file].url.endswith(str(error.filename))] or files
-    checks = [_input_check(path_of_file(plan.input_paths, file), inputs[file]) for file in suspects[:1]]
+        candidates = [file for file in files if inputs[file].url.endswith(str(error.filename))] or files
+    checks = [_input_check(path_of_file(plan.input_paths, file), inputs[file]) for file in candidates[:1]]
     if spec is None or spec.final:
         checks.append(_output_check(plan, thorough=True))
     return _run_checks(checks, plan)
@@ -175,20 +175,20 @@ def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
     """
     results: dict[int, Denial | None] = {}
 
-    def run(one: _Check) -> None:
-        path, url, check = one
+    def run(path_check: _Check) -> None:
+        path, url, check = path_check
         tries = 1 if scheme_of(url) in _TRIED_ONCE else plan.output_settings.publish_attempts_max
-        results[path] = _try(path, check, tries, plan.output_settings.retry_ms / 1000)
+        results[path] = _check_with_retries(path, check, tries, plan.output_settings.retry_ms / 1000)
 
     mounts = read_mounts()
     risky = {
         path: (path, url, check) for path, url, check in checks if is_local(url) and may_hang(local_path(url), mounts)
     }
-    threads = [threading.Thread(target=run, args=(one,), name="access", daemon=True) for one in risky.values()]
+    threads = [threading.Thread(target=run, args=(check,), name="access", daemon=True) for check in risky.values()]
     deadline = time.monotonic() + HANG_S
     for thread in threads:
         thread.start()
-    others = [one for one in checks if one[0] not in risky]
+    others = [check for check in checks if check[0] not in risky]
     list(map_urls(run, others, urls=[url for _, url, _ in others]))
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
@@ -196,14 +196,14 @@ def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
     return tuple(denial for _, denial in sorted((hung | results).items()) if denial is not None)
 
 
-def _try(path: int, check: Callable[[], None], tries: int, pause_s: float) -> Denial | None:
+def _check_with_retries(path: int, check: Callable[[], None], tries: int, pause_s: float) -> Denial | None:
     """Run a check, retrying transient errors."""
     while True:
         try:
             check()
             return None
         except Exception as error:  # Each storage library raises its own exception types.
-            if isinstance(error, OSError) and error.errno in _FULL:
+            if isinstance(error, OSError) and error.errno in _NO_SPACE_ERRORS:
                 return None
             denial = _denial(path, error)
             tries -= 1

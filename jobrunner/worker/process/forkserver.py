@@ -41,7 +41,7 @@ from jobrunner.worker.resources import MEMORY_SIGNAL
 if TYPE_CHECKING:
     from jobrunner.engine.runtime.job_code import JobCode
 
-_NO_FORK_S = 0.2
+_FORK_BACKOFF_S = 0.2
 _POLL_S = 5.0  # Fallback in case user code replaces the SIGCHLD handler that normally wakes the loop.
 _NUMPY_DISABLED = "NPY_DISABLE_CPU_FEATURES"
 _AVX_512 = "X86_V4 AVX512_SKX AVX512_CLX AVX512_CNL AVX512_ICL AVX512_SPR"
@@ -63,16 +63,17 @@ def start_fork_server(
 ) -> ForkServerHandle:
     """Start the base fork server, which imports its modules in parallel with the caller.
 
-    Call this before the process has an event loop or threads. With `one_job`, no spare is forked for a next job.
-    It is a fresh interpreter unless `may_fork`. A fork starts sooner, but has this process's hash seed and modules.
-    `preload` names further modules. Raises SpecError if the installed pyarrow and numpy are incompatible.
+    Call this before the process has an event loop or threads. With `one_job`, no spare fork server is started for later
+    jobs. The server is a fresh interpreter unless `may_fork` is set: a fork starts sooner, but inherits this process's
+    hash seed and modules. `preload` names further modules to import. Raises SpecError if the installed pyarrow and
+    numpy are incompatible.
     """
     _check_numpy()
-    ours, theirs = socket.socketpair()
-    main = partial(processes.run_child, partial(_base_main, theirs, preload))
+    agent_end, server_end = socket.socketpair()
+    main = partial(processes.run_child, partial(_base_main, server_end, preload))
     pid = portability.start_process(main, may_fork=may_fork)
-    theirs.close()
-    return ForkServerHandle(ours, pid, one_job)
+    server_end.close()
+    return ForkServerHandle(agent_end, pid, one_job)
 
 
 def _check_numpy() -> None:
@@ -161,7 +162,7 @@ class ForkServer:
                 self.agent.send(failure)
             for fd in fds:
                 os.close(fd)
-            time.sleep(_NO_FORK_S)  # Back off, because the agent retries immediately.
+            time.sleep(_FORK_BACKOFF_S)  # Back off, because the agent retries immediately.
             return
         if pid == 0:
 
@@ -268,7 +269,7 @@ def _limit_threads() -> None:
 
 
 def _import_numpy() -> None:
-    """Import numpy, without AVX-512 on a CPU on which that makes the shuffle's sorts several times slower than AVX2.
+    """Import numpy with AVX-512 disabled on Zen 4, where it sorts several times slower than AVX2.
 
     Only wheels from PyPI are known to run without AVX-512. A numpy that was compiled for this CPU would not start.
     See findings/numpy_sorts_slowly_on_zen_4.sh.
@@ -307,7 +308,7 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     from jobrunner.protocol.worker import MapOutputs, Winners
 
     assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.
-    pyarrow.set_cpu_count(1)  # It would follow the worker's OMP_NUM_THREADS, and each thread needs its own buffers.
+    pyarrow.set_cpu_count(1)  # The default follows OMP_NUM_THREADS, and each thread needs its own buffers.
     for name in preload:
         with contextlib.suppress(ImportError):  # The submitter reports a missing extra.
             import_module(name)
@@ -319,7 +320,7 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     for kind in (ipc.ExecuteAttempt, MapOutputs, Winners, Bundle, SavedJob):
         msgspec.msgpack.Decoder(kind)
     gc.freeze()
-    # Tasks hold thousands of records and groups at once, which the default thresholds would have traversed many times.
+    # Tasks hold thousands of records at once. With the default thresholds, the collector would scan them many times.
     gc.set_threshold(5_000, 10, 50)
 
 
@@ -353,7 +354,7 @@ def _serve_job(sock: socket.socket, agent_pid: int, *received: ipc.ToForkServer)
     def handle(server: ForkServer, request: ipc.ForkServerRequest) -> None:
         nonlocal code
         if isinstance(request, ipc.ImportModules):
-            code = _import_job(server.agent, request, again=partial(_serve_job, sock, agent_pid, request))
+            code = _import_job(server.agent, request, restart=partial(_serve_job, sock, agent_pid, request))
             server.keep_helpers()
             return
         assert isinstance(request, ipc.ForkSlot), request
@@ -365,11 +366,11 @@ def _serve_job(sock: socket.socket, agent_pid: int, *received: ipc.ToForkServer)
     ForkServer(agent, handle).serve(agent_pid)
 
 
-def _enter_environment(code_file: str, *, again: Callable[[], None], on_install: Callable[[], None]) -> None:
-    """Use the job's requirements. If they replace a preloaded library, run `again` in a fresh interpreter instead."""
+def _enter_environment(code_file: str, *, restart: Callable[[], None], on_install: Callable[[], None]) -> None:
+    """Use the job's requirements. If they replace a preloaded library, run `restart` in a fresh interpreter."""
     from jobrunner.engine.shipping.loading.environment import enter_environment
 
-    main = partial(processes.run_child, partial(_restarted_main, again))
+    main = partial(processes.run_child, partial(_restarted_main, restart))
     enter_environment(code_file, on_install=on_install, on_conflict=partial(portability.restart_process, main))
 
 
@@ -382,7 +383,7 @@ def _restarted_main(main: Callable[[], None]) -> None:
 
 
 def _import_job(
-    agent: ipc.MessageSocket[ipc.ToForkServer], request: ipc.ImportModules, again: Callable[[], None]
+    agent: ipc.MessageSocket[ipc.ToForkServer], request: ipc.ImportModules, restart: Callable[[], None]
 ) -> "JobCode | None":
     """Import a job's modules and report the result. Return None if the import failed."""
     from jobrunner.engine.runtime.job_code import load_code
@@ -392,7 +393,7 @@ def _import_job(
     code = None
     try:
         if request.has_requirements:
-            _enter_environment(request.code, again=again, on_install=partial(agent.send, ipc.InstallationBegun()))
+            _enter_environment(request.code, restart=restart, on_install=partial(agent.send, ipc.InstallationBegun()))
         _limit_time(request.import_timeout_ms / 1000)
         code = load_code(request.code, request.plan)
         result = ipc.ModulesImported(portability.thread_count(), code.open_files)
@@ -430,8 +431,8 @@ def _slot_main(request: ipc.ForkSlot, fds: list[int], code: "JobCode | None" = N
     if fresh:
         open_stdio()
     if request.imports and request.imports.has_requirements:
-        again = partial(_restarted_slot_main, request, sock, attempts)
-        _enter_environment(request.imports.code, again=again, on_install=lambda: None)
+        restart = partial(_restarted_slot_main, request, sock, attempts)
+        _enter_environment(request.imports.code, restart=restart, on_install=lambda: None)
     SlotProcess(sock, attempts, code=code, code_file=request.imports.code if request.imports else "").serve()
 
 

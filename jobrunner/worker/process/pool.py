@@ -193,10 +193,10 @@ class Pool:
             if message.threads <= 1 and not message.open_files and portability.CAN_FORK_USER_CODE:
                 server.state = ForkServerState.READY
             elif portability.CAN_FORK_USER_CODE:
-                what = "leave files or connections open at import"
+                reason = "leave files or connections open at import"
                 if message.threads > 1:
-                    what = f"start threads at import ({message.threads} run)"
-                logger.warning("%s: its modules %s: each slot imports them separately", server.job.owner, what)
+                    reason = f"start threads at import ({message.threads} run)"
+                logger.warning("%s: its modules %s: each slot imports them separately", server.job.owner, reason)
         server.output.drain()
         self._end_import(server.job, message)
 
@@ -223,9 +223,9 @@ class Pool:
 
     def _fork_server(self) -> _ForkServerChild:
         self._child_last += 1
-        ours, output, fds = _make_pipes()
+        agent_end, output, fds = _make_pipes()
         link: ChildLink[ipc.FromForkServer] = ChildLink(
-            ours, ipc.FromForkServer, lambda message: self._on_fork_server_message(server, message), lambda: None
+            agent_end, ipc.FromForkServer, lambda message: self._on_fork_server_message(server, message), lambda: None
         )
         server = self._children[self._child_last] = _ForkServerChild(self._child_last, link, output)
         self._base.send(ipc.StartForkServer(server.child), fds)
@@ -235,10 +235,10 @@ class Pool:
         self, number: int, owner: ChildLink[ipc.FromForkServer], imports: ipc.ImportModules | None = None
     ) -> _SlotChild:
         self._child_last += 1
-        ours, output, fds = _make_pipes()
+        agent_end, output, fds = _make_pipes()
         attempts = AttemptSocket()
         link: ChildLink[ipc.AttemptEvent] = ChildLink(
-            ours,
+            agent_end,
             ipc.AttemptEvent,
             lambda message: self._on_slot_message(slot, message),
             lambda: self.kill_slot(number),  # It can no longer report: it has died, or user code closed its socket.
@@ -364,7 +364,7 @@ class Pool:
         if slot.exited:
             return
         slot.exited = True
-        slot.link.drain()  # First, because the agent may react to a message with another attempt.
+        slot.link.drain()  # Drain messages first, because the agent may respond to one by sending another attempt.
         slot.output.drain()
         has_begun = not slot.attempts.discard_unread()
         self._events.on_slot_exited(slot.number, cause, message, has_begun=has_begun, is_crash=is_crash)
@@ -408,10 +408,10 @@ def _import_failure(exit_: ipc.ChildExited, tail: str) -> ImportFailure:
 
 def _make_pipes() -> tuple[socket.socket, ChildOutput, list[int]]:
     """Return the agent's ends of a new child's socket and output, and the child's socket, stdout and stderr."""
-    ours, theirs = socket.socketpair()
+    agent_end, child_end = socket.socketpair()
     out_read, out_write = os.pipe()
     err_read, err_write = os.pipe()
-    return ours, ChildOutput(out_read, err_read), [theirs.detach(), out_write, err_write]
+    return agent_end, ChildOutput(out_read, err_read), [child_end.detach(), out_write, err_write]
 
 
 def _ignore_failure(future: "asyncio.Future[None]") -> None:

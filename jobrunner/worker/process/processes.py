@@ -21,7 +21,7 @@ import msgspec
 from jobrunner.support.system import portability
 
 _HEAP_KEPT_BYTES = 160 << 20  # Roughly the footprint of a map with the default buffer size.
-_RESET = (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
+_RESET_SIGNALS = (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
 
 
 class ExitStatus(msgspec.Struct, frozen=True):
@@ -79,7 +79,7 @@ def begin_child(keep: Iterable[int]) -> None:
         os.setpgid(0, 0)
     signal.set_wakeup_fd(-1)
     _survive_sigterm()
-    for number in _RESET:
+    for number in _RESET_SIGNALS:
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     gc.freeze()
@@ -105,7 +105,7 @@ def _ignore(number: int, frame: FrameType | None) -> None:
 
 @cache
 def _register_fork_hooks() -> None:
-    """Restore SIGTERM in forks. It is blocked until then, or a fork that is terminated at once would miss it."""
+    """Restore SIGTERM in forked children. It is blocked during the fork, so that an early signal is not lost."""
     forking = threading.local()
 
     def block() -> None:

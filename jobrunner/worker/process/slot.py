@@ -76,7 +76,7 @@ class SlotProcess:
         code_file: str = "",
     ) -> None:
         self._agent: ipc.MessageSocket[ipc.SlotResponse] = ipc.MessageSocket(agent, ipc.SlotResponse)
-        self._asking = threading.Lock()  # Held from a request to the agent until its response.
+        self._request_lock = threading.Lock()  # Held from a request to the agent until its response.
         self._waited_s = 0.0  # How long the current attempt has waited for input.
         self._attempts = attempts
         self._code = code
@@ -120,7 +120,7 @@ class SlotProcess:
     def _reserve_calls(self, limits: CallLimits, wanted: int) -> Reservation:
         """Reserve calls at the leader, through the agent. Thread-safe. Raises Fatal."""
         current = task()
-        with self._asking:
+        with self._request_lock:
             self._agent.send(ipc.CallsWanted(ReserveCalls(current.job, limits.group, limits.rate, wanted)))
             poll = select.poll()
             poll.register(self._agent.socket, select.POLLIN)
@@ -135,7 +135,7 @@ class SlotProcess:
         return Reservation(granted.delay_s, granted.count)
 
     def _wait_for_outputs(self, token: Token, missing: MissingOutputs) -> MapOutputs:
-        """Lend this slot until it is worth fetching again. Return the current locations of the stage's outputs."""
+        """Lend this slot until missing outputs are available. Return the current locations of the stage's outputs."""
         began = time.perf_counter()
         response = self._ask(ipc.InputWanted(token, missing.stage, missing.numbers, missing.lost, missing.kind))
         assert isinstance(response, ipc.InputLocated), response
@@ -148,10 +148,10 @@ class SlotProcess:
         return response.numbers
 
     def _ask(self, request: ipc.InputWanted | ipc.InputStalled) -> ipc.SlotResponse:
-        with self._asking:
+        with self._request_lock:
             self._agent.send(request)
             response = self._agent.receive_one()
-            while isinstance(response, ipc.CallsGranted):  # For a call that an earlier attempt has cancelled.
+            while isinstance(response, ipc.CallsGranted):  # Skip late grants for an earlier attempt's calls.
                 response = self._agent.receive_one()
         if response is None:
             raise Unavailable("the worker has stopped")
@@ -172,7 +172,7 @@ class SlotProcess:
             finally:
                 self._memory_bytes = 0
             run_us = int((time.perf_counter() - started) * 1_000_000)
-            work_us = run_us - int(self._waited_s * 1_000_000)  # The leader compares these to find stragglers.
+            work_us = run_us - int(self._waited_s * 1_000_000)  # The leader uses this time to find stragglers.
             return ipc.AttemptFinished(_measured(report, run_us), run.start.kind, max(work_us, 0), self._spent)
         except LostOutput as error:
             failed = AttemptFailure(run.start.attempt, run.start.token, EndCause.LOST_INPUT, str(error))
@@ -236,7 +236,7 @@ class SlotProcess:
         return self._code
 
     def _prepare_isolation(self, run: ipc.ExecuteAttempt) -> None:
-        """This precedes the import, since a slot imports the job's modules itself only if that makes a fork unsafe."""
+        """Set up isolated calls, if needed. Call this before importing the job's modules, which may prevent forks."""
         plan = load_plan(run.plan) if self._code is None else self._code.plan
         if run.start.is_isolated or plan.has_timeouts:
             from jobrunner.engine.runtime.isolated_calls import FunctionProcesses  # Lazy: most jobs need none.
@@ -261,10 +261,12 @@ class SlotProcess:
 
     def _commit(self, run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult | AttemptFailure:
         """Run a commit task. A refusal fails the job, so report one only if this host can write the output."""
-        done = run_commit_task(run, plan)
-        if done.outcome == CommitOutcome.REFUSED and (denials := self._explain(run.start, CommitRefused(done.detail))):
-            return AttemptFailure(done.attempt, done.token, EndCause.STORAGE, done.detail, denials=denials)
-        return done
+        result = run_commit_task(run, plan)
+        if result.outcome != CommitOutcome.REFUSED:
+            return result
+        if denials := self._explain(run.start, CommitRefused(result.detail)):
+            return AttemptFailure(result.attempt, result.token, EndCause.STORAGE, result.detail, denials=denials)
+        return result
 
     def _on_memory_signal(self, number: int, frame: FrameType | None) -> None:
         """Raise MemoryError in user code if the attempt is still over its memory limit."""

@@ -1,4 +1,4 @@
-"""The thread pools of OpenMP and BLAS, which follow a task's CPUs unless the worker's environment sizes them."""
+"""The thread pools of OpenMP and BLAS. Their size follows a task's CPUs, unless the worker's environment sets it."""
 
 import os
 import sys
@@ -9,18 +9,18 @@ _LIBRARIES = {_OPENMP: "openmp", "OPENBLAS_NUM_THREADS": "openblas", "MKL_NUM_TH
 
 
 def unset_thread_variables() -> tuple[str, ...]:
-    """Return the variables of the pools that this process's environment does not size."""
+    """Return the thread count variables that are not set in this process's environment."""
     if os.environ.get(_OPENMP):  # The BLAS libraries fall back to it.
         return ()
     return tuple(name for name in _LIBRARIES if not os.environ.get(name))
 
 
 def resize_thread_pools(variables: Collection[str], threads: int) -> None:
-    """Size the pools of these variables, both in the libraries that are loaded and in those that will be."""
+    """Resize the pools that these variables control, in loaded libraries and in those that are loaded later."""
     from threadpoolctl import ThreadpoolController  # Lazy, because most tasks have one CPU.
 
     os.environ.update(dict.fromkeys(variables, str(threads)))
     libraries = [_LIBRARIES[name] for name in variables]
     ThreadpoolController().select(internal_api=libraries).limit(limits=threads)
-    if _OPENMP in variables and "torch" in sys.modules:  # It keeps its own count, and has MKL built in.
+    if _OPENMP in variables and "torch" in sys.modules:  # PyTorch keeps its own count, and has MKL built in.
         sys.modules["torch"].set_num_threads(threads)

@@ -123,8 +123,8 @@ class LossHistory:
                     if sum(not loss.ran_suspect for loss in recent) < 2:
                         raise Broken(f"{task} is excused only by suspects")
                 is_blamed = any(not loss.is_excused and loss.at_ms >= since_ms for loss in losses)
-                witnesses = sum(task not in loss.tasks and not loss.had_suspect for loss in recent)
-                if is_blamed and witnesses >= 2 and stage.last_attempt[partition] < EXCUSED_ATTEMPTS_MAX:
+                independent = sum(task not in loss.tasks and not loss.had_suspect for loss in recent)
+                if is_blamed and independent >= 2 and stage.last_attempt[partition] < EXCUSED_ATTEMPTS_MAX:
                     raise Broken(f"{task} is blamed for a mass loss")
 
     def _mark(self, state: MasterState, command: Assign) -> None:

@@ -495,10 +495,10 @@ def checkpointed_output_is_recomputed(patch: Patch) -> None:
 
 def mass_loss_blames_tasks(patch: Patch) -> None:
     """After two mass losses, each task gets a whole worker."""
-    patch.setattr(lost_output, "excuse_mass_loss", lambda state, interrupted, is_witness: None)
+    patch.setattr(lost_output, "excuse_mass_loss", lambda state, interrupted, is_independent: None)
 
 
-def suspects_are_witnesses(patch: Patch) -> None:
+def losses_of_suspects_are_independent(patch: Patch) -> None:
     """Tasks that kill their workers excuse each other again and again."""
     patch.setattr(lost_output, "_has_suspect", lambda state, attempts: False)
 
@@ -613,7 +613,7 @@ MUTANTS = {
         Mutant(reader_combines_old_and_new_output, "a mix of old and new", FICKLE_SPOT, first=14),
         Mutant(checkpointed_output_is_recomputed, "despite its checkpoint", SPOT, first=2),
         Mutant(mass_loss_blames_tasks, "blamed for a mass loss", MASS_LOSSES, first=5),
-        Mutant(suspects_are_witnesses, "excused only by suspects", ALL_DEADLY),
+        Mutant(losses_of_suspects_are_independent, "excused only by suspects", ALL_DEADLY),
         Mutant(stopped_worker_counts_as_crashed, "blamed for the announced loss", SCALE_DOWN, first=3),
         Mutant(drain_ignores_map_output, "although a job needs it", SCALE_DOWN),
         Mutant(copy_of_locations_ignores_changes, "stale location", SPOT, first=3),
