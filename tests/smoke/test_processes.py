@@ -1,4 +1,4 @@
-"""OS-dependent process behavior. tests/README.md also runs these tests with the portable fallback."""
+"""OS-dependent process behavior. .ci/run also runs these tests with the portable fallback."""
 
 import os
 import signal
