@@ -328,9 +328,8 @@ class LogStore:
                 f"{path}: the log begins at {log.first_index}, the newest good snapshot ends at {snapshot.index}",
                 path=path,
             )
-        first_segment = next(
-            (segment.number for segment in reversed(self._segments) if segment.header.first_index == log.first_index), 0
-        )
+        numbers = (segment.number for segment in self._segments if segment.header.first_index == log.first_index)
+        first_segment = max(numbers, default=0)
         if log.first_index == snapshot.index + 1:
             log.set_term_before_first(snapshot.term)
         if first_segment > self._segments[0].number and log.first_index == snapshot.index + 1:

@@ -184,10 +184,8 @@ def eligible_workers(
     for id, session in state.sessions.live.items():
         fits = session.slots if is_any_size else slots_for(resources, state.assigned.shape_of(id))
         if fits and job.exclusions.allows(id, needed, with_retries=False):
-            attempts = state.assigned.by_session.get(id, {}).values()
-            if not state.sessions.is_draining(session) or any(
-                running.attempt.job == job.submit.job for running in attempts
-            ):
+            running_jobs = (running.attempt.job for running in state.assigned.by_session.get(id, {}).values())
+            if not state.sessions.is_draining(session) or job.submit.job in running_jobs:
                 yield id
 
 
@@ -267,9 +265,8 @@ def choose_unreachable(state: MasterState, job: JobRecord) -> None:
     # A reader that cannot reach many workers is probably at fault itself.
     sources_max = min(SOURCES_MAX, max(1, len(state.sessions.live) // 3))
     readers = list(exclusions.cut_off.values())
-    reports = Counter(
-        source.id for reader in readers if len(reader.sources) <= sources_max for source in reader.sources
-    )
+    credible = (reader for reader in readers if len(reader.sources) <= sources_max)
+    reports = Counter(source.id for reader in credible for source in reader.sources)
     agreed = [source for source, count in reports.items() if count > 1]
     for_one_reader = ([source.id for source in reader.sources] for reader in readers[:SOURCES_MAX])
     for choice in (agreed, [], *for_one_reader):
@@ -445,9 +442,8 @@ def excluded_workers(job: JobRecord) -> tuple[ExcludedWorker, ...]:
     """Return up to LISTED_MAX exclusions. Omit denials of a finished cleanup, which itself deletes the sentinel."""
     if not job.exclusions.has_any:
         return ()
-    workers = (
-        worker for worker in job.exclusions.denied.values() if not (job.cleaned_up and worker.attempt.stage == _CLEANUP)
-    )
+    excluded = job.exclusions.denied.values()
+    workers = (worker for worker in excluded if not (job.cleaned_up and worker.attempt.stage == _CLEANUP))
     denied = (_denied_row(job, worker, denial) for worker in workers for denial in worker.denials.values())
     return tuple(islice(chain(denied, _network_rows(job)), LISTED_MAX))
 

@@ -108,9 +108,7 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
     for stage in job.final_stages():
         winners = state.locks.winners[id, stage.spec.name]
         schema = job.schema_of(stage)
-        narrow = {
-            partition: winner.attempt for partition, winner in winners.items() if _is_narrow(job, stage, winner.files)
-        }
+        narrow = {task: winner.attempt for task, winner in winners.items() if _is_narrow(job, stage, winner.files)}
         if not narrow:  # The narrow tables belong to another final stage.
             continue
         for partition in narrow:

@@ -16,12 +16,7 @@ from jobrunner.master.external_locks.address import ExternalLockAddress
 from jobrunner.master.external_locks.session import CALL_S, TTL_S, ExternalLockError, ExternalSessionEnded, read_secret
 from jobrunner.support.ids import JobId
 
-_PERMANENT_ERRORS = (
-    "permission denied",
-    "authentication failed",
-    "user name is empty",
-    "authentication is not enabled",
-)
+_AUTH_ERRORS = ("permission denied", "authentication failed", "user name is empty", "authentication is not enabled")
 
 
 class EtcdSession:
@@ -96,4 +91,4 @@ def _errors() -> Iterator[None]:
             raise error from None
         if "lease not found" in text:
             raise ExternalSessionEnded from None
-        raise ExternalLockError(text, is_final=any(reason in text for reason in _PERMANENT_ERRORS)) from None
+        raise ExternalLockError(text, is_final=any(reason in text for reason in _AUTH_ERRORS)) from None

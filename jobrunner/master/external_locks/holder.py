@@ -148,12 +148,10 @@ class LockHolder:
             if lock.is_over:
                 session.release(name, job)
                 responses.append(ExternalLockResponse(job, None))
-            elif (
-                name in job_by_lock
-            ):  # Outputs that differ only in `/` and `:` share a lock, and a session queues only once.
-                responses.append(
-                    ExternalLockResponse(job, ExternalLockState.WAITING, f"held by jobrunner job {job_by_lock[name]}")
-                )
+            elif name in job_by_lock:
+                # Outputs that differ only in `/` and `:` share a lock, and a session can queue for it only once.
+                detail = f"held by jobrunner job {job_by_lock[name]}"
+                responses.append(ExternalLockResponse(job, ExternalLockState.WAITING, detail))
             else:
                 job_by_lock[name] = job
                 holder = session.take(name, job)

@@ -95,9 +95,7 @@ class CorruptionMonitor:
     async def _compare(self, own: StateHash) -> None:
         members = list(self._members())
         replies = await asyncio.gather(*(self._fetch_hash(member, own) for member in members))
-        hashes = {
-            member.id: response for member, response in zip(members, replies, strict=True) if response is not None
-        }
+        hashes = {member.id: reply for member, reply in zip(members, replies, strict=True) if reply is not None}
         comparison = compare_hashes(len(members), hashes, own)
         if comparison.undecided and not self._undecided:
             logger.error("the masters' states differ after entry %d, and no majority agrees: %s", own.index, hashes)

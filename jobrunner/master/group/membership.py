@@ -108,23 +108,20 @@ class GroupMembership:
         """Add a learner. Raises Refused if its id already has a learner or its address belongs to another master."""
         self._leading()
         members = self._driver.status().members
-        for existing in (*members.voters, *members.learners):
-            if existing.id == request.member:
+        for other in (*members.voters, *members.learners):
+            if other.id == request.member:
                 return await self.masters()
-            if existing.master_id == request.id and existing in members.learners:
+            if other.master_id == request.id and other in members.learners:
                 # The old learner was lost before promotion, and the new one listens at its address.
-                if existing.address == request.address:
-                    await self._driver.remove(existing.id)
+                if other.address == request.address:
+                    await self._driver.remove(other.id)
                     continue
-                raise Refused(
-                    f"master {request.id} has a learner, member {existing.id}: remove it first", member=existing.id
-                )
-            if existing.address == request.address and existing.master_id != request.id:
-                raise Refused(f"{request.address} is the address of master {existing.master_id}", member=existing.id)
+                raise Refused(f"master {request.id} has a learner, member {other.id}: remove it first", member=other.id)
+            if other.address == request.address and other.master_id != request.id:
+                raise Refused(f"{request.address} is the address of master {other.master_id}", member=other.id)
         logger.info("adding master %d (member %s at %s)", request.id, request.member, request.address)
-        return master_list(
-            await self._driver.add_learner(Member(MemberId(request.member), request.id, request.address))
-        )
+        learner = Member(MemberId(request.member), request.id, request.address)
+        return master_list(await self._driver.add_learner(learner))
 
     async def promote(self, member: MemberId) -> MasterList:
         """Promote a learner to voter. Raises Unavailable until it has the log and the large blobs."""

@@ -73,10 +73,7 @@ class KvStore:
     def _step(self, client: ClientId, step: KeyStep, staged: Staged, limits: LockLimits) -> KeyValue | None:
         if not step.key or len(step.key.encode()) > limits.name_bytes_max:
             raise Refused(f"a key must have 1 to {limits.name_bytes_max} bytes")
-        if step.key in staged:
-            before = staged[step.key]
-        else:
-            before = self.items.get(step.key)
+        before = staged.get(step.key, self.items.get(step.key))
         if isinstance(step, Get):
             return before
         if isinstance(step, Delete):

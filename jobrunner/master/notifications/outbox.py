@@ -53,9 +53,8 @@ class NotificationOutbox(msgspec.Struct, array_like=True):
         notification = matching[0]
         failed = bool(problem)
         if failed and notification.tries + 1 < TRIES_MAX:
-            notifications[notifications.index(notification)] = msgspec.structs.replace(
-                notification, tries=notification.tries + 1
-            )
+            position = notifications.index(notification)
+            notifications[position] = msgspec.structs.replace(notification, tries=notification.tries + 1)
             return False
         self._keep(job, [other for other in notifications if other is not notification])
         if failed:

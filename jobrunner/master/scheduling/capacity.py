@@ -178,8 +178,8 @@ class LeastLoadedWorkers:
 # A wide task needs more than one slot, or a GPU.
 #
 # - It goes to the worker with the most free slots, if it fits there.
-# - If it fits nowhere, one worker is reserved and gets no other task until it fits. Otherwise short tasks of
-#   other jobs would take each slot as it became free, and the wide task would starve.
+# - If it fits nowhere, one worker is reserved and gets no other task until it fits. Otherwise short tasks of other
+#   jobs would take each slot as it became free, and the wide task would starve.
 # - Only a fraction of the workers can be reserved, and at most one per job, so other jobs keep making progress.
 # - To prevent starvation, an overdue job (one that has long had no slot) overrides the reservations of jobs that are
 #   not overdue.

@@ -50,9 +50,8 @@ class InputLocator:
         if not inputs:
             return SessionId(0)
         if inputs[0].kind == EdgeKind.ONE_TO_ONE:
-            outputs = [
-                (maps.bytes[partition], maps.owner[partition]) for maps in sources if partition < len(maps.owner)
-            ]
+            started = (source for source in sources if partition < len(source.owner))
+            outputs = [(source.bytes[partition], source.owner[partition]) for source in started]
             _, owner = max(outputs, default=(0, 0))
             return SessionId(owner)
         key = job.submit.job, tuple(source.spec.name for source in sources)

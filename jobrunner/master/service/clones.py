@@ -44,9 +44,8 @@ class CloneWatch:
                 await asyncio.sleep(_SETTLE_S)
                 if not connection.closed.is_set():
                     where = f"{session.host.hostname} ({session.address})"
-                    self._last_number = 1 + max(
-                        [self._last_number, *(worker.name for worker in sessions.live.values())]
-                    )
+                    numbers = [worker.name for worker in sessions.live.values()]
+                    self._last_number = 1 + max([self._last_number, *numbers])
                     raise DirectoryCopied(
                         f"worker {session.name} on {where} runs from a copy of the same directory",
                         number=self._last_number,

@@ -100,10 +100,8 @@ class Exclusions(msgspec.Struct, array_like=True):
             return False
         if needed.serves and session in self.unreachable:
             return False
-        reader = None
-        if needed.fetches:
-            reader = self.cut_off.get(session)
-        if reader is None:
+        reader = self.cut_off.get(session)
+        if reader is None or not needed.fetches:
             return True
         return len(reader.sources) <= SOURCES_MAX and all(source.id in self.unreachable for source in reader.sources)
 
@@ -486,10 +484,8 @@ class JobRecord(msgspec.Struct):
         if sizes is None or count <= 0:
             return stage.next_open(count)
         partitions = [partition for partition in sizes.largest() if 0 <= partition < stage.partitions]
-        largest_first = dict.fromkeys(
-            task for partition in partitions for task in tasks_reading(stage.slices, partition)
-        )
-        large = [task for task in largest_first if stage.state_of(task) == TaskState.OPEN][:count]
+        by_size = dict.fromkeys(task for partition in partitions for task in tasks_reading(stage.slices, partition))
+        large = [task for task in by_size if stage.state_of(task) == TaskState.OPEN][:count]
         return large + stage.next_open(count - len(large), set(large))
 
     # --- totals, errors and history ----------------------------------------------------------------------------------

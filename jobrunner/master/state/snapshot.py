@@ -172,9 +172,7 @@ class SnapshotEncoder:
         This blocks the event loop, so data is written directly to the buffer without intermediate copies. Page faults
         can double the time for a new buffer.
         """
-        self._encoded_jobs = {
-            id: cached for id, cached in self._encoded_jobs.items() if state.jobs.get(id) is cached[0]
-        }
+        self._encoded_jobs = {id: entry for id, entry in self._encoded_jobs.items() if state.jobs.get(id) is entry[0]}
         if buffer is None:
             buffer = bytearray()
         buffer[: _HEAD.size] = _HEAD.pack(_MAGIC, VERSION, state.level)

@@ -199,11 +199,8 @@ class StageRecord(msgspec.Struct):
             is_eligible = self.state[partition] == TaskState.OPEN and partition not in excluded
             if is_eligible and (not reopened or partition != reopened[-1]):
                 reopened.append(partition)
-        fresh = range(len(self.state), self.spec.tasks)
-        return [
-            *reopened,
-            *islice((partition for partition in fresh if partition not in excluded), count - len(reopened)),
-        ]
+        fresh = (partition for partition in range(len(self.state), self.spec.tasks) if partition not in excluded)
+        return [*reopened, *islice(fresh, count - len(reopened))]
 
     def move(self, partition: int, event: TaskEvent) -> None:
         """Apply an event to a task according to TRANSITIONS."""

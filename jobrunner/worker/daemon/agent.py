@@ -530,11 +530,8 @@ class Agent:
         self._pool.run(slot, run, lambda: self._log(start, limits))
 
     def _log(self, start: Start, limits: AttemptPlan) -> AttemptLog:
-        return AttemptLog(
-            self.config.cluster_dir,
-            log_directory(self.config.cluster_dir, start.attempt),
-            bytes_max=limits.log_bytes_max,
-        )
+        directory = log_directory(self.config.cluster_dir, start.attempt)
+        return AttemptLog(self.config.cluster_dir, directory, bytes_max=limits.log_bytes_max)
 
     def on_attempt_event(self, slot: int, message: ipc.AttemptEvent) -> None:
         """Handle an attempt event from a slot. The core ignores tokens of dropped attempts."""

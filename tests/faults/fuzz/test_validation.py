@@ -129,13 +129,13 @@ class Scene(FuzzedMaster):
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"name": "x" * 2_000}, "name: found 2000 characters"),
-        ({"job": "nonsense"}, "job: found 'nonsense'"),
-        ({"resources": ResourceRequest(milli_gpus=-1)}, "resources.milli_gpus: found -1"),
-        ({"stages": []}, "number of stages: found 0"),
-        ({"output": ""}, "length of the output: found 0"),
-        ({"stages": [StageSpec(CLEANUP, TaskKind.MAP, 1, True)]}, "stage: found cleanup"),
         ({"stages": [StageSpec(MAP, TaskKind.RETRACT, 1, True)]}, "has kind retract"),
+        ({"name": "x" * 2_000}, "name must have at most 1024 characters, not 2000"),
+        ({"job": "nonsense"}, "job must be j- followed by 26 characters, not 'nonsense'"),
+        ({"resources": ResourceRequest(milli_gpus=-1)}, f"resources.milli_gpus must be from 0 to {2**63 - 1}, not -1"),
+        ({"stages": []}, "number of stages must be from 1 to 1000, not 0"),
+        ({"output": ""}, "length of the output must be from 1 to 8192, not 0"),
+        ({"stages": [StageSpec(CLEANUP, TaskKind.MAP, 1, True)]}, "stage cannot be named cleanup"),
     ],
 )
 def test_invalid_job_is_rejected_naming_field(fields: dict[str, Any], message: str) -> None:
@@ -149,7 +149,7 @@ def test_invalid_output_fails_job_naming_field() -> None:
     scene = Scene()
     job = scene.start()
     scene.report(scene.output(job, schema="no JSON"))
-    assert "schema: found 'no JSON'" in scene.ask(GetJob(job)).error.message
+    assert "schema must be the column types of pairs or rows, not 'no JSON'" in scene.ask(GetJob(job)).error.message
 
 
 def test_unvalidated_schemas_merge_without_exception() -> None:
@@ -172,7 +172,7 @@ def test_too_many_counters_fail_job_and_keep_job_list_readable() -> None:
         assert scene.ask(GetJob(job)).state == JobState.RUNNING
         scene.report(scene.output(job, partition, **{f"{partition}{number:0199}": 1 for number in range(count)}))
     (status,) = scene.ask(ListJobs()).jobs
-    assert status.error.kind == "counters" and "found 5500" in status.error.message
+    assert status.error.kind == "counters" and "5500 counters" in status.error.message
     assert (status.params, status.counters) == ({OMITTED: "1"}, {OMITTED: 5_500})
 
 

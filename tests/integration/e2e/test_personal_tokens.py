@@ -119,7 +119,7 @@ def test_user_runs_debugs_and_resumes_a_job_that_others_can_only_view(team: Team
 def test_only_its_user_or_an_operator_kills_a_job(team: Team, tmp_path: Path) -> None:
     job = jr.from_items([600]).map(time.sleep).to_job()
     with team.client("cy") as cy, team.client("bob") as bob, team.client("root", AccessRole.OPERATE) as operator:
-        with pytest.raises(Denied, match="found bob, allowed: cy"):
+        with pytest.raises(Denied, match="as bob, because the token belongs to cy"):
             cy.submit(job, output=tmp_path / "other", user="bob")
         for number, client in enumerate([cy, operator]):
             handle = cy.submit(job, output=tmp_path / str(number))

@@ -273,9 +273,9 @@ def lost_workers_attempts_are_charged(patch: Patch) -> None:
     right = MasterState.drop_attempt
 
     def drop_attempt(
-        state: MasterState, running: AssignedAttempt, cause: EndCause, reason: str, *, number: int | None = None
+        state: MasterState, running: AssignedAttempt, cause: EndCause, reason: str, *, worker_id: int | None = None
     ) -> None:
-        right(state, running, cause, reason, number=number)
+        right(state, running, cause, reason, worker_id=worker_id)
         if cause == EndCause.LOST_WORKER:
             table = state.jobs[running.attempt.job].stage(running.attempt.stage)
             assert table is not None

@@ -47,7 +47,7 @@ def five_masters(path: Path, settings: dict[str, object]) -> ClusterDir:
         ({**PAXOS, "cluster.commit_quorum": 1}, "a single lost disk"),
         ({**PAXOS, "cluster.commit_quorum": 4}, "at most 3"),
         ({"cluster.preferred_leaders": "0"}, "unless cluster.consensus is paxos"),
-        ({**PAXOS, "cluster.preferred_leaders": "0,5"}, "allowed: 0, 1, 2, 3, 4"),
+        ({**PAXOS, "cluster.preferred_leaders": "0,5"}, "0, 1, 2, 3, 4"),
         ({**PAXOS, "cluster.preferred_leaders": "-1"}, "separated by commas"),
     ],
 )

@@ -69,7 +69,7 @@ def test_gpu_detection_matches_cuda(tmp_path: Path) -> None:
     assert find_gpus("7, 8", {"CUDA_VISIBLE_DEVICES": "2"}, devices) == ("7", "8")
     assert find_gpus("", {}, str(tmp_path / "nothing")) == ()
     for wrong in ("0,0", "0;1", ","):
-        with pytest.raises(SpecError, match=r"worker\.gpus: found"):
+        with pytest.raises(SpecError, match=r"worker\.gpus must be"):
             find_gpus(wrong, {}, devices)
 
 

@@ -45,11 +45,11 @@ def test_lock_name_matches_name_used_by_other_tools(url: str, hosts: tuple[tuple
 @pytest.mark.parametrize(
     ("url", "says"),
     [
-        ("redis://host/jobs", "'redis://host/jobs', allowed: zookeeper://HOST"),
+        ("redis://host/jobs", "or consul://..., not 'redis://host/jobs'"),
         ("etcd:host", "'etcd:host'"),
         ("etcd://host:99999/jobs", "'host:99999'"),
         ("etcd://host/a//b", "'/a//b'"),
-        ("etcd://host/jobs?ttl=5", "'ttl', allowed: auth, ca, cert, key"),
+        ("etcd://host/jobs?ttl=5", "'ttl'; its options are auth, ca, cert, key"),
         ("etcd://host/jobs?auth=secret", "absolute path"),
         ("etcd://host/jobs?cert=/a", "all three"),
         ("etcd://host/jobs?recipe=curator", "'recipe'"),
@@ -64,7 +64,7 @@ def test_invalid_url_gets_one_line_error(url: str, says: str) -> None:
 
 def test_password_in_url_is_rejected_and_not_echoed() -> None:
     """Otherwise it would be stored in the Raft log."""
-    with pytest.raises(SpecError, match=r"allowed: \?auth=FILE") as refusal:
+    with pytest.raises(SpecError, match=r"add \?auth=FILE") as refusal:
         parse_external_lock("etcd://ann:pin1234@host/jobs")
     assert "pin1234" not in str(refusal.value)
 

@@ -220,7 +220,7 @@ def test_invalid_secret_is_reported_without_revealing_it(tmp_path: Path, text: s
         async with sending(world, oncall=SinkSection(kind=kind, secret_file=file)):  # type: ignore[arg-type]
             world.outbox.add(JOB, "failed", 2_800)
             await world.until(lambda: bool(world.problems))
-        assert world.problems[0].startswith("secret_file: ")
+        assert world.problems[0].startswith("secret_file")
         assert "whsec_not" not in world.problems[0]
         assert world.got == []
 

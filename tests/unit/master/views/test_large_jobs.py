@@ -112,7 +112,7 @@ def counted(state: MasterState) -> MasterState:
             setattr(stage, name, CountedColumn(column.typecode, column.tobytes()))
         stage.state = CountedStates(stage.state)
     winners = state.locks.winners[LARGE_JOB, REDUCES]
-    winners._at = CountedColumn("Q", winners._at.tobytes())
+    winners._positions = CountedColumn("Q", winners._positions.tobytes())
     return state
 
 
@@ -222,7 +222,7 @@ def test_attempt_pages_have_no_gaps_or_duplicates() -> None:
     assert len(found) == len(set(found)) == 3_000 + 1_500
     few = all_attempts(state, GetAttempts(LARGE_JOB, limit=100))
     assert [info.attempt for info in few] == found
-    with pytest.raises(Refused, match="allowed: `next`"):
+    with pytest.raises(Refused, match="must be the value of `next`"):
         attempt_list(state, GetAttempts(LARGE_JOB, after="nowhere/x"), bytes_max=1_000)
 
 
@@ -249,7 +249,7 @@ def test_columns_include_duration_and_worker_of_each_task(state: MasterState) ->
     assert len(first.columns.worker) == 2 * COLUMN_ROWS_MAX
     assert len(msgspec.msgpack.encode(first)) < FRAME_BYTES_MAX
     assert task_columns(state, GetColumns(LARGE_JOB, MAPS, 10 * TASKS)).columns.state == b""
-    with pytest.raises(Refused, match="allowed: map, reduce"):
+    with pytest.raises(Refused, match="its stages are map, reduce"):
         task_columns(state, GetColumns(LARGE_JOB, StageName("x")))
 
 

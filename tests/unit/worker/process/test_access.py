@@ -137,6 +137,6 @@ def test_only_a_transient_error_is_retried_and_a_full_disk_is_no_denial(
         calls.append(number)
         raise OSError(number, "no", "/out")
 
-    denial = commit_task._try(0, check, tries=3, pause_s=0)
+    denial = commit_task._check_with_retries(0, check, tries=3, pause_s=0)
     assert len(calls) == tries
     assert denial == (kind and Denial(0, kind, "/out: no"))
