@@ -285,6 +285,9 @@ class Job(JobDefinition):
         options = with_defaults(RunOptions, options)
         return run_from_python(self._with_defaults(), options)
 
+    def _with_output_format(self, format: OutputFormat) -> "Job":
+        return changed_job(self, output_format=format)
+
     def _with_defaults(self) -> "Job":
         """Return the job with the options of `configure` in place of the arguments that it has left at the default."""
         configured = select_options(TaskOptions, configured_options())

@@ -26,7 +26,6 @@ from typing import TYPE_CHECKING, Unpack, cast, get_args
 
 import msgspec
 
-from jobrunner.client.job import Job, changed_job
 from jobrunner.client.submission.pipes import pipe_name, store_pipe
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.trial import check_trial_output, trial_division
@@ -82,7 +81,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
     `command` is the submitting command that `status` displays. It defaults to this program, without its arguments.
     """
     refuse_during_import()
-    if not isinstance(job, Job):
+    if not isinstance(job, JobDefinition):
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     options = resolve_options(SubmitOptions, given)
     refuse_read_outside(options["params"] or ())
@@ -202,13 +201,13 @@ def _now_ms() -> int:
 # --- the request ------------------------------------------------------------------------------------------------------
 
 
-def _with_mode(job: Job, mode: str) -> Job:
+def _with_mode(job: JobDefinition, mode: str) -> JobDefinition:
     """Check the option `mode`, and pass it to the format if the output is a table. Raises SpecError."""
     format = job._graph.output_format
     if is_table(format) or is_database(format):
         assert isinstance(format, msgspec.Struct)
         arguments = msgspec.structs.asdict(format) | {"mode": mode}
-        return changed_job(job, output_format=type(format)(**arguments))
+        return job._with_output_format(type(format)(**arguments))
     if mode not in get_args(FileMode):
         raise SpecError(
             f"{option('mode', mode)} needs a Delta, Iceberg or database table as the output; "

@@ -296,3 +296,6 @@ class JobDefinition:
     __slots__ = ()
 
     _graph: JobGraph
+
+    def _with_output_format(self, format: OutputFormat) -> "JobDefinition":
+        raise NotImplementedError

@@ -54,9 +54,12 @@ def test_job_priority_can_be_changed(masters: FakeMasters) -> None:  # noqa: F81
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        (("--priority", "urgent"), "priority: found 'urgent', allowed: very-high, high, normal, low, very-low"),
-        (("--slots-max", "0"), "slots_max: found 0"),
-        (("--user", "a\nb"), "user: found 'a\\nb'"),
+        (
+            ("--priority", "urgent"),
+            "--priority must be 'very-high', 'high', 'normal', 'low' or 'very-low', not 'urgent'",
+        ),
+        (("--slots-max", "0"), "--slots-max must be an integer from 1"),
+        (("--user", "a\nb"), "--user must be up to 200 printable characters, not 'a\\nb'"),
     ],
 )
 def test_invalid_sharing_option_is_rejected_before_submission(
