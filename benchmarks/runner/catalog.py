@@ -14,6 +14,7 @@ MODULES = {
     "second-query": "benchmarks.jobs.second_query",
     "lock-file": "benchmarks.jobs.lock_file",
     "tpch": "benchmarks.tables.tpch.sides",
+    "tpch-large": "benchmarks.tables.tpch.large",
     "h2o": "benchmarks.tables.h2o",
     "json": "benchmarks.tables.json_lines",
     "merge": "benchmarks.tables.merge",

@@ -62,3 +62,4 @@ class Benchmark(NamedTuple):
     fixture: Callable[[Trial], AbstractContextManager[object]] = nullcontext  # Surrounds each trial, and is not timed.
     answer: Callable[[Trial], object] | None = None  # Reads a trial's output. None if the sides check themselves.
     is_same: Callable[[object, object], bool] = operator.eq
+    samples_peaks: bool = False  # Each workload also gets rows for its memory and its temporary disk.

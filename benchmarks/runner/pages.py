@@ -65,7 +65,8 @@ def _cell(record: Record, *, label: str, side: str) -> str:
 
 
 def _mean_ratio(record: Record, side: str) -> str:
-    ratios = [_ratio(record, label=label, side=side) for label in record.samples]
+    labels = [label for label in record.samples if not label.endswith(", GB")]  # Peaks must not dilute the times.
+    ratios = [_ratio(record, label=label, side=side) for label in labels]
     known = [ratio for ratio in ratios if ratio and ratio > 0]
     return f"({geometric_mean(known):.2f}×)" if known else ""
 

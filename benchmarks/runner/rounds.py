@@ -11,7 +11,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ from benchmarks.runner import timed
 from benchmarks.runner.definition import ROOT, Benchmark, BenchmarkError, Figures, Side, Trial
 from benchmarks.runner.installation import CACHE, Installation, install_jobrunner, install_peer
 from benchmarks.runner.records import Record, Samples, new_record
+from benchmarks.runner.resources import sampled_peaks
 
 # A peer that takes this long, and this many times as long as jobrunner, runs once: no noise would change the winner.
 _SLOW_S = 8
@@ -103,10 +104,16 @@ def _run_trial(benchmark: Benchmark, installed: InstalledSide, trial: Trial, wor
     variables["PYTHONPATH"] = str(workspace)
     variables["CLASSPATH"] = installation.class_path
     variables["XDG_CACHE_HOME"] = str(workspace / "cache" / side.name)
+    sampling = nullcontext({})
+    if benchmark.samples_peaks:
+        variables["TMPDIR"] = variables["XDG_CACHE_HOME"] = str(directory)
+        sampling = sampled_peaks(trial.workload, directory)
     answer = None
     with benchmark.fixture(trial):
         os.sync()  # Otherwise this side would wait for the dirty pages of the previous one.
-        figures = {trial.workload: _time_process(command, variables, directory)}
+        with sampling as peaks:
+            seconds = _time_process(command, variables, directory)
+        figures = {trial.workload: seconds, **peaks}
         if benchmark.answer is not None:
             answer = benchmark.answer(trial)
     if (directory / timed.FIGURES_FILE).exists():

@@ -7,13 +7,13 @@ from benchmarks.runner.definition import Benchmark, Side, Trial
 from benchmarks.tables.tpch.answers import is_same, read_answer
 from benchmarks.tables.tpch.workloads import PARTITION_BY, POLARS_WORKLOADS, SQL, WORKLOADS, split_workload, tables_of
 
-_ORDERS_AT_SCALE_1 = 1_500_000
+ORDERS_AT_SCALE_1 = 1_500_000
 
 
 def generate(directory: Path, orders: int) -> None:
     from benchmarks.tables.tpch.data import prepare
 
-    prepare(directory, WORKLOADS, scale=orders / _ORDERS_AT_SCALE_1)
+    prepare(directory, WORKLOADS, scale=orders / ORDERS_AT_SCALE_1)
 
 
 def dataset_of(workload: str, data: Path):
@@ -92,8 +92,8 @@ BENCHMARK = Benchmark(
         Side("Polars", with_polars, peers.POLARS, workloads=POLARS_WORKLOADS),
     ],
     unit="orders",
-    size=2 * _ORDERS_AT_SCALE_1,
-    tiny_size=_ORDERS_AT_SCALE_1 // 100,
+    size=2 * ORDERS_AT_SCALE_1,
+    tiny_size=ORDERS_AT_SCALE_1 // 100,
     generate=generate,
     answer=answer,
     is_same=is_same,
