@@ -103,7 +103,7 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
     urls = [node.source.urls for node in reads_of(root)]
     if not any(map(may_know_columns, formats)):
         return expecting_run(options, preload, urls=urls)
-    preload += ["jobrunner.dataset.tables.aggregation", "jobrunner.dataset.tables.joins"]
+    preload += ["jobrunner.dataset.tables.dictionaries", "jobrunner.dataset.tables.joins"]
     if any("pyarrow.parquet" in format.preload for format in formats):
         preload.append("pyarrow.parquet")
     return expecting_run(options, preload, urls=urls)

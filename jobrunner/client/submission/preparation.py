@@ -160,12 +160,12 @@ def prepare(
 
     reducers = request.options["reducers"] or 0
     if graph.has_reduce and not reducers:
-        input_bytes = 0  # A trial reads next to nothing.
-        if not request.limit:
-            input_bytes = division.data_bytes
+        input_bytes = 0 if request.limit else division.data_bytes  # A trial reads next to nothing.
         reducers = resumption.planned_reducers(input_bytes, slots=planned_slots(), tasks_max=settings.limits.tasks_max)
     cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
     shuffling = ShuffleParameters(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
+    if graph.has_reduce and in_place and not is_small_query:  # The workers have these settings too.
+        shuffling = msgspec.structs.replace(shuffling, slot_bytes=_slot_bytes(settings, slots()))
     if graph.has_reduce and not request.options["reducers"]:
         shuffling = msgspec.structs.replace(shuffling, slots=planned_slots())
 
@@ -184,6 +184,12 @@ def prepare(
     refuse_read_outside(request.params)  # Planning has called the methods of custom formats.
     _warn_about(request, plan)
     return built if one_host else _located(built, settings)
+
+
+def _slot_bytes(settings: Settings, slots: int) -> int:
+    from jobrunner.worker.resources import memory_share  # A small query imports nothing of the worker.
+
+    return memory_share(settings.worker.memory_bytes, slots=max(1, slots))
 
 
 def this_user() -> str:

@@ -7,6 +7,7 @@ from functools import partial
 import numpy as np
 import pyarrow as pa
 
+ENCODED_TEXT = pa.dictionary(pa.int32(), pa.string())  # As Arrow reads a dictionary of Parquet.
 DIGITS_MAX = 38  # Of a decimal128, the widest decimal that all readers support.
 WIDE_DIGITS_MAX = 76  # Of a decimal256.
 LOST_CATEGORY_ORDER = "plain values cannot restore the order of an ordered categorical; make that column a string"

@@ -49,9 +49,9 @@ from jobrunner.support.spec.plan_values import (
     RecordShares,
     TextRanges,
 )
+from jobrunner.support.spec.scan_hints import ScanHints
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.tabular.value_ranges import KeyRange
     from jobrunner.data.storage.listing import Listing
 
 logger = logging.getLogger(__name__)
@@ -150,7 +150,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     expected:    In the submitter, what a dataset knows about the columns. Internal.
     has_read_footers: In the submitter, true if a dataset has found all files to be valid Parquet. Internal.
     table_scans: In the submitter, a `SnapshotScan` of the new rows of each incremental table, by location. Internal.
-    key_ranges:  In a task, a join discards the rows outside any of these ranges, so they may be skipped. Internal.
+    hints:       In a dataset's task, the work that a reader may omit. Internal.
     """
 
     split_bytes: int = ENDLESS
@@ -168,7 +168,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     expected: ExpectedColumns = ExpectedColumns()
     has_read_footers: bool = False
     table_scans: Mapping[str, object] = {}
-    key_ranges: Sequence[KeyRange] = ()
+    hints: ScanHints = msgspec.field(default_factory=ScanHints)
 
     def split_bytes_for(self, input_bytes: int) -> int:
         """Return the split size for an input of this size. It exceeds `split_bytes` for a very large one."""
@@ -517,7 +517,7 @@ def open_file_range(
     *,
     batches: bool = False,
     progress: Callable[[], None] | None = None,
-    key_ranges: Sequence[KeyRange] = (),
+    hints: ScanHints | None = None,
 ) -> RecordReader:
     """Open one file range of a planned split. `skip_record` receives bad records unless the policy is "fail"."""
     file = files[file_range.file]
@@ -531,7 +531,7 @@ def open_file_range(
         counters=counters,
         skip_record=skip_record,
         progress=progress,
-        key_ranges=key_ranges,
+        hints=hints or ScanHints(),
     )
     if isinstance(file, InputFile):
         end = file_range.start + file_range.length

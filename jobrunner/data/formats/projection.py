@@ -14,7 +14,7 @@ import msgspec
 import pyarrow as pa
 
 from jobrunner.data.columns.conversion import conform_batch
-from jobrunner.data.columns.types import ColumnTypeError
+from jobrunner.data.columns.types import ENCODED_TEXT, ColumnTypeError
 from jobrunner.data.formats.inputs import (
     ByteRange,
     FileInputFormat,
@@ -34,6 +34,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
+from jobrunner.support.spec.scan_hints import ScanHints
 
 if TYPE_CHECKING:
     from jobrunner.data.formats.lakehouse.table import TableSnapshot
@@ -82,7 +83,7 @@ class NarrowedFiles(FileInputFormat):
         """Return whether a value in the file's path is outside one of the task's key ranges."""
         format = self.underlying
         assert isinstance(format, FileInputFormat)
-        for keys in byte_range.context.key_ranges:
+        for keys in byte_range.context.hints.key_ranges:
             if keys.column in self._path_columns and keys.column in format.path_texts(byte_range.file):
                 kind = pa.ipc.read_schema(pa.py_buffer(self._encoded_schema)).field(keys.column).type
                 if keys.excludes_constant(path_value(format, byte_range.file, keys.column, kind)):
@@ -94,7 +95,7 @@ class NarrowedFiles(FileInputFormat):
             return _NoRecords()
         context = msgspec.structs.replace(byte_range.context, batches=True, partitioned=False)
         reader = open_range(self._format, msgspec.structs.replace(byte_range, context=context))
-        return _ConformingReader(reader, self._encoded_schema, byte_range.file, self.underlying)
+        return _ConformingReader(reader, self._encoded_schema, byte_range.file, self.underlying, context.hints)
 
 
 class NarrowedSplits(InputFormat):
@@ -128,7 +129,7 @@ class NarrowedSplits(InputFormat):
 
     def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:
         reader = open_split(self._format, split, msgspec.structs.replace(context, batches=True))
-        return _ConformingReader(reader, self._encoded_schema, InputFile(split.name, UNSIZED, -1), self)
+        return _ConformingReader(reader, self._encoded_schema, InputFile(split.name, UNSIZED, -1), self, context.hints)
 
 
 class _NoRecords(RecordReader):
@@ -137,8 +138,11 @@ class _NoRecords(RecordReader):
 
 
 class _ConformingReader(RecordReader):
-    def __init__(self, reader: RecordReader, encoded_schema: bytes, file: InputFile, format: InputFormat) -> None:
+    def __init__(
+        self, reader: RecordReader, encoded_schema: bytes, file: InputFile, format: InputFormat, hints: ScanHints
+    ) -> None:
         self._reader = reader
+        self._hints = hints
         self._schema = pa.ipc.read_schema(pa.py_buffer(encoded_schema))
         self._file = file
         self._format = format
@@ -160,10 +164,17 @@ class _ConformingReader(RecordReader):
                 for name in missing.intersection(self._format.path_texts(self._file)):
                     self._constants[name] = path_value(self._format, self._file, name, self._schema.field(name).type)[0]
             try:
-                conformed = conform_batch(batch, self._schema, self._constants)
+                conformed = conform_batch(batch, self._schema_for(batch), self._constants)
             except ColumnTypeError as error:
                 raise self._bad(str(error)) from error
             yield conformed
+
+    def _schema_for(self, batch: pa.RecordBatch) -> pa.Schema:
+        schema = self._schema
+        for field in batch.schema:
+            if field.name in self._hints.encoded and field.type == ENCODED_TEXT:
+                schema = schema.set(schema.get_field_index(field.name), pa.field(field.name, ENCODED_TEXT))
+        return schema
 
     def position(self, record: int) -> RecordPosition | None:
         return self._reader.position(self._first + record)

@@ -16,7 +16,14 @@ import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import NoPythonValue, array_of, number_column, python_values
 from jobrunner.data.columns.conversion import as_list
-from jobrunner.data.columns.types import NO_CATEGORY_ORDER, Family, family, is_list, is_ordered_categorical
+from jobrunner.data.columns.types import (
+    ENCODED_TEXT,
+    NO_CATEGORY_ORDER,
+    Family,
+    family,
+    is_list,
+    is_ordered_categorical,
+)
 from jobrunner.dataset.expressions import arithmetic, casts, comparisons, parsing, text, times
 from jobrunner.dataset.expressions.arguments import shown_value
 from jobrunner.dataset.expressions.arrays import Numbers, is_true, plain, repeated, take_rows
@@ -42,6 +49,8 @@ from jobrunner.support.error_text import first_few
 __all__ = ["Evaluator", "ExpressionError", "RowError", "result_type", "to_float64"]
 
 _SHOWN_NAMES = 20
+# These fail for no value, and give null for null.
+_TEXT_TESTS = frozenset({*COMPARISONS, "is_in", "str.contains", "str.starts_with", "str.ends_with"})
 
 
 def _lists(array: pa.Array) -> pa.Array:
@@ -287,6 +296,12 @@ class Evaluator:
         return operands
 
     def _call(self, call: Call, operands: list[Operand], rows: _RowSelection) -> Operand:
+        if call.name in _TEXT_TESTS and all(isinstance(other, Literal) for other in call.operands[1:]):
+            subject, *constants = operands
+            if subject.type == ENCODED_TEXT:
+                texts = as_array(subject)
+                if 0 < len(texts.dictionary) < len(texts):
+                    return as_array(self._call(call, [texts.dictionary, *constants], rows)).take(texts.indices)
         try:
             if isinstance(call, FunctionCall):
                 return self._apply(call, list(map(as_array, operands)), rows)

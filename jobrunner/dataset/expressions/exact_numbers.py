@@ -184,7 +184,8 @@ def array_of_units(units: Numbers, kind: pa.DataType, valid: Mask | None = None)
             words[:, position] = word.astype(np.uint64).view(np.int64)
     else:
         words[:, 0] = units
-        words[:, 1:] = (units >> 63)[:, None]
+        for position in range(1, words.shape[1]):  # NumPy is slow along a short axis.
+            np.right_shift(units, 63, out=words[:, position])
     return array_of(words, kind, valid)
 
 

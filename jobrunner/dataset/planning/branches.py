@@ -68,6 +68,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     source: Input | None = None
     read: ReadNode | None = None  # The node of `source`.
     scan: Callable[[Sequence[str]], PrunedSource] | None = None  # Reads other columns of a source with a schema.
+    text_columns: tuple[str, ...] = ()  # Of such a source, if it is columnar.
     parents: tuple[str, ...] = ()
     shuffle: ShuffleOptions | None = None
     operators: tuple[Operator, ...] = ()
@@ -199,6 +200,10 @@ class Stages:
         operators = branch.operators
         last_limit = max((at for at, operator in enumerate(operators) if operator.stops_early), default=0)
         operators = (*(operator.before_limit() for operator in operators[:last_limit]), *operators[last_limit:])
+        if branch.text_columns:
+            from jobrunner.dataset.tables.dictionaries import with_late_decoding
+
+            operators = with_late_decoding(operators, branch.text_columns)
         function = Fused(operators, _input_kind(branch), gives, branch.steps)
         if branch.source is not None:
             assert branch.read is not None

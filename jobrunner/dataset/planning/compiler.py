@@ -285,6 +285,10 @@ class Compiler:
         notes = _scan_notes(node, narrowed, self.plan.columns(node), all_columns=len(self.plan.schemas[node]))
         scan = partial(self.plan.scans[node].narrow, filters=node.hints)
         branch = Branch(source=narrowed.input, read=node, scan=scan, calls=(node.call,), notes=notes)
+        if narrowed.is_cheap_to_repeat:
+            schema = self.plan.schemas[node]
+            texts = tuple(name for name in self.plan.columns(node) if schema.field(name).type == pa.string())
+            branch = msgspec.structs.replace(branch, text_columns=texts)
         self._tables[node] = self._on_tables.scanned(node, branch)
 
 

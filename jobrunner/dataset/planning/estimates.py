@@ -13,6 +13,7 @@ from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.data.formats.inputs import FileInputFormat, TableSize
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.textual.lines import LineFormat
+from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.filesystem import read_head
 from jobrunner.data.storage.urls import compression_of, is_local
 from jobrunner.dataset.plan import (
@@ -25,6 +26,7 @@ from jobrunner.dataset.plan import (
     ProjectNode,
     ReadNode,
     UnionNode,
+    is_plain,
     is_selection,
     reads_of,
     topological,
@@ -65,6 +67,15 @@ class Estimates:
         if as_records:
             return size.rows <= RECORDS_MAX and size.bytes <= RECORD_BYTES_MAX
         return size.bytes + _INDEX_BYTES * size.rows <= TABLE_BYTES_MAX
+
+    def is_small_final_aggregate(self, node: Node) -> bool:
+        """Return whether a node aggregates small sources, and no work follows that would gain from several tasks."""
+        last = self._plan.root
+        while is_plain(last) or isinstance(last, LimitNode):
+            last = last.inputs[0]
+        if last is not node or not isinstance(node, AggregateNode):
+            return False
+        return all(_has_few_items(read) or self.is_small(read, as_records=True) for read in reads_of(node))
 
     def has_large_input(self) -> bool:
         scanned = [node for node in reads_of(self._plan.root) if node in self._plan.scans]
@@ -153,6 +164,10 @@ def local_files(source: Input | Source, incremental: IncrementalOptions | None) 
         if not listing.missing:
             return listing.files
     return ()
+
+
+def _has_few_items(node: ReadNode) -> bool:
+    return isinstance(node.source.format, Items) and len(node.source.format.items) <= RECORDS_MAX
 
 
 def _has_few_lines(node: Node) -> bool:

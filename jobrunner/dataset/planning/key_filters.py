@@ -219,10 +219,11 @@ class _FilterPlanner:
 
 
 def _own_scan(plan: ResolvedPlan, side: Node) -> Node:
-    """Return a copy of a side whose keys cost less to read again than its rows to store, and otherwise the side."""
+    """Return a copy of a whole table, whose keys cost less to read again than its rows to store, or else the side."""
     source, *steps = topological(side)
     assert isinstance(source, ReadNode)
-    if not (all(map(is_plain, steps)) and plan.pruned_source(source).is_cheap_to_repeat):
+    is_whole = all(is_plain(step) and not isinstance(step, FilterNode) for step in steps)
+    if not (is_whole and plan.pruned_source(source).is_cheap_to_repeat):
         return side
     copy = plan.copy(source)
     for step in steps:

@@ -36,6 +36,7 @@ from jobrunner.dataset.plan import (
     UnionNode,
 )
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
+from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.field_tracking import FieldTracker, named_fields
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.columns import Explode, KeepFields, ProjectFields, Where
@@ -176,6 +177,8 @@ class RecordPlanner:
 
     def _shuffle(self, node: KeyedNode, branches: Branches, *, is_ordered: bool) -> Branch:
         before, shuffle, after = _shuffle_steps(node, is_ordered=is_ordered)
+        if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
+            shuffle = replace(shuffle, is_sorted=False, tasks=1)  # One task has its keys in order without a sample.
         before = self._numbered(before, node)
         parents = []
         branches = self._stages.few(branches)

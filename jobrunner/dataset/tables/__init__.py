@@ -4,6 +4,7 @@
     aggregation   aggregate and distinct
     joins         shuffle and broadcast joins
     key_filters   the keys of one side of a join, which thin the other
+    dictionaries  text that stays encoded through filters and grouping
     merging       upserts into Delta and Iceberg tables
     sorting       sort and top-N; partitioning by range; the groups of map_groups
     exchange      partitioning by hash or by position; reading what another stage has stored
@@ -16,7 +17,7 @@ Kernels compute only row numbers from the keys. All other columns follow with `t
 Only `sorting` knows about order. Joins and aggregates give their rows in any order that is the same in every attempt.
 If a later operation can observe it, the planner carries hidden columns that define the order, and sorts by them.
 
-Each operator holds at most a few times `task().buffer_bytes`, and spills the rest to its scratch directory.
+Each operator holds at most a few times `task().buffer_bytes`, or else `spare_bytes`, and spills the rest.
 
 These modules import pyarrow, so a submitter loads them only for a plan that has a schema.
 """

@@ -31,6 +31,7 @@ from jobrunner.dataset.tables.batches import (
     chunks,
     columns_of,
     concatenated,
+    fits_in_memory,
     list_items,
     nulls_of,
     open_spool,
@@ -322,13 +323,16 @@ def _are_numbers(floats: pa.Array) -> npt.NDArray[np.bool_]:
 
 
 def _merged(
-    partials: Iterable[pa.RecordBatch], grouping: GroupingSpec, size: int, level: int = 0
+    partials: Iterable[pa.RecordBatch], grouping: GroupingSpec, source: StoredBatches, level: int = 0
 ) -> Iterator[pa.RecordBatch]:
-    """Fold about `size` bytes of partial results, and yield each group once."""
+    """Fold partial results that are no larger than `source`, and yield each group once."""
     bytes_max = task().buffer_bytes // 2
-    if size > bytes_max and grouping.keys and level < LEVELS_MAX:
-        for bucket in spill_buckets(partials, grouping.keys, buckets=bucket_count(size, bytes_max), level=level):
-            yield from _merged(bucket, grouping, bucket.bytes, level + 1)
+    if fits_in_memory(source):
+        bytes_max = max(bytes_max, 2 * source.bytes)
+    elif grouping.keys and level < LEVELS_MAX:
+        buckets = bucket_count(source.bytes, bytes_max)
+        for bucket in spill_buckets(partials, grouping.keys, buckets=buckets, level=level):
+            yield from _merged(bucket, grouping, bucket, level + 1)
         return
     folded: list[pa.RecordBatch] = []
     for chunk, _ in chunks(partials, bytes_max):
@@ -354,7 +358,7 @@ class MergeGroups(Operator, frozen=True):
         for state in value_states:
             partials = chain(partials, self._from_values(stored, state))
         is_empty = True
-        for groups in _merged(partials, self.grouping, stored.bytes):
+        for groups in _merged(partials, self.grouping, stored):
             is_empty = False
             yield self._finished(groups)
         if is_empty and not self.grouping.keys and self.results:
@@ -368,7 +372,7 @@ class MergeGroups(Operator, frozen=True):
             for group_keys, quantiles in _quantiles(values, keys, state):
                 yield self._with_other_states(group_keys, {state.name: number_column(quantiles)})
             return
-        for distinct in _merged(values, self.grouping.of_values(state), stored.bytes):
+        for distinct in _merged(values, self.grouping.of_values(state), stored):
             groups = groups_of(distinct, keys)
             group_keys = take(selected(distinct, keys), groups.first_rows)
             yield self._with_other_states(group_keys, {state.name: folding.count(None, groups)})

@@ -11,13 +11,14 @@ from jobrunner.data.columns.conversion import as_list, conform
 from jobrunner.data.columns.types import contains_type, without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.dataset.origins import derived, read_ahead, sliced
-from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.context import StoredBatches, task
 
 Columns = dict[str, pa.Array]
 
 BATCH_ROWS = 1 << 17  # Of the batches that an operator makes. Their keys and row numbers fit in the CPU cache.
 BYTE_STRINGS = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 _OFFSET_BYTES = 4
+_KERNEL_ROW_BYTES = 64  # What an index or a grouping needs for each row, besides copies of the row.
 _PIECE_BYTES_MIN = 1 << 14  # Smaller batches cost more than they save.
 
 
@@ -77,7 +78,7 @@ def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
 def _concatenated_column(parts: Sequence[pa.Array]) -> pa.Array:
     try:
         return pa.concat_arrays(parts)
-    except pa.ArrowInvalid:  # Arrow cannot unite dictionaries that have a null among their entries.
+    except pa.ArrowInvalid:  # Arrow unites a dictionary neither with plain values nor if it has a null entry.
         kind = parts[0].type
         decoded = [conform(part, without_dictionaries(kind)) for part in parts]
         return conform(pa.concat_arrays(decoded), kind)
@@ -134,6 +135,12 @@ def _value_bytes(column: pa.Array) -> Integers | int:
 def piece_bytes(per_buffer: int = 8) -> int:
     """Return the size limit of a batch that an operator makes, of which `per_buffer` fit in the task's buffer."""
     return max(task().buffer_bytes // per_buffer, _PIECE_BYTES_MIN)
+
+
+def fits_in_memory(stored: StoredBatches) -> bool:
+    """Return whether the task can concatenate these rows, and index or group them."""
+    peak_bytes = 3 * stored.bytes + _KERNEL_ROW_BYTES * stored.rows
+    return stored.bytes <= task().buffer_bytes // 2 or peak_bytes <= task().spare_bytes
 
 
 def pieces(sizes: Integers, bytes_max: int) -> Iterator[slice]:

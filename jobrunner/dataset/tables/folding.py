@@ -20,6 +20,7 @@ from jobrunner.data.columns.arrow import (
     validity,
 )
 from jobrunner.data.columns.types import DIGITS_MAX, UNITS, WIDE_DIGITS_MAX, is_list, value_type
+from jobrunner.dataset.expressions.exact_numbers import WORD_DIGITS
 from jobrunner.dataset.tables.batches import list_items
 from jobrunner.dataset.tables.keys import (
     Codes,
@@ -88,12 +89,14 @@ def total(column: pa.Array, groups: Groups, kind: pa.DataType) -> pa.Array:
         return array_of(np.bincount(groups.ids, float_values(column), size), kind, has_values)
     words = _signed_words(column)
     width = kind.bit_width // 64
-    if fit_one_word(words) and _largest_magnitude(words[:, 0]) * len(words) <= _INT64.max:
+    low = np.ascontiguousarray(words[:, 0])
+    is_narrow = pa.types.is_decimal(column.type) and column.type.precision <= WORD_DIGITS
+    if (is_narrow or fit_one_word(words)) and _largest_magnitude(low) * len(words) <= _INT64.max:
         sums = np.zeros(size, np.int64)
         if size == 1:
-            sums += words[:, 0].sum()
+            sums += low.sum()
         else:
-            np.add.at(sums, groups.ids, words[:, 0])
+            np.add.at(sums, groups.ids, low)
         return array_of(_widened(sums[:, np.newaxis], width), kind, has_values)
     is_widest = kind.bit_width == 256 and words.shape[1] == width  # Only such a sum can need a further word.
     sums = _long_sums(_widened(words, width + is_widest), groups)

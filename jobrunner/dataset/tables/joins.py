@@ -3,7 +3,7 @@
     shuffle     right ─► ByHash ─┐                            broadcast   right ─► StoreBatches ─┐ (to every task)
                 left ──► ByHash ─┴─► shuffle ─► ShuffleJoin               left ─────────────► BroadcastHashJoin
 
-If the right side of a shuffle join exceeds the task's buffer, both sides are divided into buckets on disk. A bucket
+If the right side of a shuffle join exceeds the task's memory, both sides are divided into buckets on disk. A bucket
 that is still too large has a hot key. Its right rows are indexed in chunks, and its left rows are read once for each.
 A broadcast side that turns out to be large stays on disk, and is read once for each chunk of left rows.
 
@@ -36,6 +36,7 @@ from jobrunner.dataset.tables.batches import (
     chunks,
     columns_of,
     concatenated,
+    fits_in_memory,
     kept_rows,
     nulls_of,
     piece_bytes,
@@ -389,7 +390,7 @@ class ShuffleJoin(Operator, frozen=True):
     def _join(self, left: StoredBatches, right: StoredBatches, *, level: int) -> Iterator[pa.RecordBatch]:
         matching = self.matching
         bytes_max = task().buffer_bytes // 2  # The index may be larger than the rows.
-        if right.bytes <= bytes_max:
+        if fits_in_memory(right):
             yield from _joined(matching, left, _whole(right))
             return
         if level == LEVELS_MAX:

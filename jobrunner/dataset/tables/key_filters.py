@@ -214,7 +214,7 @@ class ApplyKeyFilter(OnBatches, frozen=True):
             if key_filter.is_empty:
                 return
             for position, bounds in key_filter.bounds.items():
-                current.key_ranges.append(KeyRange(self.columns[position], bounds.type, *bounds_of(bounds)))
+                current.scan_hints.key_ranges += (KeyRange(self.columns[position], bounds.type, *bounds_of(bounds)),)
         untested = 0
         for batch in filter(len, items):
             if untested:

@@ -162,7 +162,10 @@ def words_of(column: pa.Array) -> Integers:
 
 
 def fit_one_word(words: Integers) -> bool:
-    return words.shape[1] == 1 or bool((words[:, 1:] == words[:, :1] >> 63).all())
+    if words.shape[1] == 1:
+        return True
+    signs = words[:, 0] >> 63
+    return all(np.array_equal(higher, signs) for higher in words.T[1:])  # NumPy is slow along a short axis.
 
 
 def as_int64(column: pa.Array) -> Integers | None:
@@ -238,7 +241,7 @@ def _has_few_entries(column: pa.Array) -> bool:
 def _key_codes(column: pa.Array, key: SortKey, *, is_ordered: bool) -> Codes:
     if _has_few_entries(column):
         numbers, limit = _key_codes(column.dictionary, key, is_ordered=is_ordered)
-        return Codes(numbers[stored(column.indices, numpy_type(column.type.index_type))], limit)
+        return Codes(numbers.take(stored(column.indices, numpy_type(column.type.index_type)).astype(np.int64)), limit)
     column = comparable(column)
     valid = validity(column)
     numbers, limit = _value_codes(column, valid, is_ordered=is_ordered)
@@ -350,6 +353,11 @@ def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
     if not names:
         return Groups(np.zeros(rows, np.int64), np.zeros(1, np.int64))
     codes = _equality_codes(batch, names)
+    if codes.limit > rows // _ROWS_PER_CODE and (codes.numbers[1:] >= codes.numbers[:-1]).all():  # A sorted table.
+        starts = np.flatnonzero(np.append(True, codes.numbers[1:] != codes.numbers[:-1]))
+        ids = np.zeros(rows, np.int64)
+        ids[starts[1:]] = 1
+        return Groups(np.cumsum(ids, out=ids), starts)
     if codes.limit > 4 * rows:
         codes = _compacted(codes)
     first_rows = np.full(codes.limit, rows)
@@ -358,8 +366,10 @@ def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
         is_used = first_rows < rows
         if is_used.all():
             return Groups(codes.numbers, first_rows)
-    id_of_code = np.cumsum(is_used) - 1
-    return Groups(id_of_code[codes.numbers], first_rows[is_used])
+    used = np.flatnonzero(is_used)
+    id_of_code = np.empty(codes.limit, np.int64)
+    id_of_code[used] = np.arange(len(used))
+    return Groups(id_of_code.take(codes.numbers), first_rows.take(used))
 
 
 def group_starts(batch: pa.RecordBatch, names: Sequence[str], previous: pa.RecordBatch | None) -> Integers:

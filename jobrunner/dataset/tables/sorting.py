@@ -47,6 +47,7 @@ from jobrunner.engine.shuffle.kernels.groups import read_once
 
 Floats = npt.NDArray[np.float64]
 
+_SORT_EXPANSION = 6  # Sorting narrow rows takes this many times their memory.
 _MERGED_RUNS_MAX = 32
 _STAGE_KEYS = 16_384  # The size of the sample that every task receives, unless there are many tasks or reducers.
 _TASK_KEYS = 1_024
@@ -65,7 +66,7 @@ def sorted_batches(batches: Iterable[pa.RecordBatch], keys: Sequence[SortKey]) -
     run_piece_bytes = piece_bytes(per_buffer=2 * _MERGED_RUNS_MAX)
     spool = open_spool()
     runs: list[Iterable[pa.RecordBatch]] = []
-    for chunk, is_last in chunks(batches, task().buffer_bytes):
+    for chunk, is_last in chunks(batches, max(task().buffer_bytes, task().spare_bytes // _SORT_EXPANSION)):
         order = sort_order(chunk, keys)
         if is_last:
             runs.append(take_in_pieces(chunk, order, piece_bytes()))

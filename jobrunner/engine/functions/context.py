@@ -25,12 +25,11 @@ from jobrunner.support.errors import Fatal, JobrunnerError, SpecError
 from jobrunner.support.ids import AttemptId, JobId
 from jobrunner.support.spec.notes import AttemptNotes
 from jobrunner.support.spec.params import MISSING, TASK_COUNT, TASK_NUMBER, Params, TaskParams, asked, read_outside
+from jobrunner.support.spec.scan_hints import ScanHints
 from jobrunner.support.system.files import make_directories
 
 if TYPE_CHECKING:
     import pyarrow as pa
-
-    from jobrunner.data.formats.tabular.value_ranges import KeyRange
 
 T = TypeVar("T")
 
@@ -197,7 +196,7 @@ class Task:
     broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
     stored_broadcasts: dict[str, StoredBatches] = field(default_factory=dict, init=False)  # Those that carry batches.
     cache: list[tuple[object, Any]] = field(default_factory=list, init=False)  # The keys and values of `cached`.
-    key_ranges: list["KeyRange"] = field(default_factory=list, init=False)  # For ReadContext, until reading starts.
+    scan_hints: ScanHints = field(default_factory=ScanHints, init=False)
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
     whole_split: SplitInfo | SharedSplit | None = field(default=None, init=False)  # `split` without a current record.
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
@@ -250,7 +249,7 @@ class Task:
 
     @property
     def stage_tasks(self) -> int:
-        """The planned number of tasks of the stage. For jobrunner's own functions, like the next three properties."""
+        """The planned number of tasks of the stage. For jobrunner's own functions, like the next four properties."""
         asked.add(TASK_COUNT)
         return int(self.plan.stage(self.stage).tasks)
 
@@ -268,6 +267,11 @@ class Task:
     def buffer_bytes(self) -> int:
         """The memory that one operator may hold. It is the same in all attempts of a task."""
         return int(self.plan.stage(self.stage).shuffle.buffer_bytes)
+
+    @property
+    def spare_bytes(self) -> int:
+        """The memory that the first operator of a stage may use so as not to spill. It is the same in all attempts."""
+        return int(self.plan.stage(self.stage).shuffle.spare_bytes)
 
     @property
     def scratch_directory(self) -> str:

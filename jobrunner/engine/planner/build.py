@@ -40,7 +40,7 @@ from jobrunner.protocol.values import DEFAULT_QUEUE, MAIN_OUTPUT, Priority, Reso
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import Hash, StageName
-from jobrunner.support.settings.structs import InputSection, LimitsSection, Settings
+from jobrunner.support.settings.structs import InputSection, LimitsSection, Settings, ShuffleSection
 from jobrunner.support.spec.plan_values import (
     FETCH_BYTES_MAX,
     FileRange,
@@ -58,6 +58,8 @@ if TYPE_CHECKING:
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
 _BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
+_BUSY_BYTES = 256 << 20  # Of an attempt with its usual buffers. Half of any further memory is spare.
+_SPARE_BYTES_MAX = 2 << 30  # A third of it may become one column, which has 32-bit offsets.
 _BUFFER_BYTES_MIN = 65_536
 _SPECULATIVE_MIN = 10
 _WAVES_MAX = 64  # Beyond this many tasks for each slot, small blocks cost more than spilling.
@@ -83,6 +85,7 @@ class ShuffleParameters(msgspec.Struct, frozen=True):
     cuts: list[bytes] | None = None  # The encoded key ranges of the stage for which the submitter samples the input.
     host_bytes: int = 0  # The machine's memory if all workers run on one, and otherwise 0.
     slots: int = 0  # The slots that coalesced stages should fill, or 0 if that is unknown.
+    slot_bytes: int = 0  # The memory of a task that requests none, or 0 if that is unknown.
 
 
 class BuiltJob(msgspec.Struct, frozen=True):
@@ -266,6 +269,10 @@ class _StagePlanner:
         limits = [stage.resources.with_defaults(self._resources).memory_bytes for stage in self._graph.stages]
         self._memory_bytes = min(filter(None, limits), default=0)
         self._buffer_bytes = _fitting(settings.shuffle.buffer_bytes_max, self._memory_bytes)
+        self._spare_bytes = 0
+        if settings.shuffle.buffer_bytes_max >= ShuffleSection().buffer_bytes_max:  # A lower one is a wish to spill.
+            least_bytes = min(limit or shuffling.slot_bytes for limit in limits)
+            self._spare_bytes = min(_SPARE_BYTES_MAX, max(0, least_bytes - _BUSY_BYTES) // 2)
         reducers = [stage for stage in self._graph.stages if stage.is_reduce]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
         self._model_tasks: dict[str, int] = {}
@@ -433,6 +440,7 @@ class _StagePlanner:
         resolved: dict[str, Any] = asdict(section) | {
             "buffer_bytes_max": self._buffer_bytes,
             "fetch_bytes_max": _fitting(FETCH_BYTES_MAX, self._memory_bytes),
+            "spare_bytes": self._spare_bytes,
             "compression": compression,
         }
         return ShufflePlan(reducers=reducers, sort_values=sort_values, cuts=cuts, **resolved)

@@ -104,10 +104,10 @@ class SplitInput:
         files = self._files
         task = self._task
         budget = self._budget
-        open_range: Callable[..., RecordReader] = partial(open_file_range, key_ranges=task.key_ranges)
+        open_range: Callable[..., RecordReader] = partial(open_file_range, hints=task.scan_hints)
         if budget:
             open_range = budget.open_file_range
-            task.key_ranges.clear()  # Skipping would change which records are the first.
+            task.scan_hints.key_ranges = ()  # Skipping would change which records are the first.
         with reading_ranges(self._remote_ranges()):
             for file_range in self._ranges:
                 if budget and not budget.left:
@@ -126,7 +126,7 @@ class SplitInput:
             if isinstance(file, InputFile) and not is_local(file.url):
                 yield (
                     self._plan.sources[file.source].format,
-                    ByteRange(file, one.start, one.start + one.length, ReadContext(key_ranges=self._task.key_ranges)),
+                    ByteRange(file, one.start, one.start + one.length, ReadContext(hints=self._task.scan_hints)),
                 )
 
 

@@ -231,6 +231,7 @@ class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):
     record_bytes_max: int = 256 << 20  # The largest encoded pair.
     fetch_bytes_max: int = FETCH_BYTES_MAX
     fetch_retries_max: int = 4  # Tries before map output is reported as lost.
+    spare_bytes: int = 0  # See `Task.spare_bytes`.
 
     @property
     def buffer_bytes(self) -> int:

@@ -42,6 +42,12 @@ def test_limit_skips_its_offset(count: int, offset: int, is_typed: bool) -> None
     assert collect(rows.sort("n", descending=True).limit(count, offset), mappers=4) == items[::-1][offset:][:count]
 
 
+def test_small_collected_aggregate_needs_no_sample_for_its_order() -> None:
+    counts = jr.from_items(range(9, 0, -1)).groupby(lambda n: n // 4).aggregate(n=jr.Count())
+    assert collect(counts) == [{"key": 0, "n": 3}, {"key": 1, "n": 4}, {"key": 2, "n": 2}]
+    assert counts.explain().count("wrote") == 2
+
+
 def test_stages_grow_linearly_with_rounds_of_split_and_union() -> None:
     rows = jr.from_arrow(pa.table({"n": range(6)}))
     for round in range(30):

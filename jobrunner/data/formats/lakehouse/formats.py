@@ -181,7 +181,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[pa.RecordBatch]:
         from jobrunner.data.formats.lakehouse.scan import read_split
 
-        return read_split(split.data, context.key_ranges)
+        return read_split(split.data, context.hints)
 
     # --- output ---
 

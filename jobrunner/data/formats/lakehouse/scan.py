@@ -13,16 +13,17 @@ from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from functools import partial
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, BinaryIO, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
+from msgspec.structs import replace
 
 from jobrunner.data.columns.arrow import batch_of, number_column, numbers_of, text_scalar
 from jobrunner.data.columns.conversion import child_arrays, conform, with_child_arrays
-from jobrunner.data.columns.types import children, contains_type, family, with_fields
+from jobrunner.data.columns.types import ENCODED_TEXT, children, contains_type, family, with_fields
 from jobrunner.data.formats.inputs import InputSplit, ReadContext
 from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, encode_schema, field_id, rebuild
 from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
@@ -35,6 +36,7 @@ from jobrunner.data.storage.read_ahead import RemoteFile, borrowed_buffer
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.spec.plan_values import InputFile
+from jobrunner.support.spec.scan_hints import ScanHints
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -108,7 +110,7 @@ class SnapshotScan(msgspec.Struct, frozen=True):
         for file in self.files:
             constants = {names[name]: value for name, value in file.constants.items()}
             defaults = {names[name]: value for name, value in file.defaults.items()}
-            files.append(msgspec.structs.replace(file, constants=constants, defaults=defaults))
+            files.append(replace(file, constants=constants, defaults=defaults))
         return files
 
     def check_decodable(self) -> None:
@@ -219,26 +221,26 @@ def plan_splits(
 # --- in a task -------------------------------------------------------------------------------------------------------
 
 
-def read_split(data: bytes, key_ranges: Sequence[KeyRange] = ()) -> Iterator[pa.RecordBatch]:
-    return _read(msgspec.msgpack.decode(data, type=_ScanSplit), key_ranges)
+def read_split(data: bytes, hints: ScanHints) -> Iterator[pa.RecordBatch]:
+    return _read(msgspec.msgpack.decode(data, type=_ScanSplit), hints)
 
 
 def read_scan(scan: SnapshotScan) -> Iterator[pa.RecordBatch]:
     """Yield the rows that are not deleted, with the scan's schema. Raises SpecError, BadInput, OSError."""
     scan.check_decodable()
-    return _read(_ScanSplit(scan), key_ranges=())
+    return _read(_ScanSplit(scan), ScanHints())
 
 
-def _read(split: _ScanSplit, key_ranges: Sequence[KeyRange]) -> Iterator[pa.RecordBatch]:
+def _read(split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
     fields = list(split.scan.stored_schema)
     files = split.scan.files
-    for keys in key_ranges:
+    for keys in hints.key_ranges:
         kind = split.scan.stored_schema.field(keys.column).type
         files = [file for file in files if not _is_partition_outside(file, keys, kind)]
-    with reading_ahead((file.stored, partial(_prepare, file, fields, split, key_ranges)) for file in files):
+    with reading_ahead((file.stored, partial(_prepare, file, fields, split, hints)) for file in files):
         for file in files:
             try:
-                yield from _read_file(file, fields, split, key_ranges)
+                yield from _read_file(file, fields, split, hints)
             except (FileNotFoundError, InputChanged) as error:
                 error.add_note("(the table lists this file; was its snapshot vacuumed or expired?)")
                 raise
@@ -252,19 +254,15 @@ def _is_partition_outside(file: ScanFile, keys: KeyRange, kind: pa.DataType) -> 
     return keys.column in file.constants and keys.excludes_constant(_constant(file.constants[keys.column], kind, 1))
 
 
-def _prepare(
-    file: ScanFile, fields: list[pa.Field], split: _ScanSplit, key_ranges: Sequence[KeyRange], remote: RemoteFile
-) -> None:
+def _prepare(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: ScanHints, remote: RemoteFile) -> None:
     with borrowed_buffer(remote) as stream:
         source = open_parquet(stream)
         names = stored_names(file, fields, source.schema_arrow)
-        own_rows = _rows_within(source, _own_rows(source, file, split), key_ranges, names)
+        own_rows = _rows_within(source, _own_rows(source, file, split), hints, names)
         RowGroupReader(stream, source, list(names.values())).expect(own_rows)
 
 
-def _read_file(
-    file: ScanFile, fields: list[pa.Field], split: _ScanSplit, key_ranges: Sequence[KeyRange]
-) -> Iterator[pa.RecordBatch]:
+def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
     deleted = _deleted_rows(file)
     schema = pa.schema(map(_plain, fields))
     with _open(file.stored) as stream:
@@ -274,15 +272,20 @@ def _read_file(
             raise ValueError(f"it has {footer.num_rows} rows, but the table records {file.records}")
         names = stored_names(file, fields, source.schema_arrow)
         constants = file.defaults | file.constants
-        own_rows = _rows_within(source, _own_rows(source, file, split), key_ranges, names)
-        for row, batch in _batches(stream, source, list(names.values()), own_rows):
+        own_rows = _rows_within(source, _own_rows(source, file, split), hints, names)
+        encoded = [names[name] for name in hints.encoded if name in names]
+        reader = RowGroupReader(stream, source, list(names.values()), encoded)
+        for row, batch in _batches(reader, source, own_rows):
             columns = []
             for field, kind in zip(fields, schema.types, strict=True):
                 if field.name in names:
-                    columns.append(_table_column(batch[names[field.name]], field))
+                    column = batch[names[field.name]]
+                    stays_encoded = field.name in hints.encoded and column.type == ENCODED_TEXT
+                    columns.append(column if stays_encoded else _table_column(column, field))
                 else:
                     columns.append(_constant(constants.get(field.name, _default(field)), kind, len(batch)))
-            yield without_rows(batch_of(columns, len(batch), schema), deleted, row)
+            named = dict(zip(schema.names, columns, strict=True))
+            yield without_rows(batch_of(named, len(batch)), deleted, row)
 
 
 def stored_names(file: ScanFile, fields: Sequence[pa.Field], stored: pa.Schema) -> dict[str, str]:
@@ -296,12 +299,11 @@ def stored_names(file: ScanFile, fields: Sequence[pa.Field], stored: pa.Schema) 
 
 
 def _batches(
-    stream: BinaryIO, source: pq.ParquetFile, columns: list[str], own_rows: dict[int, range]
+    reader: RowGroupReader, source: pq.ParquetFile, own_rows: dict[int, range]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the batches of a file that belong to a split, each with the position of its first row."""
     starts = [0, *accumulate(_row_counts(source))]
     calendar = ParquetCalendar(source)
-    reader = RowGroupReader(stream, source, columns)
     reader.expect(own_rows)
     for group, own in own_rows.items():
         row = starts[group] + own.start
@@ -333,10 +335,10 @@ def _own_rows(source: pq.ParquetFile, file: ScanFile, split: _ScanSplit) -> dict
 
 
 def _rows_within(
-    source: pq.ParquetFile, rows: dict[int, range], key_ranges: Sequence[KeyRange], names: dict[str, str]
+    source: pq.ParquetFile, rows: dict[int, range], hints: ScanHints, names: dict[str, str]
 ) -> dict[int, range]:
     """Omit the row groups that are outside a range. `names` are the `stored_names`."""
-    renamed = [msgspec.structs.replace(keys, column=names[keys.column]) for keys in key_ranges if keys.column in names]
+    renamed = [replace(keys, column=names[keys.column]) for keys in hints.key_ranges if keys.column in names]
     return {group: rows[group] for group in groups_within(source, list(rows), renamed)}
 
 

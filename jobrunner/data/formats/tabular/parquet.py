@@ -284,7 +284,7 @@ class ParquetReader(ColumnarReader):
         metadata = source.metadata
         types = types_of(source)
         columns = self._options.select(self.file, types.schema.names, types.undecoded, self._wanted)
-        groups = RowGroupReader(self._stream, source, columns)
+        groups = RowGroupReader(self._stream, source, columns, self._range.context.hints.encoded)
         head_bytes = 0
         if not self._range.start:  # For `_check_single`.
             head_bytes = self.file.bytes - _described_bytes(metadata)
@@ -296,7 +296,7 @@ class ParquetReader(ColumnarReader):
         groups = map(source.metadata.row_group, range(source.num_row_groups))
         own = [number for number, group in enumerate(groups) if self._is_own(first_byte(group))]
         declared = getattr(self._options, "types", {})
-        if key_ranges := [keys for keys in self._range.context.key_ranges if keys.column not in declared]:
+        if key_ranges := [keys for keys in self._range.context.hints.key_ranges if keys.column not in declared]:
             from jobrunner.data.formats.tabular.parquet_footers import groups_within  # It imports pyarrow.
 
             return groups_within(source, own, key_ranges)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import pairwise
 from typing import BinaryIO
 
-from jobrunner.data.formats.lazy_imports import pa, pq
+from jobrunner.data.formats.lazy_imports import np, pa, pc, pq
+from jobrunner.data.formats.tabular.columnar import stored_numbers
 from jobrunner.data.formats.tabular.parquet_calendar import leaf_paths
 from jobrunner.data.storage.read_ahead import PIECE_BYTES, WINDOW_BYTES, Span, remote_file_of
 
@@ -20,6 +22,10 @@ _OFFSET_BYTES = 4
 _TRUNCATED_BYTES = 64  # The length to which most writers truncate statistics.
 _LONG_VALUE_BYTES = 1_024
 _PROBED_ROWS = 16
+_FEW_ROWS = 1 << 11  # A smaller row group is not worth opening its file again.
+_ENCODED_BATCH_ROWS = 1 << 17  # Each batch gets a copy of the dictionary.
+_DICTIONARY_BYTES_MAX = 5 << 18  # Most writers stop adding to a dictionary soon after 1 MiB.
+_INDEX_BITS_MAX = 12
 _PROBE_BUFFER_BYTES = 1 << 20
 
 
@@ -28,14 +34,20 @@ def tail_bytes(file_bytes: int) -> int:
     return min(max(TAIL_BYTES_MIN, file_bytes // 256), _TAIL_BYTES_MAX)
 
 
-def open_parquet(stream: BinaryIO, metadata: pq.FileMetaData | None = None, *, buffer_bytes: int = 0) -> pq.ParquetFile:
-    """Open a file. Without `buffer_bytes`, each column of a row group is loaded whole."""
+def open_parquet(
+    stream: BinaryIO, metadata: pq.FileMetaData | None = None, *, buffer_bytes: int = 0, encoded: Sequence[int] = ()
+) -> pq.ParquetFile:
+    """Open a file. Without `buffer_bytes`, each column of a row group is loaded whole.
+
+    The leaves `encoded` are read as dictionaries.
+    """
     if metadata is None and (remote := remote_file_of(stream)):
         remote.keep_tail(tail_bytes(remote.size))
     return pq.ParquetFile(
         stream,
         metadata=metadata,
         buffer_size=buffer_bytes,
+        read_dictionary=encoded or None,
         pre_buffer=False,
         coerce_int96_timestamp_unit="us",
         page_checksum_verification=True,
@@ -45,15 +57,26 @@ def open_parquet(stream: BinaryIO, metadata: pq.FileMetaData | None = None, *, b
 class RowGroupReader:
     """A reader of some columns of a file, or of all for None, whose memory does not grow with its row groups.
 
+    Columns with few different texts are read as dictionaries, which tell how large their rows will become. Those
+    among `encoded` stay so if their texts are short.
+
     leaves: The indices of Parquet's columns that store those columns.
     """
 
-    def __init__(self, stream: BinaryIO, source: pq.ParquetFile, columns: Sequence[str] | None) -> None:
+    def __init__(
+        self, stream: BinaryIO, source: pq.ParquetFile, columns: Sequence[str] | None, encoded: Collection[str] = ()
+    ) -> None:
         self._stream = stream
         self._source = source
         self._columns = columns
-        paths = leaf_paths(list(source.schema_arrow))
+        self._encoded = encoded
+        self._probed_row_bytes: int | None = None
+        schema = source.schema_arrow
+        paths = list(leaf_paths(list(schema)))
         self.leaves = [index for index, path in enumerate(paths) if columns is None or path[0] in columns]
+        texts = {field.name: field for field in schema if field.type in _byte_string_types()}
+        unique = {name for name in texts if schema.get_field_index(name) >= 0}
+        self._texts = {leaf: texts[paths[leaf][0]] for leaf in self.leaves if paths[leaf][0] in unique}
 
     def expect(self, numbers: Iterable[int], *, head_bytes: int = 0) -> None:
         """If the file is remote, request its first `head_bytes`, and then the column chunks of these row groups."""
@@ -76,15 +99,48 @@ class RowGroupReader:
         """Yield a row group in batches of `rows` rows, or fewer if they are wide."""
         source = self._source
         group = source.metadata.row_group(number)
+        repetitive = [leaf for leaf in self._texts if _has_few_values(group.column(leaf))]
+        buffer_bytes = 0
         if sum(group.column(leaf).total_compressed_size for leaf in self.leaves) > _LOADED_BYTES_MAX:
-            source = open_parquet(self._stream, source.metadata, buffer_bytes=_LOADED_BYTES_MAX // len(self.leaves))
-        size = memory_bytes(group, self.leaves)
-        if any(_may_repeat_long_values(group.column(leaf)) for leaf in self.leaves):
-            size = max(size, self._first_row_bytes(number) * group.num_rows)
+            buffer_bytes = _LOADED_BYTES_MAX // len(self.leaves)
+        if buffer_bytes or repetitive:
+            source = open_parquet(self._stream, source.metadata, buffer_bytes=buffer_bytes, encoded=repetitive)
+        others = [group.column(leaf) for leaf in self.leaves if leaf not in repetitive]
+        is_unprobed = self._probed_row_bytes is None and group.num_rows > _FEW_ROWS
+        if any(map(_is_text_dictionary if is_unprobed else _may_repeat_long_values, others)):
+            self._probed_row_bytes = self._first_row_bytes(number)
+        size = max(memory_bytes(group, self.leaves), (self._probed_row_bytes or 0) * group.num_rows)
         batches = 1 + size // _BATCH_BYTES_MAX
         fitting_rows = -(-group.num_rows // batches)
-        batch_rows = max(1, min(rows, fitting_rows))
-        yield from source.iter_batches(batch_rows, [number], self._columns, use_threads=False)
+        batch_rows = max(1, min(_ENCODED_BATCH_ROWS if repetitive else rows, fitting_rows))
+        for batch in source.iter_batches(batch_rows, [number], self._columns, use_threads=False):
+            if repetitive:
+                yield from self._decoded(batch, [self._texts[leaf] for leaf in repetitive], rows)
+            else:
+                yield batch
+
+    def _decoded(self, batch: pa.RecordBatch, fields: Sequence[pa.Field], rows: int) -> Iterator[pa.RecordBatch]:
+        """Yield slices of at most `rows` rows, whose dictionary columns `fields` fit in memory once decoded."""
+        decoded = {}
+        long_columns = []  # The length of each of their values.
+        for field in fields:
+            column = batch.column(field.name)
+            lengths = pc.binary_length(column.dictionary)
+            is_long = (pc.max(lengths).as_py() or 0) > _TRUNCATED_BYTES
+            if is_long:
+                long_columns.append(stored_numbers(lengths.cast(pa.int64()).take(column.indices), np.int64))
+            if is_long or field.name not in self._encoded or field.type != pa.string():
+                decoded[field.name] = field
+        starts = set(range(0, len(batch), rows))
+        if long_columns:
+            pieces = np.cumsum(sum(long_columns)) // _BATCH_BYTES_MAX
+            starts.update(np.flatnonzero(np.diff(pieces, prepend=0)).tolist())
+        schema = pa.schema([decoded.get(field.name, field) for field in batch.schema], batch.schema.metadata)
+        for start, end in pairwise([*sorted(starts), len(batch)]):
+            columns = batch.slice(start, end - start).columns
+            for position in map(schema.get_field_index, decoded):
+                columns[position] = columns[position].dictionary_decode().cast(schema.field(position).type)
+            yield pa.RecordBatch.from_arrays(columns, schema=schema)
 
     def _first_row_bytes(self, number: int) -> int:
         """Return the mean size of the first rows of a row group."""
@@ -132,10 +188,28 @@ def _value_bytes(chunk: pq.ColumnChunkMetaData) -> int:
     return _VALUE_BYTES[chunk.physical_type]
 
 
-def _may_repeat_long_values(chunk: pq.ColumnChunkMetaData) -> bool:
-    if chunk.physical_type != "BYTE_ARRAY" or not chunk.has_dictionary_page:
+def _byte_string_types() -> tuple[pa.DataType, ...]:
+    return pa.string(), pa.binary(), pa.large_string(), pa.large_binary()
+
+
+def _is_text_dictionary(chunk: pq.ColumnChunkMetaData) -> bool:
+    return bool(chunk.physical_type == "BYTE_ARRAY" and chunk.has_dictionary_page)
+
+
+def _has_few_values(chunk: pq.ColumnChunkMetaData) -> bool:
+    """Return whether the pages after a small dictionary have room for little but short indices."""
+    if not _is_text_dictionary(chunk) or chunk.num_values <= _FEW_ROWS:
         return False
-    return _repeated_bytes(chunk) == _LONG_VALUE_BYTES
+    if any(encoding.startswith("DELTA") for encoding in chunk.encodings):  # Arrow reads no dictionary from those.
+        return False
+    index_bytes_max = chunk.num_values * _INDEX_BITS_MAX // 8
+    page_bytes = chunk.total_compressed_size - (chunk.data_page_offset - chunk.dictionary_page_offset)
+    is_small = chunk.total_uncompressed_size <= _DICTIONARY_BYTES_MAX + index_bytes_max
+    return bool(is_small and page_bytes <= index_bytes_max)
+
+
+def _may_repeat_long_values(chunk: pq.ColumnChunkMetaData) -> bool:
+    return _is_text_dictionary(chunk) and _repeated_bytes(chunk) == _LONG_VALUE_BYTES
 
 
 def _repeated_bytes(chunk: pq.ColumnChunkMetaData) -> int:
@@ -149,11 +223,10 @@ def _repeated_bytes(chunk: pq.ColumnChunkMetaData) -> int:
 
 
 def first_byte(group: pq.RowGroupMetaData) -> int:
-    """Return the file offset of a row group's first page."""
-    offsets = []
-    for number in range(group.num_columns):
-        column = group.column(number)
-        offsets.append(column.data_page_offset)
-        if column.has_dictionary_page:
-            offsets.append(column.dictionary_page_offset)
-    return min(offsets, default=0)
+    """Return the file offset of a row group's first column. Each task asks this of all groups, so it must be cheap."""
+    if not group.num_columns:
+        return 0
+    column = group.column(0)
+    if column.has_dictionary_page:
+        return int(min(column.data_page_offset, column.dictionary_page_offset))
+    return int(column.data_page_offset)

@@ -1,0 +1,53 @@
+"""Late decoding: text that Parquet stores as a dictionary stays one until its rows have been filtered or grouped."""
+
+from collections.abc import Iterator
+
+import pyarrow as pa
+
+from jobrunner.dataset.expressions.tree import Column
+from jobrunner.dataset.operators import OnBatches, Operator
+from jobrunner.dataset.origins import derived
+from jobrunner.dataset.tables.aggregation import FoldRows
+from jobrunner.dataset.tables.batches import with_columns
+from jobrunner.dataset.tables.columns import ProjectColumns, RowsWhere
+from jobrunner.dataset.tables.folding import decoded
+from jobrunner.dataset.tables.key_filters import ApplyKeyFilter
+from jobrunner.engine.functions.context import task
+
+
+class DecodeText(OnBatches, frozen=True):
+    """Let the stage's source give these columns as dictionaries, in any of its batches, and decode them here."""
+
+    names: tuple[str, ...]
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        task().scan_hints.encoded = self.names
+        for batch in items:
+            present = set(batch.schema.names).intersection(self.names)
+            texts = {name: decoded(batch.column(name)) for name in present}
+            yield from derived(with_columns(batch, texts), batch)
+
+
+def with_late_decoding(operators: tuple[Operator, ...], names: tuple[str, ...]) -> tuple[Operator, ...]:
+    """Add a `DecodeText` to the operators of a scan with these text columns, if some can work on dictionaries."""
+    end = 0
+    for position, operator in enumerate(operators):
+        if operator.functions or not _keeps_dictionaries(operator, set(names)):
+            break
+        if not isinstance(operator, ProjectColumns):
+            end = position + 1
+    if not end:
+        return operators
+    return (*operators[:end], DecodeText(names), *operators[end:])
+
+
+def _keeps_dictionaries(operator: Operator, names: set[str]) -> bool:
+    """Return whether the encoding of these columns affects the type of no other column of the result."""
+    if isinstance(operator, ProjectColumns):
+        return all(
+            (isinstance(output, Column) and output.name == name) or names.isdisjoint([name, *output.columns])
+            for name, output in operator.projection.computed.items()
+        )
+    if isinstance(operator, FoldRows):
+        return names.isdisjoint(state.source for state in operator.grouping.states)
+    return isinstance(operator, RowsWhere | ApplyKeyFilter)

@@ -1,0 +1,19 @@
+"""What the operators of a dataset's task tell the reader of its source, before they ask for the first batch."""
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+if TYPE_CHECKING:
+    from jobrunner.data.formats.tabular.value_ranges import KeyRange
+
+
+class ScanHints(msgspec.Struct):
+    """A reader may ignore them.
+
+    key_ranges: A join discards the rows outside any of these ranges, so they need not be read.
+    encoded:    The columns of text that may be given as dictionaries.
+    """
+
+    key_ranges: "tuple[KeyRange, ...]" = ()
+    encoded: tuple[str, ...] = ()
