@@ -41,27 +41,25 @@ class CommandLine(msgspec.Struct, frozen=True):
                 hint = "; quote a command that has arguments"
                 if name != word:
                     hint = nearest(name, _OPTIONS)
-                raise SpecError(f"found {word!r}, allowed: an option of Hadoop Streaming or of jobrunner{hint}")
+                raise SpecError(f"{word!r} is not an option of Hadoop Streaming or of jobrunner{hint}")
             if name == "jobconf":
                 name = "D"
             known = values.setdefault(name, [])
             if name in IGNORED_FLAGS:
                 continue
             if not rest or _is_option(rest[-1]):
-                raise SpecError(f"{word}: found no value, allowed: one")
+                raise SpecError(f"{word} needs a value")
             known.append(rest.pop())
             if name in _SINGLE and len(set(known)) > 1:
-                raise SpecError(f"{word}: found both {known[0]!r} and {known[-1]!r}, allowed: one value")
+                raise SpecError(f"{word} takes one value, but got both {known[0]!r} and {known[-1]!r}")
             while name in _LISTS and rest and not rest[-1].startswith("-"):
                 known.append(rest.pop())
         if "input" not in values:
-            raise SpecError("-input: found none, allowed: at least one file, glob, directory or URL")
+            raise SpecError("-input is required: give at least one file, glob, directory or URL")
         return cls(values)
 
-    def one(self, name: str) -> str | None:
-        if name in self.values:
-            return self.values[name][0]
-        return None
+    def value(self, name: str) -> str | None:
+        return next(iter(self.all(name)), None)
 
     def all(self, *names: str) -> list[str]:
         return [value for name in names for value in self.values.get(name, ())]
@@ -72,7 +70,7 @@ class CommandLine(msgspec.Struct, frozen=True):
         for text in self.all(name):
             key, equals, value = text.partition("=")
             if not key or not equals:
-                raise SpecError(f"-{name}: found {text!r}, allowed: NAME=VALUE")
+                raise SpecError(f"-{name} must have the form NAME=VALUE, not {text!r}")
             pairs.append((key, value))
         return pairs
 
@@ -82,7 +80,7 @@ class CommandLine(msgspec.Struct, frozen=True):
 
     @property
     def output(self) -> str | None:
-        url = self.one("output")
+        url = self.value("output")
         if url is None:
             return None
         return plain_path(url)

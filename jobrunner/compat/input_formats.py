@@ -88,7 +88,7 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
         if not self.lines_per_task:
             return _equal_starts(file, context.split_bytes, self.split_bytes_min)
         if file.bytes < 0 or recognise(read_head(file.url, HEAD_BYTES), file.url, encoding=context.encoding).whole:
-            raise SpecError(f"input: found {shown_url(file.url)}, allowed with NLineInputFormat: uncompressed UTF-8")
+            raise SpecError(f"NLineInputFormat cannot read {shown_url(file.url)}, which is not uncompressed UTF-8")
         starts = [0]
         position = 0
         lines = 0
@@ -171,7 +171,7 @@ class _TextReader(BatchReader):
 
 
 class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
-    """SequenceFileInputFormat, or SequenceFileAsTextInputFormat if `as_text`. `separator` is that of TextLines."""
+    """SequenceFileInputFormat, or SequenceFileAsTextInputFormat if `as_text`. See TextLines for `separator`."""
 
     separator: bytes | None
     as_text: bool
@@ -200,8 +200,8 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
                 value = self._text(value, header.value)
                 if self.separator == INTERNAL_SEPARATOR and re.search(b"[\r\n]", key + value):
                     url = byte_range.file.url
-                    what = f"the record with key {key!r:.100} has a line break, allowed: only with a -mapper program"
-                    raise BadInput(f"{shown_url(url)}: {what}", url=url, offset=byte_range.start)
+                    problem = f"the record with key {key!r:.100} has a line break, which requires a -mapper program"
+                    raise BadInput(f"{shown_url(url)}: {problem}", url=url, offset=byte_range.start)
                 if self.separator is None:
                     block.write(value + b"\n")
                 else:
@@ -226,7 +226,7 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
 
 
 class UnreadFiles(msgspec.Struct, FileInputFormat, frozen=True):
-    """One task for each file, which opens the file itself."""
+    """A format that gives each file a task but reads nothing, because the mapper opens the file itself."""
 
     chooses_splits = True
     decompress = False

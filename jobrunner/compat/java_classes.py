@@ -80,8 +80,8 @@ def aggregate(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
         if colon:
             aggregator = _BY_LOWER_CASE.get(kind.lower())
         if aggregator is None:
-            allowed = f"TYPE:NAME, where TYPE is one of {', '.join(_AGGREGATORS)}"
-            raise Fatal(f"reducer aggregate: found the key {key!r:.200}, allowed: {allowed}")
+            form = f"TYPE:NAME, where TYPE is one of {', '.join(_AGGREGATORS)}"
+            raise Fatal(f"reducer aggregate: the key {key!r:.200} must have the form {form}")
         try:
             yield name + INTERNAL_SEPARATOR + aggregator(values) + b"\n"
         except ValueError as error:
@@ -91,7 +91,7 @@ def aggregate(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
 class FieldSelection(msgspec.Struct, frozen=True):
     """FieldSelectionMapReduce, which forms the key and the value from fields that count from 0.
 
-    A key or value without selected fields is None. `rest` is the field from which on all belong to the value, or None.
+    `key` and `value` list the selected fields. Unless `rest` is None, the value also gets all fields from `rest` on.
     """
 
     is_mapper: bool
@@ -108,7 +108,7 @@ class FieldSelection(msgspec.Struct, frozen=True):
         value_fields, rest = _parse_fields(name, value)
         has_value = bool(value_fields) or rest is not None
         if not is_mapper and not (key_fields and has_value):
-            raise SpecError(f"{name}: found {spec!r}, allowed: fields for both the key and the value, such as 0:1-")
+            raise SpecError(f"{name} must select fields for both the key and the value, as in 0:1-, not {spec!r}")
         return cls(is_mapper=is_mapper, separator=separator, key=key_fields, value=value_fields, rest=rest)
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
@@ -141,10 +141,10 @@ def _parse_fields(name: str, spec: str) -> tuple[tuple[int, ...], int | None]:
     """Return the listed fields, and the start of the last open range."""
     fields: list[int] = []
     rest = None
-    for item in filter(None, spec.split(",")):
-        match = _FIELD_RANGE.fullmatch(item)
+    for entry in filter(None, spec.split(",")):
+        match = _FIELD_RANGE.fullmatch(entry)
         if not match:
-            raise SpecError(f"{name}: found {item!r}, allowed: N, N-M or N-")
+            raise SpecError(f"each field in {name} must have the form N, N-M or N-, not {entry!r}")
         single, first, last = match.groups()
         if single:
             fields.append(int(single))

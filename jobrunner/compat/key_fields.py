@@ -71,18 +71,18 @@ def parse_key_parts(name: str, options: str) -> tuple[KeyPart, ...]:
         elif not word.startswith("-k"):
             logger.warning("%s: %s is ignored, as in Hadoop, which knows only -k, -n, -r and -nr", name, word)
         elif match := _KEY.fullmatch(word[2:] or next(words, "")):
-            field, byte, own, last_field, last_byte, more = match.groups("")
+            field, byte, start_flags, last_field, last_byte, end_flags = match.groups("")
             parts.append(
                 KeyPart(
                     first_field=int(field),
                     first_byte=int(byte or 1),
                     last_field=int(last_field or 0),
                     last_byte=int(last_byte or 0),
-                    flags=own + more,
+                    flags=start_flags + end_flags,
                 )
             )
         else:
-            raise SpecError(f"{name}: found {options!r}, allowed: -kFIELD[.BYTE][,FIELD[.BYTE]], each with n or r")
+            raise SpecError(f"{name} must consist of options -kFIELD[.BYTE][nr][,FIELD[.BYTE][nr]], not {options!r}")
     if options and not parts:
         parts.append(KeyPart())
     return tuple(part if part.flags else msgspec.structs.replace(part, flags=flags) for part in parts)

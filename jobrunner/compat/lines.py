@@ -147,14 +147,14 @@ def find_separator(data: Bytes, separator: bytes, starts: Integers, ends: Intege
     matches = data[:room] == separator[0]
     for shift, byte in enumerate(separator[1:], 1):
         matches &= data[shift : shift + room] == byte
-    places = np.append(np.flatnonzero(matches), len(data))
+    occurrences = np.append(np.flatnonzero(matches), len(data))
     for _ in range(count):
-        found = places[np.minimum(places.searchsorted(starts), len(places) - 1)]
-        starts = found + len(separator)
+        positions = occurrences[np.minimum(occurrences.searchsorted(starts), len(occurrences) - 1)]
+        starts = positions + len(separator)
         is_inside = starts <= ends
         if not is_inside.any():
             break
-    return np.where(is_inside, found, ends)
+    return np.where(is_inside, positions, ends)
 
 
 class FieldSplit(msgspec.Struct, frozen=True):
@@ -215,5 +215,5 @@ def _to_list(lines: pa.Array) -> list[bytes]:
 def groups_of(runs: Iterable[tuple[bytes, list[bytes]]]) -> Iterator[tuple[bytes, Iterator[bytes]]]:
     """Yield each key of `runs_of` with a lazy iterator over all its lines."""
     items = itemgetter(1)
-    for key, some in groupby(runs, itemgetter(0)):
-        yield key, chain.from_iterable(map(items, some))
+    for key, key_runs in groupby(runs, itemgetter(0)):
+        yield key, chain.from_iterable(map(items, key_runs))

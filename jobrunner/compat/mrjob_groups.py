@@ -33,7 +33,7 @@ _VALUE_BYTES = 12
 
 
 class Grouper:
-    """Groups the leading pairs of a str and an int. It also stops if the job has `printed` lines of its own."""
+    """A grouper of a mapper's (str, int) pairs. It stops at any other pair, or once the job has `printed` output."""
 
     def __init__(self, pairs: Iterator[tuple[Any, Any]], bytes_max: int, printed: Sized) -> None:
         self.rest = pairs
@@ -43,7 +43,7 @@ class Grouper:
         self._has_only_ones = True
 
     def take(self) -> Groups | None:
-        """Run the mapper for about `bytes_max`. Return its groups in the order of their keys, or None for no pairs."""
+        """Read about `bytes_max` bytes of pairs. Return their groups in key order, or None if there are no pairs."""
         groups = defaultdict[str, list[int]](list)
         size = 0
         counts = None
@@ -68,9 +68,9 @@ class Grouper:
         rows: list[pa.RecordBatch] = []
         size = 0
         while size < self._bytes_max and self._has_only_ones and not self.is_done:
-            if some := self._read_ones():
-                keys.add(some, are_strings=True)
-                size += len(some) * _VALUE_BYTES
+            if new_keys := self._read_ones():
+                keys.add(new_keys, are_strings=True)
+                size += len(new_keys) * _VALUE_BYTES
             if keys.bytes >= _COLUMN_BYTES:
                 counted = list(counter.add_encoded(keys.take().encoded))
                 rows += counted
@@ -87,11 +87,11 @@ class Grouper:
 
     def _read_ones(self) -> list[str]:
         keys: list[str] = []
-        one = 1
+        unit = 1
         type_ = type  # Locals are faster than built-ins.
         str_ = str
         for key, value in islice(self.rest, _STEP_PAIRS):
-            if value is not one or type_(key) is not str_:
+            if value is not unit or type_(key) is not str_:
                 self.rest = chain([(key, value)], self.rest)
                 self._has_only_ones = False
                 return keys
@@ -110,7 +110,7 @@ class Grouper:
                 return 0
             groups[key].append(value)
         self.is_done = key is None or bool(self._printed)
-        group_bytes = _GROUP_BYTES + len(key or "")  # The last key stands for all.
+        group_bytes = _GROUP_BYTES + len(key or "")  # Assume that all keys are as long as the last.
         return (len(groups) - count) * group_bytes + _STEP_PAIRS * _VALUE_BYTES
 
 

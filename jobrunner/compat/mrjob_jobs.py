@@ -131,11 +131,11 @@ def _check(job: MRJob, output: str | None) -> None:
     """Raise SpecError for a job that cannot run as it would under mrjob."""
     name = type(job).__name__
     if job.is_task():
-        raise SpecError("found --mapper, --combiner, --reducer or --spark, allowed: only when mrjob runs a task")
+        raise SpecError("remove --mapper, --combiner, --reducer and --spark, which mrjob uses only to run one task")
     if job.options.output_dir not in (None, output):
-        raise SpecError(f"--output-dir: found {job.options.output_dir!r}, allowed: one output, given with --output")
+        raise SpecError(f"give the output only with --output, instead of --output-dir {job.options.output_dir!r}")
     if job.options.step_output_dir:
-        raise SpecError("--step-output-dir: not supported, because all steps form one job")
+        raise SpecError("--step-output-dir is not supported, because all steps form one job")
     for method in _TASK_METHODS:
         if getattr(type(job), method) is not getattr(MRJob, method):
             raise SpecError(f"{name} overrides {method}(), which jobrunner does not call; use a protocol instead")
@@ -144,7 +144,7 @@ def _check(job: MRJob, output: str | None) -> None:
     kinds = [step["type"] for step in job._steps_desc()]
     for number, kind in enumerate(kinds, 1):
         if kind != "streaming":
-            raise SpecError(f"step {number} of {name}: found a {kind} step, allowed: MRStep")
+            raise SpecError(f"step {number} of {name} is a {kind} step, but only MRStep is supported")
     if not kinds:
         raise SpecError(f"{name} has no steps: define a mapper, a reducer or steps()")
 
@@ -166,7 +166,7 @@ class _StepTranslator:
         self._output_format = self._choose("HADOOP_OUTPUT_FORMAT", job.hadoop_output_format(), steps.OUTPUT_FORMATS)
 
     def _choose(self, option: str, name: str | None, allowed: Sequence[str]) -> str:
-        """Choose a class. An unknown one is refused, unless the user asked for a runner that ignores it."""
+        """Choose a class. An unknown class is refused, unless the user asked for a runner that ignores it."""
         if name and class_name(name) not in allowed and self._job.options.runner in ("inline", "local"):
             logger.warning("%s = %s is ignored, as by mrjob's %s runner", option, name, self._runner.alias)
             name = None

@@ -42,7 +42,7 @@ _DECOMPRESSORS: dict[str, Callable[[BinaryIO], io.BufferedIOBase]] = {".gz": gzi
 
 
 class _ScriptExit(BaseException):
-    """Carries the job out of a script that has called its `run()`."""
+    """Raised when a script calls `run()`, to stop the script and hand over its job."""
 
 
 @contextlib.contextmanager
@@ -99,14 +99,16 @@ class Script(msgspec.Struct, frozen=True):
         except _ScriptExit as started:
             if not self.job_class:
                 return started.args[0]
-        classes = {key: one for key, one in vars(module).items() if isinstance(one, type) and issubclass(one, MRJob)}
-        own = [key for key, one in classes.items() if one.__module__ == module.__name__]
+        classes = {
+            key: value for key, value in vars(module).items() if isinstance(value, type) and issubclass(value, MRJob)
+        }
+        defined = [key for key, kind in classes.items() if kind.__module__ == module.__name__]
         chosen = self.job_class
-        if not chosen and len(own) == 1:
-            chosen = own[0]
+        if not chosen and len(defined) == 1:
+            chosen = defined[0]
         if chosen not in classes:
-            allowed = " or ".join(f"{name}:{key}" for key in own) or "a script with a subclass of MRJob"
-            raise SpecError(f"SCRIPT: found no job {chosen or 'to run'} in {name}, allowed: {allowed}")
+            choices = " or ".join(f"{name}:{key}" for key in defined) or "a script with a subclass of MRJob"
+            raise SpecError(f"{name} has no job {chosen or 'to run'}; pass {choices}")
         return classes[chosen]()
 
 
@@ -118,7 +120,7 @@ class StepFunction(msgspec.Struct, frozen=True):
     is_raw:       True for `mapper_raw`, which gets the path of the task's file.
     decompresses: True if `mapper_raw` gets a decompressed copy of a .gz or .bz2 file.
     is_shuffled:  True for a mapper whose output is sorted, so that only the order within each key matters.
-    combiner:     The function of the Combiner that follows a mapper, if it needs no more than groups of values.
+    combiner:     The combiner that follows a mapper, if it can be called directly with groups of values.
     """
 
     script: Script
@@ -143,7 +145,7 @@ class StepFunction(msgspec.Struct, frozen=True):
     def _grouped(
         self, run: "_FunctionRun", pairs: Iterator[Pair], workspace: Workspace
     ) -> Generator[bytes, None, Iterator[Pair]]:
-        """Yield the output for the leading pairs of a str and an int, as counting jobs emit, and return the rest."""
+        """Group and yield the leading (str, int) pairs, which counting jobs emit. Return the remaining pairs."""
         from jobrunner.compat.mrjob_groups import Grouper  # Submitters do not import pyarrow.
 
         limits = workspace.task.plan.stage(workspace.task.stage).shuffle
@@ -222,11 +224,11 @@ class _FunctionRun:
         self._read = _faster_read(read)
         self._write = _faster_write(write)
         self._method = {"mapper": "map_pairs", "combiner": "combine_pairs", "reducer": "reduce_pairs"}[self._role]
-        is_own = getattr(type(self._job), self._method) is getattr(MRJob, self._method)
-        self._calls_mapper = self._role == "mapper" and is_own and not function.is_raw
+        is_inherited = getattr(type(self._job), self._method) is getattr(MRJob, self._method)
+        self._calls_mapper = self._role == "mapper" and is_inherited and not function.is_raw
         read_function = getattr(read, "__func__", None)
         self._reads_text = read_function is protocols.TextValueProtocol.read
-        self.groups_by_first_field = self._role != "mapper" and is_own and read_function in _KEYED
+        self.groups_by_first_field = self._role != "mapper" and is_inherited and read_function in _KEYED
         self.keeps_plain_pairs = _is_pure(write) and isinstance(write.__self__, protocols._KeyCachingProtocol)
 
     def redirected(self) -> contextlib.AbstractContextManager[None]:
@@ -289,8 +291,8 @@ class _FunctionRun:
                     continue
                 line = self._write(key, values[0]) + b"\n"
                 step = BLOCK_BYTES // len(line) + 1
-                for left in range(len(values), 0, -step):
-                    yield line * min(left, step)
+                for remaining in range(len(values), 0, -step):
+                    yield line * min(remaining, step)
 
         return resized(lines(), BLOCK_BYTES)
 
@@ -343,7 +345,7 @@ class _CapturedStdout(io.RawIOBase):
 
 
 class _UnreadableStdin(io.RawIOBase):
-    """The job's stdin, which must not seem to be empty."""
+    """The job's stdin. Reading it raises, because an empty stream would silently give a wrong result."""
 
     def readinto(self, buffer: Any) -> NoReturn:
         raise Fatal("the job reads self.stdin, but gets its input only through its functions; use mapper_raw() instead")
@@ -358,8 +360,8 @@ def _is_pure(method: object) -> bool:
     return type(getattr(method, "__self__", None)).__module__ == "mrjob.protocol"
 
 
-# For small values, json.loads and json.dumps spend most of their time in Python around the C scanner and encoder. These
-# two call them directly. They are undocumented, so the protocol takes over after any error, and raises its own.
+# For small values, json.loads and json.dumps spend most of their time in Python around the C scanner and encoder, so the
+# functions below call those directly. They are undocumented, so after any error the protocol handles the pair instead.
 
 
 def _is_standard_json(method: object) -> bool:

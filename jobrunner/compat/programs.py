@@ -44,7 +44,7 @@ def split_command(command: str) -> tuple[str, ...]:
 class Program(msgspec.Struct, frozen=True):
     """A filter that runs a program once.
 
-    role:       Names it in errors, such as "mapper".
+    role:       Names the program in errors, such as "mapper".
     statuses:   The exit statuses that mean success. Death by a signal never does.
     splits_at_cr: If true, a carriage return in its output ends a line.
     """
@@ -93,8 +93,8 @@ class _ProgramRun:
         workspace.make_executable(name)
         path = os.path.join(workspace.directory, name)
         if "/" not in name and not os.path.isfile(path):
-            found = shutil.which(name) or shutil.which(name, path=environment.get("PATH"))
-            path = found or path
+            on_path = shutil.which(name) or shutil.which(name, path=environment.get("PATH"))
+            path = on_path or path
 
         def start(*command: str) -> "subprocess.Popen[bytes]":
             return subprocess.Popen(
@@ -160,7 +160,7 @@ class _ProgramRun:
                 else:
                     self._stderr.write(data)
             self._pace(moved)
-            self._workspace.task.progress()  # The worker's own timeout could not report the stderr.
+            self._workspace.task.progress()  # Use the timeout in `_check`, which can report the program's stderr.
             self._check(idle_s)
         self._check_status()
         self._stderr.finish()
@@ -221,8 +221,8 @@ class _ProgramRun:
         if status not in self._program.statuses:
             raise self._failure(f"failed with exit status {status}")
 
-    def _failure(self, what: str) -> ProgramFailed:
-        return ProgramFailed(f"{self._name} {what}; {self._stderr.summary()}")
+    def _failure(self, problem: str) -> ProgramFailed:
+        return ProgramFailed(f"{self._name} {problem}; {self._stderr.summary()}")
 
     def stop(self) -> None:
         """Kill whatever is still running, and close the pipes."""

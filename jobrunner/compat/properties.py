@@ -1,11 +1,11 @@
 """Hadoop's job properties: their old names, their values, and the policy for those that jobrunner does not support.
 
-Every property reaches the programs' environment. In addition, it is one of these:
+Every property reaches the programs' environment. What else happens depends on the property:
 
-    read by a front end       it takes effect
-    may change the result     the job is refused
-    any other of Hadoop's     a warning names it
-    the user's own            nothing
+    a front end reads it                 it takes effect
+    unsupported, may change the result   the job is refused
+    any other Hadoop property            a warning names it
+    defined by the user                  nothing else
 """
 
 import logging
@@ -67,15 +67,15 @@ _HARMLESS = re.compile(
     r"|stream\.(num\.\w+\.output\.key\.fields|\w+\.(in|out)put\.field\.separator|map\.input\.ignoreKey|tmpdir"
     r"|non\.zero\.exit\.is\.failure|jobconf\.truncate\.limit|joindelay\.milli)|io\.compression\..*"
 )
-_RESULT = re.compile(
+_AFFECTS_RESULT = re.compile(
     r"stream\..*|textinputformat\..*|aggregate\..*|fs\.defaultFS|tmp(files|archives)|io\.skip\..*"
     r"|mapred(uce)?\.((input|output|partition|cache|job\.cache|linerecordreader)\..*|.*\.(class|env|env\..*)"
     r"|.*\bskip\b.*|.*failures\.(max)?percent|.*\.new-api)"
 )
 _HADOOP = re.compile(r"(mapred|mapreduce|stream|dfs|fs|io|ipc|yarn|hadoop|map\.output|num\.key)\..*")
 _REFERENCE = re.compile(r"\$\{([^}$ ]+)\}")
-_NESTING_MAX = 20  # Of references, as in Hadoop.
-_OF_THE_TASK = re.compile(r"(env|user|java|os)\..*")  # Hadoop takes these from the task's environment and JVM.
+_NESTING_MAX = 20  # The maximum depth of ${...} references, as in Hadoop.
+_RUNTIME_VALUE = re.compile(r"(env|user|java|os)\..*")  # Hadoop takes these from the task's environment and JVM.
 
 
 def environment_of(properties: dict[str, str]) -> dict[str, str]:
@@ -111,7 +111,7 @@ class Properties:
     def separator(self, name: str) -> bytes:
         value = self.text(name, "\t")
         if "\n" in value or "\r" in value:
-            raise SpecError(f"{name}: found {value!r}, allowed: a separator without a line break")
+            raise SpecError(f"{name} must be a separator without a line break, not {value!r}")
         return value.encode("utf-8", "surrogateescape")
 
     def integer(self, name: str, default: int, *, least: int = 1) -> int:
@@ -119,36 +119,38 @@ class Properties:
         if not value:
             return default
         if not re.fullmatch(r"[+-]?[0-9]{1,19}", value) or int(value) < least:
-            raise SpecError(f"{name}: found {value!r}, allowed: an integer, at least {least}")
+            raise SpecError(f"{name} must be an integer of at least {least}, not {value!r}")
         return int(value)
 
     def flag(self, name: str, default: bool) -> bool:
         value = self.text(name, str(default)).strip().lower()
         if value not in ("true", "false"):
-            raise SpecError(f"{name}: found {value!r}, allowed: true or false")
+            raise SpecError(f"{name} must be true or false, not {value!r}")
         return value == "true"
 
     def require(self, name: str, *allowed: str) -> None:
         """Accept a property only if it has a value that jobrunner implements."""
         value = self.text(name, allowed[0]).strip()
         if value not in allowed:
-            raise SpecError(f"{name}: found {value!r}, allowed: {' or '.join(allowed)}")
+            raise SpecError(f"{name} must be {' or '.join(allowed)}, not {value!r}")
 
     def check_references(self) -> None:
-        """Raise SpecError if a property of the user's own refers to a value that only Hadoop has."""
+        """Raise SpecError if a user-defined property refers to a value that only Hadoop has."""
         for name, value in self.values.items():
             if _HADOOP.fullmatch(name):
                 continue
             for inner in _REFERENCE.findall(value):
-                if _OF_THE_TASK.fullmatch(inner) or _HADOOP.fullmatch(inner):
-                    raise SpecError(f"{name}: found ${{{inner}}}, allowed: references to properties that the job sets")
+                if _RUNTIME_VALUE.fullmatch(inner) or _HADOOP.fullmatch(inner):
+                    raise SpecError(
+                        f"{name} refers to ${{{inner}}}, but may only refer to properties that the job sets"
+                    )
 
     def check_unread(self) -> list[str]:
-        """Return the names of Hadoop's properties that have no effect. Raises SpecError if one might have had any."""
+        """Return the unread Hadoop properties. Raises SpecError if ignoring any of them could change the result."""
         unread = [name for name in self.values if name not in self._read]
-        refused = [name for name in unread if _RESULT.fullmatch(name) and not _HARMLESS.fullmatch(name)]
+        refused = [name for name in unread if _AFFECTS_RESULT.fullmatch(name) and not _HARMLESS.fullmatch(name)]
         if refused:
-            raise SpecError(f"{', '.join(refused)}: not supported, and could change the result; remove the property")
+            raise SpecError(f"remove {', '.join(refused)}: it is not supported, and could change the result")
         return [name for name in unread if _HADOOP.fullmatch(name)]
 
 

@@ -27,7 +27,7 @@ from jobrunner.support.errors import SpecError
 _NEVER_MS = 1 << 40
 _TIMEOUT_MS_MIN = 100
 _HADOOP_CLASS = re.compile(r"(?:org\.apache\.hadoop\.(?:[a-z]+\.)+)?([A-Z][\w$]*)")
-_OUTPUT_CODECS = {name: kind for name, kind in CODECS.items() if name != "Lz4Codec"}  # It can only be read.
+_OUTPUT_CODECS = {name: kind for name, kind in CODECS.items() if name != "Lz4Codec"}  # LZ4 is supported only as input.
 _COMPRESS = "mapreduce.output.fileoutputformat.compress"
 INPUT_FORMATS = (
     "TextInputFormat", "KeyValueTextInputFormat", "NLineInputFormat", "CombineTextInputFormat",
@@ -50,16 +50,16 @@ def choose_class(option: str, name: str | None, allowed: Sequence[str]) -> str:
     if not name:
         return allowed[0]
     if class_name(name) not in allowed:
-        raise SpecError(f"{option}: found {name!r}, allowed: {', '.join(allowed)}; jobrunner runs no Java classes")
+        raise SpecError(f"{option} must be one of {', '.join(allowed)}, not {name!r}; jobrunner runs no Java classes")
     return class_name(name)
 
 
 def input_format(kind: str, properties: Properties, *, separator: bytes | None, **options: Any) -> FileInputFormat:
     """Return the format for one of INPUT_FORMATS. `separator` joins key and value, or is None to omit the key."""
     properties.text("mapreduce.input.fileinputformat.input.dir.recursive")  # Directories are always read recursively.
-    least = max(1, properties.integer("mapreduce.input.fileinputformat.split.minsize", 1, least=0))
+    bytes_min = max(1, properties.integer("mapreduce.input.fileinputformat.split.minsize", 1, least=0))
     if kind.startswith("Sequence"):
-        return SequenceLines(separator=separator, as_text="AsText" in kind, split_bytes_min=least)
+        return SequenceLines(separator=separator, as_text="AsText" in kind, split_bytes_min=bytes_min)
     if kind == "KeyValueTextInputFormat":
         given = properties.separator("mapreduce.input.keyvaluelinerecordreader.key.value.separator")
         first = given.decode("utf-8", "surrogateescape")[0]
@@ -68,7 +68,7 @@ def input_format(kind: str, properties: Properties, *, separator: bytes | None, 
         options["lines_per_task"] = properties.integer("mapreduce.input.lineinputformat.linespermap", 1)
     elif kind == "TextInputFormat":
         options["delimiter"] = os.fsencode(properties.text("textinputformat.record.delimiter"))
-    return TextLines(separator=separator, shares_tasks=kind.startswith("Combine"), split_bytes_min=least, **options)
+    return TextLines(separator=separator, shares_tasks=kind.startswith("Combine"), split_bytes_min=bytes_min, **options)
 
 
 def mapper_separator(kind: str, properties: Properties) -> bytes | None:
@@ -96,8 +96,8 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
     """One Hadoop job.
 
     reducer:     None if the step only maps.
-    reducers:    Their number, or 0 for that of the jobrunner job.
-    keeps_lines: If true, lines are not rebuilt from their key and value, so one without a separator does not gain one.
+    reducers:    The number of reduce tasks, or 0 for the jobrunner job's default.
+    keeps_lines: If true, lines are not rebuilt from their key and value, which would add any missing separator.
     """
 
     properties: Properties
@@ -107,7 +107,7 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
     reducer: StepPhase | None = None
     reducers: int = 0
     partitioner: str = PARTITIONERS[0]
-    output_format: str = OUTPUT_FORMATS[0]  # Of the last step.
+    output_format: str = OUTPUT_FORMATS[0]  # Used only in the last step.
     keeps_lines: bool = False
     file_scheme: str = "file:"
 
@@ -214,13 +214,13 @@ class SideFiles(contextlib.ExitStack):
             except OSError as error:
                 raise SpecError(shown_url(f"{option}: {url} cannot be read: {error}")) from error
         if not os.path.exists(path):
-            raise SpecError(f"{option}: found {url!r}, but there is no such file")
+            raise SpecError(f"{option} names the file {url!r}, which does not exist")
         path = os.path.abspath(path)
         known = self.files
         if is_archive and os.path.isfile(path):  # A directory ships as it is.
             known = self.archives
         if not os.path.samefile(known.setdefault(name, path), path):
-            raise SpecError(f"{option}: found two files named {name!r}, allowed: one; rename one with PATH#NAME")
+            raise SpecError(f"{option} ships two files named {name!r}; rename one of them with PATH#NAME")
 
     @property
     def top_names(self) -> tuple[str, ...]:

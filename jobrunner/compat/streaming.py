@@ -29,8 +29,8 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
 
     If the job `runs_here`, its programs must exist on this machine.
     """
-    if line.one("inputreader"):
-        raise SpecError("-inputreader: not supported; to read XML or other records, use Job with a custom format")
+    if line.value("inputreader"):
+        raise SpecError("-inputreader is not supported; to read XML or other records, use Job with a custom format")
     properties = _properties(line)
     properties.check_references()
     _add_files(line, files)
@@ -39,13 +39,13 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
 
     reducers = properties.integer("mapreduce.job.reduces", 1, least=0)
     reducer = None
-    if reducers and line.one("reducer") != "NONE":
+    if reducers and line.value("reducer") != "NONE":
         reducer = commands.phase("reducer")
     mapper = commands.phase("mapper")
     combiner = StepPhase()
     if reducer is not None and aggregate not in reducer.filters:
         combiner = commands.phase("combiner")
-    elif line.one("combiner"):
+    elif line.value("combiner"):
         ignored.append("-combiner")
     step = HadoopStep(
         properties=properties,
@@ -54,8 +54,8 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
         combiner=combiner.filters,
         reducer=reducer,
         reducers=reducers,
-        partitioner=choose_class("-partitioner", line.one("partitioner"), steps.PARTITIONERS),
-        output_format=choose_class("-outputformat", line.one("outputformat"), steps.OUTPUT_FORMATS),
+        partitioner=choose_class("-partitioner", line.value("partitioner"), steps.PARTITIONERS),
+        output_format=choose_class("-outputformat", line.value("outputformat"), steps.OUTPUT_FORMATS),
     )
     format = _input_format(line, step)
     name = properties.text("mapreduce.job.name")
@@ -69,8 +69,8 @@ def _properties(line: CommandLine) -> Properties:
     pairs += line.assignments("D")
     pairs += [("mapreduce.job.reduces", count) for count in line.all("numReduceTasks")]
     pairs += [("fs.defaultFS", url) for url in line.all("fs", "dfs")]
-    if line.one("io") not in (None, "text"):
-        raise SpecError(f"-io: found {line.one('io')!r}, allowed: text")
+    if line.value("io") not in (None, "text"):
+        raise SpecError(f"-io must be text, not {line.value('io')!r}")
     return Properties(pairs)
 
 
@@ -84,29 +84,29 @@ def _read_configuration(path: str) -> list[tuple[str, str]]:
 
 def _add_files(line: CommandLine, files: SideFiles) -> None:
     for option in ("file", "files", "cacheFile", "archives", "cacheArchive"):
-        items = line.all(option)
+        entries = line.all(option)
         if option != "file":  # The others take comma-separated lists.
-            items = [item for value in items for item in value.split(",") if item]
-        for item in items:
-            url = item
+            entries = [entry for value in entries for entry in value.split(",") if entry]
+        for entry in entries:
+            url = entry
             name = ""
-            if not os.path.exists(item):
-                url, _, name = item.partition("#")
+            if not os.path.exists(entry):
+                url, _, name = entry.partition("#")
             files.add(f"-{option}", plain_path(url), name, is_archive=option in ("archives", "cacheArchive"))
 
 
 def _input_format(line: CommandLine, step: HadoopStep) -> FileInputFormat:
     properties = step.properties
     mapper = step.mapper
-    kind = choose_class("-inputformat", line.one("inputformat"), steps.INPUT_FORMATS)
+    kind = choose_class("-inputformat", line.value("inputformat"), steps.INPUT_FORMATS)
     if mapper.is_text:
         return steps.input_format(kind, properties, separator=steps.mapper_separator(kind, properties))
     has_text_keys = kind in ("KeyValueTextInputFormat", "SequenceFileAsTextInputFormat")
     if kind == "SequenceFileInputFormat" or (step.reducer and not (has_text_keys or mapper.filters)):
         fix = "use `-mapper cat`, KeyValueTextInputFormat or SequenceFileAsTextInputFormat"
-        raise SpecError(f"-mapper: found no program, so the keys would be those of {kind}, which are not text; {fix}")
+        raise SpecError(f"without a -mapper program, the keys would be those of {kind}, which are not text; {fix}")
     if "textinputformat.record.delimiter" in properties.values:
-        raise SpecError("textinputformat.record.delimiter: given without a -mapper program, allowed: with one")
+        raise SpecError("textinputformat.record.delimiter can be used only with a -mapper program")
     if mapper.filters and kind == "TextInputFormat":  # The mapper ignores the key.
         return steps.input_format(kind, properties, separator=None)
     return steps.input_format(kind, properties, separator=INTERNAL_SEPARATOR)
@@ -123,7 +123,7 @@ class _CommandParser:
 
     def phase(self, role: str) -> StepPhase:
         """Return the phase for "mapper", "combiner" or "reducer". Raises SpecError."""
-        command = self._line.one(role)
+        command = self._line.value(role)
         properties = self._properties
         identity = "IdentityReducer"
         if role == "mapper":
@@ -139,7 +139,7 @@ class _CommandParser:
             selection = FieldSelection.parse(name, properties.text(name, "0-:"), separator, is_mapper=role == "mapper")
             return StepPhase((selection,), is_text=False)
         if _JAVA_CLASS.fullmatch(command):
-            raise SpecError(f"-{role}: found the Java class {command}, allowed: a program; jobrunner runs no Java")
+            raise SpecError(f"-{role} must be a program, not the Java class {command}; jobrunner runs no Java")
         statuses: tuple[int, ...] = (0,)
         if not properties.flag("stream.non.zero.exit.is.failure", True):
             statuses = tuple(range(256))
@@ -148,10 +148,10 @@ class _CommandParser:
     def _arguments(self, role: str, command: str) -> tuple[str, ...]:
         words = split_command(command)
         if not words:
-            raise SpecError(f"-{role}: found {command!r}, allowed: a command")
+            raise SpecError(f"-{role} must be a command, not {command!r}")
         operators = _SHELL_WORDS.intersection(command.split(), words)
         if operators:
-            hint = "as in Hadoop, no shell runs the command; for one, write sh -c '...'"
+            hint = "as in Hadoop, no shell runs the command; to use a shell, write sh -c '...'"
             logger.warning("-%s: %s is passed to %s as an argument: %s", role, min(operators), words[0], hint)
         program = words[0]
         shipped = self._files
@@ -169,5 +169,5 @@ class _CommandParser:
         paths = (os.environ.get("PATH"), dict(self._line.assignments("cmdenv")).get("PATH"))
         is_missing = self._runs_here and not any(shutil.which(program, path=path) for path in paths)
         if not is_shipped and (is_relative or is_missing):
-            raise SpecError(f"-{role}: found {program!r}, allowed: a program on PATH, or one that -file ships")
+            raise SpecError(f"the -{role} program {program!r} is neither on PATH nor shipped with -file")
         return (program, *words[1:])

@@ -99,11 +99,11 @@ class CombinerFilter(msgspec.Struct, frozen=True):
     filters: tuple[Filter, ...]
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
-        for is_combined, some in groupby(blocks, lambda block: isinstance(block, CombinedBlock)):
+        for is_combined, run in groupby(blocks, lambda block: isinstance(block, CombinedBlock)):
             if is_combined:
-                yield from some
+                yield from run
             else:
-                yield from self._combine(some, workspace)
+                yield from self._combine(run, workspace)
 
     def _combine(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
         from jobrunner.engine.shuffle.kernels.sorting import sort_order  # Submitters do not import pyarrow.
@@ -150,8 +150,8 @@ def next_step(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[pa.Reco
 
 
 def _filtered(blocks: Iterator[bytes], filters: tuple[Filter, ...], workspace: Workspace) -> Iterator[bytes]:
-    for one in filters:
-        blocks = one(blocks, workspace)
+    for step in filters:
+        blocks = step(blocks, workspace)
     return blocks
 
 

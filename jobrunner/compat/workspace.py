@@ -41,7 +41,7 @@ class TaskSetup(msgspec.Struct, frozen=True):
 
 
 class Workspace(contextlib.ExitStack):
-    """The surroundings of one attempt. Filters register their cleanup with it.
+    """The directories and environment of one attempt. Filters register their cleanup with it.
 
     Unlike the directory that all tasks of a job share, `directory` is private, because programs write to it.
     """
@@ -83,8 +83,8 @@ class Workspace(contextlib.ExitStack):
     def refuse_extra_output(self) -> None:
         """Raise Fatal if the task has written files that Hadoop would add to the job's output."""
         if names := sorted(os.listdir(self._extra_output)):
-            allowed = "output on stdout only; for several outputs, use Job(outputs=...)"
-            raise Fatal(f"mapreduce_task_output_dir: found the file {names[0]!r}, allowed: {allowed}")
+            fix = "write only to stdout, or use Job(outputs=...) for several outputs"
+            raise Fatal(f"mapreduce_task_output_dir is not supported, but the task wrote {names[0]!r} there; {fix}")
 
     def reporter(self) -> "Reporter":
         """Return a new stream for a filter's stderr."""
@@ -98,8 +98,8 @@ class Workspace(contextlib.ExitStack):
         is_map = task.stage != reduces
         # Each Hadoop job has one map stage.
         map_stages = [stage for stage in plan.stages if stage.kind is TaskKind.MAP]
-        own = plan.stage(task.stage)
-        maps = own if is_map else plan.stage(own.edges[0].source)
+        current = plan.stage(task.stage)
+        maps = current if is_map else plan.stage(current.edges[0].source)
         # Programs parse these ids, so they have Hadoop's form.
         job = f"{zlib.crc32(task.job.encode())}_{map_stages.index(maps) + 1:04d}"
         name = f"{job}_{'m' if is_map else 'r'}_{task.partition:06d}"

@@ -15,7 +15,7 @@ from jobrunner.client.remote.handle import ENDED, JobHandle, wait_while_cleaning
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.preparation import prepare, sentinel
 from jobrunner.client.submission.repeats import locate_output, unless_repeated
-from jobrunner.data.storage.blobs import open_blob
+from jobrunner.data.storage.blobs import catalog
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.client import (
     GetJob,
@@ -145,7 +145,7 @@ def _upload_large(cluster: Destination, built: "BuiltJob") -> None:
 def _open_large(built: "BuiltJob", name: Hash) -> BinaryIO:
     if name in built.blobs:  # The plan.
         return io.BytesIO(built.blobs[name])
-    return open_blob(name)
+    return catalog.open(name)
 
 
 def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> bool:

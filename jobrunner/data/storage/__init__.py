@@ -8,7 +8,8 @@
     retries, traffic      the retry policy, the counters and the threads of all remote requests
     s3_filesystem         the file system of s3:// URLs, with the endpoint and credentials of `s3_access`
     http_files            reading from web servers
-    compression           streaming codecs
+    blobs                 job data that is too large for the masters' log
+    compression           streaming codecs, and `zip_files`
     record_files          files of numbered records, each of which can be read alone
     partition_columns     Hive-style columns from directory names
     locations             data locality, using `mounts` and WebHDFS

@@ -1,18 +1,20 @@
-"""Large blobs as their producers and consumers see them: job data that is too large for the masters' log.
+"""Large blobs: job data that is too large for the masters' log, such as standard input or large shipped files.
 
-    submitter: BlobSpool, a temporary file ──► the masters' disks ──► worker-N/blobs/<hash> ──► open_blob()
+    submitter: BlobSpool, a temporary file ──► the masters' disks ──► task: BlobFile, at worker-N/blobs/<hash>
 
-The same code reads a blob in the submitter and in a task, so each process has a table of the blobs that it can open.
-A blob that is an input file, such as standard input, also has a name, which is that file's URL.
+A blob has a content hash, and a name in angle brackets that serves as its URL. Input formats open their input by URL
+alone, both in the submitter and in tasks, so `catalog` resolves those URLs, as a mount table resolves paths.
 """
 
 import errno
 import hashlib
 import io
 import os
+import tempfile
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, BinaryIO, Self, cast
+from contextlib import suppress
+from typing import IO, Any, BinaryIO, Self, cast
 
 import msgspec
 
@@ -21,35 +23,58 @@ from jobrunner.support.ids import Hash
 
 CHUNK_BYTES = 1 << 20
 
-_hashes: dict[str, Hash] = {}  # By name.
-_paths: dict[Hash, str] = {}  # In a task.
-_spools: "weakref.WeakSet[BlobSpool]" = weakref.WeakSet()  # In the submitter.
-
 
 def is_blob_name(url: str) -> bool:
-    """Return True for a name such as <stdin>. The URL of a listed file is absolute, so it cannot be confused."""
-    return url.startswith("<") and url in _hashes
+    """Return True for a name such as <stdin>. The URL of a listed file is absolute, so it never has this form."""
+    return url.startswith("<") and url.endswith(">")
 
 
-def use_blobs(blobs: Mapping[str, Hash], directory: str) -> None:
-    """Make a job's blobs, given by name, available to this process. They are in `directory`, named by hash."""
-    _hashes.update(blobs)
-    _paths.update({blob: os.path.join(directory, blob) for blob in blobs.values()})
+class BlobFile(msgspec.Struct, frozen=True, eq=False, weakref=True):
+    """A blob in a worker's directory."""
+
+    name: str
+    hash: Hash
+    directory: str
+
+    def open(self) -> BinaryIO:
+        return open(os.path.join(self.directory, self.hash), "rb", buffering=0)
 
 
-def hash_of_blob(name: str) -> Hash:
-    return _hashes[name]
+class BlobCatalog:
+    """The blobs that this process can open. A spool leaves the catalog when its submission no longer refers to it."""
+
+    def __init__(self) -> None:
+        self._blobs: weakref.WeakKeyDictionary[BlobFile | BlobSpool, None] = weakref.WeakKeyDictionary()
+        self._files: dict[tuple[str, Hash], BlobFile] = {}  # Keeps these entries alive, as they have no other owner.
+
+    def add(self, blob: "BlobFile | BlobSpool") -> None:
+        self._blobs[blob] = None
+
+    def add_directory(self, directory: str, hashes: Mapping[str, Hash]) -> None:
+        """Add a job's blobs on a worker, given their hashes by name."""
+        for name, digest in hashes.items():
+            self._files[name, digest] = BlobFile(name, digest, directory)
+            self.add(self._files[name, digest])
+
+    def hash_of(self, name_or_hash: str) -> Hash:
+        """Return the hash of the latest blob with a name. A hash is returned unchanged."""
+        return next((blob.hash for blob in self._latest_first() if blob.name == name_or_hash), Hash(name_or_hash))
+
+    def open(self, name_or_hash: str) -> BinaryIO:
+        """Open any copy of a blob for unbuffered reading. Raises OSError."""
+        digest = self.hash_of(name_or_hash)
+        for blob in self._latest_first():
+            if blob.hash == digest:
+                with suppress(FileNotFoundError):
+                    return blob.open()
+        raise FileNotFoundError(errno.ENOENT, "this data of the job is no longer stored", name_or_hash)
+
+    def _latest_first(self) -> "list[BlobFile | BlobSpool]":
+        # Unlike iteration, `keyrefs` is safe while another thread adds a blob.
+        return [blob for reference in reversed(self._blobs.keyrefs()) if (blob := reference())]
 
 
-def open_blob(name_or_hash: str) -> BinaryIO:
-    """Open a blob for unbuffered reading. Raises OSError."""
-    blob = _hashes.get(name_or_hash, Hash(name_or_hash))
-    if blob in _paths and os.path.exists(_paths[blob]):
-        return open(_paths[blob], "rb", buffering=0)
-    for spool in list(_spools):
-        if spool.hash == blob:
-            return cast(BinaryIO, _SpoolReader(spool))
-    raise FileNotFoundError(errno.ENOENT, "this data of the job is no longer stored", name_or_hash)
+catalog = BlobCatalog()
 
 
 class BlobRange(msgspec.Struct, frozen=True, array_like=True):
@@ -63,13 +88,13 @@ class BlobRange(msgspec.Struct, frozen=True, array_like=True):
 def read_stored(reference: bytes) -> Iterator[bytes]:
     """Yield the data of an encoded BlobRange in chunks. Raises OSError."""
     stored = msgspec.msgpack.decode(reference, type=BlobRange)
-    with open_blob(stored.blob) as file:
+    with catalog.open(stored.blob) as file:
         file.seek(stored.offset)
-        left = stored.length
-        while left:
-            if not (chunk := file.read(min(left, CHUNK_BYTES))):
+        remaining = stored.length
+        while remaining:
+            if not (chunk := file.read(min(remaining, CHUNK_BYTES))):
                 raise OSError(errno.EIO, "the blob is truncated", stored.blob)
-            left -= len(chunk)
+            remaining -= len(chunk)
             yield chunk
 
 
@@ -85,12 +110,12 @@ class BlobSpools:
         self.by_name[name] = BlobSpool(name, self)
         return self.by_name[name]
 
-    def check_room(self, what: str, more_bytes: int) -> None:
+    def check_room(self, subject: str, more_bytes: int) -> None:
         """Raise SpecError if the blobs would exceed their limit."""
         size = sum(spool.size for spool in self.by_name.values()) + more_bytes
         if size > self._bytes_max:
             raise SpecError(
-                f"{what}: found at least {size} bytes of items, standard input and shipped files, allowed: "
+                f"{subject}: items, standard input and shipped files total at least {size} bytes, but the limit is "
                 f"{self._bytes_max} (limits.job_data_bytes_max); put large data where workers can read it, as on S3"
             )
 
@@ -104,7 +129,7 @@ class BlobSpool:
         self.hash = Hash("")
         self._spools = weakref.proxy(spools)  # A cycle would delay the deletion of the file.
         self._digest = hashlib.sha256()
-        self._file: Any = None
+        self._file: IO[bytes] | None = None
 
     def append(self, chunks: Iterable[bytes]) -> range:
         """Append data and return its offsets. Raises SpecError, and propagates errors from `chunks`."""
@@ -117,23 +142,24 @@ class BlobSpool:
         return range(start, self.size)
 
     def finish(self) -> Self:
-        """Compute `hash`, and make the blob available to `open_blob`."""
-        self.hash = _hashes[self.name] = Hash(self._digest.hexdigest())
-        _spools.add(self)
+        """Compute `hash`, and add the blob to the catalog."""
+        self.hash = Hash(self._digest.hexdigest())
+        catalog.add(self)
         return self
 
     def reference(self, offsets: range) -> bytes:
         """Return the argument of `read_stored` for a result of `append`. The blob must be finished."""
         return msgspec.msgpack.encode(BlobRange(self.hash, offsets.start, len(offsets)))
 
+    def open(self) -> BinaryIO:
+        return cast(BinaryIO, _SpoolReader(self))
+
     def read_at(self, offset: int, size: int) -> bytes:
-        if not self.size:
+        if self._file is None:
             return b""
         return os.pread(self._file.fileno(), size, offset)
 
     def _write(self, chunk: bytes) -> None:
-        import tempfile  # Most jobs have no large blobs.
-
         try:
             if self._file is None:
                 self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - closed with this object

@@ -1,7 +1,7 @@
 """Opening an object store and probing its capabilities.
 
-That a library sends a precondition proves nothing, because servers ignore unknown headers. `probe` therefore tests each
-capability on a uniquely named file, and cleans up afterward.
+Sending a precondition does not prove that it is enforced, because servers ignore unknown headers. `probe` therefore
+tests each capability on a uniquely named file, and cleans up afterward.
 """
 
 import contextlib
@@ -27,8 +27,8 @@ from jobrunner.data.storage.urls import scheme_of
 from jobrunner.support.errors import CommitRefused
 from jobrunner.support.system.files import user_cache, write_atomically
 
-_REMEMBERED_S = 24 * 3600
-_REFUSALS = 2  # Servers refuse a second release with all kinds of errors, but a single one may be an accident.
+_CACHE_TTL_S = 24 * 3600
+_RELEASE_TRIES = 2  # Servers refuse a second release with all kinds of errors, but a single error may be transient.
 _OTHER_VERSION = {"multipart": '"0123456789abcdef0123456789abcdef"', "move": "1", "manifest": ""}
 
 
@@ -65,10 +65,10 @@ def open_store(url: str) -> tuple[ObjectStore, str]:
 
 def capabilities_of(store: ObjectStore, path: str) -> StoreCapabilities:
     """Like `probe`, but reuse a recent result for the same bucket if a short test agrees with it."""
-    return _remembered(probe, store, path)
+    return _cached_probe(probe, store, path)
 
 
-def _remembered(
+def _cached_probe(
     full_probe: Callable[[ObjectStore, str], StoreCapabilities], store: ObjectStore, path: str
 ) -> StoreCapabilities:
     if not store.endpoint:
@@ -76,19 +76,19 @@ def _remembered(
     bucket, _, _ = path.partition("/")
     name = hashlib.sha256(f"{store.endpoint}/{bucket}/{full_probe.__name__}".encode()).hexdigest()
     file = Path(user_cache(), "jobrunner", "stores", name)
-    remembered = None
+    cached = None
     with contextlib.suppress(OSError, msgspec.MsgspecError):
-        if 0 <= time.time() - file.stat().st_mtime < _REMEMBERED_S:
-            remembered = msgspec.json.decode(file.read_bytes(), type=StoreCapabilities)
-    # Permissions depend on the user and the path, so they are never remembered.
-    if remembered is not None and _short_test(store, path, reserves=remembered.withdraw) == remembered.create:
-        return remembered
-    found = full_probe(store, path)
+        if 0 <= time.time() - file.stat().st_mtime < _CACHE_TTL_S:
+            cached = msgspec.json.decode(file.read_bytes(), type=StoreCapabilities)
+    # Permissions depend on the user and the path, so they are never cached.
+    if cached is not None and _short_test(store, path, reserves=cached.withdraw) == cached.create:
+        return cached
+    probed = full_probe(store, path)
     with contextlib.suppress(OSError):
         file.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         file.parent.mkdir(mode=0o700, exist_ok=True)
-        write_atomically(str(file), msgspec.json.encode(found), sync_file=False, sync_name=False)
-    return found
+        write_atomically(str(file), msgspec.json.encode(probed), sync_file=False, sync_name=False)
+    return probed
 
 
 def probe(store: ObjectStore, path: str) -> StoreCapabilities:
@@ -104,7 +104,7 @@ def probe(store: ObjectStore, path: str) -> StoreCapabilities:
 
 def probe_create(store: ObjectStore, path: str) -> bool:
     """Like `capabilities_of`, for the capability `create` alone."""
-    return _remembered(_probe_only_create, store, path).create
+    return _cached_probe(_probe_only_create, store, path).create
 
 
 def _probe_only_create(store: ObjectStore, path: str) -> StoreCapabilities:
@@ -113,7 +113,7 @@ def _probe_only_create(store: ObjectStore, path: str) -> StoreCapabilities:
 
 
 def _run_tests(store: ObjectStore, path: str, **tests: Callable[[ObjectStore, str], bool]) -> list[bool]:
-    """Run tests concurrently, each on a file with its own suffix. A test fails if one of its requests is unknown."""
+    """Run tests concurrently, each on a file with its own suffix. A test fails if the server lacks an operation."""
 
     def run(suffix: str) -> bool:
         try:
@@ -152,7 +152,7 @@ def _test_create(store: ObjectStore, path: str) -> bool:
 
 
 def _short_test(store: ObjectStore, path: str, *, reserves: bool) -> bool:
-    """Use the permissions of a job, in two round trips. Return True if only one of two creates succeeds."""
+    """Check the permissions that a job needs, in two round trips. Return True if only one of two creates succeeds."""
 
     def create_twice() -> bool:
         try:
@@ -204,7 +204,7 @@ def _test_release(store: ObjectStore, path: str) -> bool:
             store.release(sink.staged, if_absent=True)
         released = store.head(path)
         store.delete(path)
-        for _ in range(_REFUSALS):
+        for _ in range(_RELEASE_TRIES):
             with contextlib.suppress(OSError):
                 with contextlib.suppress(FileNotFoundError):
                     store.release(sink.staged)
@@ -223,6 +223,6 @@ def _test_race(store: ObjectStore, path: str) -> bool:
     clusters that lock the same output (`commit/object_store/publish.py`). Racing two releases would prove nothing: some
     stores accept both, and publishers never do that.
     """
-    seen = map_concurrently(lambda data: create_or_read(store, path, data)[0], (b"first", b"second"), serial_max=0)
+    contents = map_concurrently(lambda data: create_or_read(store, path, data)[0], (b"first", b"second"), serial_max=0)
     stored, _ = store.read(path)
-    return seen == [stored, stored]
+    return contents == [stored, stored]

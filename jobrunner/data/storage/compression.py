@@ -157,7 +157,7 @@ class CompressingWriter:
         self._compress = _COMPRESS.get(kind) or partial(pa.Codec(kind).compress, asbytes=True)
         self._held: list[bytes] = []
         self._size = 0
-        self._has_member = False  # Without one, even an empty file would count as truncated.
+        self._has_member = False  # A file without any member would count as truncated.
 
     def write(self, data: bytes | bytearray | memoryview) -> int:
         self._held.append(bytes(data))

@@ -14,7 +14,7 @@ T = TypeVar("T")
 U = TypeVar("U")
 R = TypeVar("R")
 
-SERIAL_MAX = 64  # On a local disk, starting threads for so few operations would take longer than they do.
+SERIAL_MAX = 64  # On a local disk, this many operations take less time than starting threads.
 _ERRORS_MAX = 1_000
 
 
@@ -22,7 +22,7 @@ def map_concurrently(action: Callable[[T], R], items: Sequence[T], *, serial_max
     """Return the result of `action` for each item. The calls must not depend on each other's order.
 
     Up to `serial_max` items are processed by this thread. Otherwise the calls go on after an error, so that a retry has
-    little left to do, unless there are very many errors. That of the first item is raised once no call is running.
+    little left to do, unless there are very many errors. The earliest item's error is raised once all calls have ended.
     EIO takes precedence, because a retry could hide it: a second fsync may succeed although the data was lost.
     """
     if len(items) <= serial_max:

@@ -36,9 +36,10 @@ _UNKNOWN = frozenset({400, 405, 501})  # Emulators return these for unsupported 
 
 
 def read_range(filesystem: GCSFileSystem, path: str, *, start: int, end: int) -> tuple[bytes, Info]:
-    """Like gcsfs's `cat_file`, which drops the generation that the response names."""
-    wanted = {"Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "gzip"}  # Or GCS would decompress the whole file.
-    call = filesystem._call("GET", filesystem.url(path), headers=wanted)
+    """Like gcsfs's `cat_file`, but also return the generation that the response names."""
+    # Without this encoding, GCS would decompress the whole file.
+    request_headers = {"Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "gzip"}
+    call = filesystem._call("GET", filesystem.url(path), headers=request_headers)
     headers, data = asyncio.run_coroutine_threadsafe(call, filesystem.loop).result()
     if generation := headers.get("x-goog-generation"):
         return data, {"generation": generation}
@@ -138,9 +139,9 @@ class GcsStore(GenericStore):
         """Upload with a multipart request, because fake-gcs-server ignores preconditions on other upload types."""
         bucket, key, _ = self.filesystem.split_path(path)
         url = f"{self.endpoint}/upload/storage/v1/b/{quote(bucket, safe='')}/o"
-        mark = uuid.uuid4().hex
+        boundary = uuid.uuid4().hex
         name = json.dumps({"name": key})
-        head = f"--{mark}\r\nContent-Type: application/json; charset=UTF-8\r\n\r\n{name}\r\n--{mark}\r\n"
-        body = f"{head}Content-Type: application/octet-stream\r\n\r\n".encode() + data + f"\r\n--{mark}--".encode()
-        headers = {"Content-Type": f"multipart/related; boundary={mark}"}
+        head = f"--{boundary}\r\nContent-Type: application/json; charset=UTF-8\r\n\r\n{name}\r\n--{boundary}\r\n"
+        body = f"{head}Content-Type: application/octet-stream\r\n\r\n".encode() + data + f"\r\n--{boundary}--".encode()
+        headers = {"Content-Type": f"multipart/related; boundary={boundary}"}
         self.call("POST", url, path=path, uploadType="multipart", headers=headers, data=body, **condition)

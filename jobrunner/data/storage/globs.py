@@ -1,6 +1,6 @@
-"""Expansion of local globs. Python's own takes a directory that it fails to list for an empty one.
+"""Expansion of local globs. Python's `glob` treats a directory that it cannot list as empty.
 
-This one raises instead, so it lists only the directories that may lead to a match. See `remote_tree` for URLs.
+This module raises instead, so it lists only the directories that may lead to a match. See `remote_tree` for URLs.
 """
 
 import errno
@@ -20,7 +20,7 @@ def is_hidden(name: str) -> bool:
 
 
 def expand_local(pattern: str, is_wanted: PathFilter = bool, *, include_hidden: bool = True) -> list[str]:
-    """Return the sorted matches of a recursive glob. `include_hidden` is that of `glob.glob`. Raises OSError."""
+    """Return the sorted matches of a recursive glob. `include_hidden` works as in `glob.glob`. Raises OSError."""
 
     def matches(path: str, parts: Sequence[str]) -> Iterator[str]:
         if not parts:

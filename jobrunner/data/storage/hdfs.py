@@ -162,10 +162,10 @@ def rename_and_check(tree: FileTree, source: str, target: str) -> RenameResult:
     entry = tree.info(source)
     if entry is None:
         return RenameResult.GONE
-    inside = []
+    children = []
     if entry.is_directory:
         try:
-            inside = tree.list(source)
+            children = tree.list(source)
         except (FileNotFoundError, NotADirectoryError):
             return RenameResult.GONE
     rename_error: OSError | None = None
@@ -174,7 +174,7 @@ def rename_and_check(tree: FileTree, source: str, target: str) -> RenameResult:
     except OSError as error:
         rename_error = error
     if tree.info(source) is None:
-        return _check_target(tree, source, target, inside)
+        return _check_target(tree, source, target, children)
     if tree.info(target) is not None:
         return RenameResult.OCCUPIED
     if rename_error is not None:
@@ -182,20 +182,20 @@ def rename_and_check(tree: FileTree, source: str, target: str) -> RenameResult:
     return RenameResult.NOTHING
 
 
-def _check_target(tree: FileTree, source: str, target: str, inside: list[str]) -> RenameResult:
-    """Return the effect of a rename whose source no longer exists. `inside` lists the source's entries."""
+def _check_target(tree: FileTree, source: str, target: str, children: list[str]) -> RenameResult:
+    """Return the effect of a rename whose source no longer exists. `children` lists the source's entries."""
     entry = tree.info(target)
     if entry is None:
         return RenameResult.GONE
     if not entry.is_directory:
-        if inside:
+        if children:
             return RenameResult.GONE
         return RenameResult.DONE
     moved_inside = f"{target}/{posixpath.basename(source)}"
-    if _holds(tree, moved_inside, inside):
+    if _holds(tree, moved_inside, children):
         tree.rename(moved_inside, source)
         return RenameResult.INSIDE
-    if inside and _holds(tree, target, inside):
+    if children and _holds(tree, target, children):
         return RenameResult.DONE
     return RenameResult.GONE
 

@@ -60,7 +60,7 @@ def info(filesystem: HTTPFileSystem, url: str) -> dict[str, Any]:
 
 
 def read_range(filesystem: HTTPFileSystem, url: str, *, start: int, end: int) -> tuple[bytes, Info]:
-    """Return bytes [start, end) of a file, or fewer at EOF, and its version if the response tells it."""
+    """Return bytes [start, end) of a file, or fewer at EOF, and its version if the response includes it."""
 
     async def read(response: ClientResponse) -> tuple[bytes, Info]:
         if response.status == _BEYOND_END:

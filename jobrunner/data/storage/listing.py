@@ -59,7 +59,7 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
 _SUCCESS = "_SUCCESS"
 _ALL_HIDDEN = "all its files have names that begin with _ or ."
-# The hidden names that nobody takes for data.
+# Hidden names that are known not to hold data, so skipping them needs no warning.
 _MARKER = re.compile(
     r"\.|_(SUCCESS|temporary|jobrunner|started_|committed_|logs$|delta_log|\w*metadata|_magic|_pycache_)"
 )
@@ -76,7 +76,7 @@ class InputDirectory(msgspec.Struct, frozen=True):
     has_input: bool = True  # False if a glob matched nothing in or below this directory.
     named: frozenset[str] = frozenset()  # Files that were named explicitly. Local directories only.
     source: int = 0
-    seen: Sequence[str] | None = None  # Instead of `names`, if a glob has listed all entries to choose some.
+    seen: Sequence[str] | None = None  # All entries, if a glob listed them only to select some. `names` is then None.
 
 
 class Listing(msgspec.Struct, frozen=True):
@@ -84,8 +84,8 @@ class Listing(msgspec.Struct, frozen=True):
     directories: tuple[InputDirectory, ...] = ()
     missing: Mapping[str, str] = {}  # With `may_be_empty`: the canonical URLs that do not exist, each with its problem.
     skipped: Sequence[str] = ()  # The paths that look like data, but have hidden names.
-    warnings: Sequence[str] = ()  # Those of `check_directories`.
-    links: Mapping[str, set[str]] = {}  # With `may_be_empty`: the other absolute paths that led to each canonical one.
+    warnings: Sequence[str] = ()  # Added by `check_directories`.
+    links: Mapping[str, set[str]] = {}  # With `may_be_empty`: the symlinked paths that led to each canonical path.
 
 
 class _ListingNotes(msgspec.Struct):
@@ -105,8 +105,8 @@ class _ListingNotes(msgspec.Struct):
             self.links.setdefault(real, set()).add(link)
 
     def is_wanted(self, match: str, pattern: str) -> bool:
-        """Like `_wanted`, but note a skipped path that may be or hold a match."""
-        if _wanted(match, pattern):
+        """Like `_is_visible_match`, but note a skipped path that may be or hold a match."""
+        if _is_visible_match(match, pattern):
             return True
         name = os.path.basename(match)
         may_match = "." not in name or fnmatchcase(name, os.path.basename(pattern))
@@ -140,7 +140,7 @@ def list_sources(
         try:
             listing = list_inputs(inputs, as_records=number in of_records, stored=stored)
             files += (msgspec.structs.replace(file, source=number) for file in listing.files)
-            directories += (msgspec.structs.replace(one, source=number) for one in listing.directories)
+            directories += (msgspec.structs.replace(directory, source=number) for directory in listing.directories)
             skipped += listing.skipped
         except SpecError as error:
             problems += error.fields["problems"]
@@ -153,16 +153,16 @@ def list_inputs(
 ) -> Listing:
     """List the files of one source, in the client. Raises a single SpecError for all invalid URLs.
 
-    If the files are listed `as_records`, a symbolic link is a file of its own, and a folder marker is none. `stored`
-    has the blob names of inputs that ship with the job. With `may_be_empty`, an input without files is valid, and
-    the caller must judge those that do not exist.
+    With `as_records`, each symbolic link counts as a separate file, and folder markers are skipped. `stored` has the
+    blob names of inputs that ship with the job. With `may_be_empty`, an input without files is valid, and the caller
+    must check `Listing.missing`.
     """
     notes = _ListingNotes(as_records=as_records, may_be_empty=may_be_empty)
     files: list[InputFile] = []
     remotes = [text for text in inputs if not is_local(text)]
 
     def list_remote(text: str) -> tuple[list[InputFile], _ListingNotes]:
-        call = partial(_remote, text, as_records=as_records, may_be_empty=may_be_empty)
+        call = partial(_list_remote, text, as_records=as_records, may_be_empty=may_be_empty)
         if may_be_empty:  # An incremental load lists overlapping sources twice, to see what has arrived since.
             return call()
         return shared_result((text, as_records), call)
@@ -172,18 +172,20 @@ def list_inputs(
         if text in stored:
             files.append(stat_input(stored[text]))
         elif is_local(text):
-            files += _local(text, notes)
+            files += _list_local(text, notes)
         else:
-            listed, more = remote_listings[text]
+            listed, remote_notes = remote_listings[text]
             files += listed
-            notes.problems += more.problems
-            notes.directories += more.directories
-            notes.missing |= more.missing
-            notes.skipped += more.skipped
+            notes.problems += remote_notes.problems
+            notes.directories += remote_notes.directories
+            notes.missing |= remote_notes.missing
+            notes.skipped += remote_notes.skipped
     refuse_inputs(notes.problems)
-    for one in notes.directories:
-        if one.names and _SUCCESS not in one.names:  # An output hides its other files on purpose.
-            notes.skipped += (f"{one.url}/{name}" for name in filter(is_hidden, one.names) if not _MARKER.match(name))
+    for directory in notes.directories:
+        if directory.names and _SUCCESS not in directory.names:  # An output hides its other files on purpose.
+            notes.skipped += (
+                f"{directory.url}/{name}" for name in filter(is_hidden, directory.names) if not _MARKER.match(name)
+            )
     named = (InputDirectory(_real_path(path), named=frozenset(names)) for path, names in notes.named.items())
     if as_records:
         distinct = tuple({file.link or file.url: file for file in files}.values())
@@ -206,7 +208,7 @@ def list_names(url: str, *, prefixes: Sequence[str] = ()) -> list[str]:
         else:
             entries = send_for(filesystem, path, lambda: filesystem.ls(path, detail=True))
         paths = [entry["name"].rstrip("/") for entry in entries]
-        return [one.rpartition("/")[2] for one in paths if one != path.rstrip("/")]
+        return [child.rpartition("/")[2] for child in paths if child != path.rstrip("/")]
     except Exception as error:  # Each library has its own exception types.
         if isinstance(error, ABSENT) or is_denial(error):
             return []
@@ -237,9 +239,9 @@ def list_first(text: str, count: int) -> tuple[list[InputFile], list[str]]:
     """Return up to `count` files of an input, and any problems. Having only hidden files is not a problem here."""
     notes = _ListingNotes()
     if is_local(text):
-        files = list(islice(_local(text, notes), count))
+        files = list(islice(_list_local(text, notes), count))
     else:
-        files, notes = _remote(text, count)
+        files, notes = _list_remote(text, count)
     return files[:count], [problem for problem in notes.problems if _ALL_HIDDEN not in problem]
 
 
@@ -251,7 +253,7 @@ def refuse_inputs(problems: list[str]) -> None:
     raise SpecError(f"input: {shown}", problems=problems)
 
 
-def _local(text: str, notes: _ListingNotes) -> Iterator[InputFile]:
+def _list_local(text: str, notes: _ListingNotes) -> Iterator[InputFile]:
     path = local_path(text)
     if not path:
         notes.problems.append("'' is not a valid path")
@@ -262,14 +264,14 @@ def _local(text: str, notes: _ListingNotes) -> Iterator[InputFile]:
             matches = expand(path)
             if not matches:
                 notes.note_empty(f"{text}: nothing matches")
-            notes.directories += _searched(path, matches, lambda pattern: expand(f"{pattern}/"), _real_path)
+            notes.directories += _glob_directories(path, matches, lambda pattern: expand(f"{pattern}/"), _real_path)
         else:
             matches = [path]
             directory, name = os.path.split(path)
             if not is_hidden(name) and exists(path) and not is_directory(path):
                 notes.named.setdefault(directory, set()).add(name)
         for match in matches:
-            yield from _named(match, notes)
+            yield from _path_files(match, notes)
     except OSError as error:
         notes.problems.append(f"{error.filename or path}: {error.strerror}")
 
@@ -282,7 +284,7 @@ def _real_path(path: str) -> str:
         return os.path.realpath(path)
 
 
-def _searched(
+def _glob_directories(
     pattern: str, matches: Sequence[str], expand: Callable[[str], Iterable[str]], url_of: Callable[[str], str]
 ) -> list[InputDirectory]:
     """Return the directories that a glob searched. `expand` returns the directories that match a pattern."""
@@ -311,17 +313,17 @@ def _searched(
     ]
 
 
-def _wanted(match: str, pattern: str) -> bool:
+def _is_visible_match(match: str, pattern: str) -> bool:
     """Return True unless a wildcard matched a hidden name."""
     if "/_" not in f"/{match}" and "/." not in f"/{match}":
         return True
-    spelt = {part for part in pattern.split(os.sep) if not glob.has_magic(part)}
-    dots = tuple(part[0] for part in pattern.split(os.sep) if glob.has_magic(part) and part[0] in "_.")
+    literal = {part for part in pattern.split(os.sep) if not glob.has_magic(part)}
+    prefixes = tuple(part[0] for part in pattern.split(os.sep) if glob.has_magic(part) and part[0] in "_.")
     hidden = (part for part in match.split(os.sep) if is_hidden(part))
-    return all(part in spelt or part.startswith(dots) for part in hidden)
+    return all(part in literal or part.startswith(prefixes) for part in hidden)
 
 
-def _named(path: str, notes: _ListingNotes) -> Iterator[InputFile]:
+def _path_files(path: str, notes: _ListingNotes) -> Iterator[InputFile]:
     """Yield an explicitly named file, or all files below a directory."""
     real = _real_path(path)
     problems = notes.problems
@@ -337,12 +339,12 @@ def _named(path: str, notes: _ListingNotes) -> Iterator[InputFile]:
     if stat.S_ISDIR(status.st_mode):
         is_empty = True
         before = len(problems)
-        for file in _below(real, link, {(status.st_dev, status.st_ino)}, notes):
+        for file in _files_below(real, link, {(status.st_dev, status.st_ino)}, notes):
             is_empty = False
             yield file
         if is_empty and len(problems) == before:
             tree = os.walk(real, onerror=raise_unless_absent)
-            names = [os.path.relpath(os.path.join(top, name), real) for top, _, some in tree for name in some]
+            names = [os.path.relpath(os.path.join(top, name), real) for top, _, files in tree for name in files]
             _refuse_hidden(names, path, notes)
     else:
         yield from _file(real, link, status, notes)
@@ -383,7 +385,7 @@ def _has_bytes(path: str) -> bool:
         return bool(file.read(1))
 
 
-def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _ListingNotes) -> Iterator[InputFile]:
+def _files_below(directory: str, link: str, above: set[tuple[int, int]], notes: _ListingNotes) -> Iterator[InputFile]:
     """Yield the files below a directory reached through `link`, sorted by path.
 
     `above` identifies its ancestors, to detect symlink cycles.
@@ -412,7 +414,7 @@ def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Listi
             continue
         identity = (status.st_dev, status.st_ino)
         if identity not in above:
-            yield from _below(real, f"{link}/{entry.name}", above | {identity}, notes)
+            yield from _files_below(real, f"{link}/{entry.name}", above | {identity}, notes)
 
 
 def _path_order(entry: os.DirEntry[str]) -> str:
@@ -422,7 +424,7 @@ def _path_order(entry: os.DirEntry[str]) -> str:
     return entry.name
 
 
-def _remote(
+def _list_remote(
     text: str, enough: int = sys.maxsize, *, as_records: bool = False, may_be_empty: bool = False
 ) -> tuple[list[InputFile], _ListingNotes]:
     """Return the files of a remote input, sorted by path, and the listing notes. For `enough`, see `RemoteTree`."""
@@ -454,8 +456,10 @@ def _remote(
             if not roots:
                 notes.note_empty(f"{shown}: nothing matches")
                 return [], notes
-            for one in _searched(tree.path, [root["name"] for root in roots], expand_directories, str):
-                notes.directories.append(msgspec.structs.replace(one, url=url_of(one.url), seen=tree.names(one.url)))
+            for directory in _glob_directories(tree.path, [root["name"] for root in roots], expand_directories, str):
+                notes.directories.append(
+                    msgspec.structs.replace(directory, url=url_of(directory.url), seen=tree.names(directory.url))
+                )
         else:
             roots = [tree.root()]
         files, directories = tree.walk(roots)

@@ -24,13 +24,7 @@ from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.hdfs import call_webhdfs
 from jobrunner.data.storage.mounts import LOCAL_DISKS, Mount, at_mount_of, read_mounts
 from jobrunner.data.storage.urls import is_local, scheme_of, server_of, shown_url
-from jobrunner.support.spec.plan_values import (
-    DataHost,
-    Extent,
-    InputFile,
-    PlannedInput,
-    is_external,
-)
+from jobrunner.support.spec.plan_values import DataHost, Extent, InputFile, PlannedInput, is_external
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
@@ -45,8 +39,8 @@ _REQUESTS_MAX = 16  # Concurrent requests.
 
 def locate_files(files: Sequence[PlannedInput]) -> dict[int, list[Extent]]:
     """Return the extents of the files whose hosts are known, keyed by file index."""
-    own = DataHost(socket.gethostname(), is_private=True)
-    hosts = {point: _host_behind(mount, own) for point, mount in read_mounts().items()}
+    this_host = DataHost(socket.gethostname(), is_private=True)
+    hosts = {point: _host_behind(mount, this_host) for point, mount in read_mounts().items()}
     extents: dict[int, list[Extent]] = {}
     by_name_node: dict[str, dict[int, InputFile]] = {}
     for index, file in enumerate(files):
@@ -57,18 +51,20 @@ def locate_files(files: Sequence[PlannedInput]) -> dict[int, list[Extent]]:
                 extents[index] = [Extent(0, file.bytes, (host,))]
         elif scheme_of(file.url) in ("hdfs", "webhdfs"):
             by_name_node.setdefault(server_of(file.url), {})[index] = file
-    for root, some in by_name_node.items():
-        extents.update(_locate_blocks(root, some))
+    for root, server_files in by_name_node.items():
+        extents.update(_locate_blocks(root, server_files))
     return extents
 
 
-def _host_behind(mount: Mount, own: DataHost) -> DataHost | None:
+def _host_behind(mount: Mount, this_host: DataHost) -> DataHost | None:
     if mount.kind in _SERVED:  # The source is server:/path or //server/share.
-        address = next((one.removeprefix("addr=") for one in mount.options.split(",") if one.startswith("addr=")), "")
+        address = next(
+            (option.removeprefix("addr=") for option in mount.options.split(",") if option.startswith("addr=")), ""
+        )
         server = mount.source.lstrip("/").partition("/")[0].removesuffix(":")
         return DataHost(server, address)
     if mount.kind in LOCAL_DISKS:
-        return own
+        return this_host
     return None
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
+from xml.etree import ElementTree
 
 from hdfs_native.fsspec import BaseFileSystem
 
@@ -55,8 +56,8 @@ class NativeHdfs(BaseFileSystem):
         if url.username:
             unknown.insert(0, "user")
         if unknown:
-            allowed = "Hadoop's settings, such as dfs.replication; HADOOP_USER_NAME chooses the user"
-            raise ValueError(f"found the option {unknown[0]}, allowed: {allowed}")
+            fix = "pass only Hadoop's settings, such as dfs.replication, and choose the user with HADOOP_USER_NAME"
+            raise ValueError(f"the option {unknown[0]} is not supported; {fix}")
         self.protocol = url.scheme
         self._settings = {
             name: str(value).lower() if type(value) is bool else str(value) for name, value in settings.items()
@@ -77,7 +78,7 @@ class NativeHdfs(BaseFileSystem):
 
     @classmethod
     def _strip_protocol(cls, path: str) -> str:
-        """The library's version drops everything from a #, ? or ;, so it would read and delete other paths."""
+        """Return a URL's path. The library's version drops everything from a #, ? or ;, which gives a wrong path."""
         if not path.startswith("/") and "://" in path:
             _, _, rest = path.partition("://")
             _, _, path = rest.partition("/")
@@ -97,14 +98,12 @@ class NativeHdfs(BaseFileSystem):
         settings = self._configuration()
         name = "dfs.namenode.http-address"
         host = self.host or urlsplit(settings.get("fs.defaultFS", "")).netloc.partition(":")[0]
-        of_nameservice = [value for key, value in settings.items() if f"{key}.".startswith(f"{name}.{host}.")]
+        configured = [value for key, value in settings.items() if f"{key}.".startswith(f"{name}.{host}.")]
         _, _, port = settings.get(name, _HTTP_ADDRESS).rpartition(":")
-        return of_nameservice or [f"{host}:{port}"]
+        return configured or [f"{host}:{port}"]
 
     def _configuration(self) -> dict[str, str]:
         """Return the settings that the library uses, which it does not expose. Raises ValueError."""
-        from xml.etree import ElementTree
-
         directory = os.environ.get("HADOOP_CONF_DIR") or os.path.join(os.environ.get("HADOOP_HOME", "/"), "etc/hadoop")
         settings = {}
         for path in filter(os.path.exists, (os.path.join(directory, f"{name}-site.xml") for name in ("core", "hdfs"))):

@@ -203,8 +203,8 @@ def send_for(filesystem: AbstractFileSystem, path: str, call: Callable[[], T]) -
 def find_files(filesystem: AbstractFileSystem, path: str) -> dict[str, int]:
     """Return the sizes of all files below a directory, by path. Propagates the client library's errors."""
     if filesystem.async_impl or has_protocol(filesystem, "s3"):  # An object store lists all keys with a prefix at once.
-        found = filesystem.find(path, detail=True)
-        sizes = {name: found[name]["size"] for name in found if name != path}  # For a file, adlfs returns a list.
+        entries = filesystem.find(path, detail=True)
+        sizes = {name: entries[name]["size"] for name in entries if name != path}  # For a file, adlfs returns a list.
         return {name: size for name, size in sizes.items() if size or not name.endswith("/")}  # Not folder markers.
     files = {}
     directories = [path]

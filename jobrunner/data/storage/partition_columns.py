@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import date
 from functools import lru_cache
 from typing import Any
+from urllib.parse import unquote
 
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.column_types import ColumnType
@@ -37,14 +38,14 @@ _ESCAPED = re.compile(r"(?![A-Za-z0-9_.~-])[\x00-\x7f]")
 _NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
 
 
-def check_partition_names(word: str, names: Sequence[str]) -> None:
-    """Raise SpecError unless these can be the names of partition columns. `word` names the format."""
+def check_partition_names(subject: str, names: Sequence[str]) -> None:
+    """Raise SpecError unless these can be the names of partition columns. `subject` names the format."""
     for name in names:
         if not isinstance(name, str) or not name.isprintable() or name[:1] in "_." or _ESCAPED.search(name):
-            allowed = "field names of letters, digits and -_.~ that do not start with _ or ., which readers would skip"
-            raise SpecError(f"{word}: found partition_by {name!r}, allowed: {allowed}")
+            rule = "use letters, digits and -_.~, and do not start with _ or ., which readers would skip"
+            raise SpecError(f"{subject}: partition_by= cannot use the name {name!r}; {rule}")
     if len(set(map(str.lower, names))) < len(names):
-        raise SpecError(f"{word}: found partition_by {list(names)}, allowed: names that differ in more than case")
+        raise SpecError(f"{subject}: the names in partition_by={list(names)} must differ in more than case")
 
 
 def describe_hidden_field(partition_by: Sequence[str], fields: Iterable[str]) -> str:
@@ -65,7 +66,7 @@ def partition_directory(name: str, value: str | int | date | None) -> str:
     if value is None:
         text = _NULL
     else:
-        text = _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", str(value))
+        text = _ESCAPED.sub(lambda match: f"%{ord(match[0]):02X}", str(value))
     if len(f"{name}={text}".encode()) > _NAME_BYTES_MAX:
         raise ValueError(
             f"field {name!r} is {value!r:.60}..., too long for a directory name of {_NAME_BYTES_MAX} bytes"
@@ -82,8 +83,6 @@ def path_columns(url: str) -> dict[str, str | None]:
 
 @lru_cache(maxsize=4_096)
 def _directory_columns(directory: str) -> dict[str, str | None]:
-    from urllib.parse import unquote  # Spark percent-encodes some characters, such as %3A.
-
     pairs = [part.partition("=") for part in directory.split("/") if "=" in part[1:]]
     return {unquote(name): None if value == _NULL else unquote(value) for name, _, value in pairs}
 

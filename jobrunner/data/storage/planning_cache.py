@@ -1,4 +1,4 @@
-"""The listings, probes and table snapshots that the planning of one job shares, so that each can begin early.
+"""A cache of listings, probes and table snapshots, which lets the planning of a job request each early and only once.
 
 Planning may use a snapshot that is no longer the latest, because the commit checks everything again. Commits never use
 this cache.

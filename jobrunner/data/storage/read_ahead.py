@@ -26,14 +26,14 @@ from jobrunner.support.spec.plan_values import InputFile
 Span = tuple[int, int]  # The bytes [start, end).
 Prepare = Callable[["RemoteFile"], None]  # Tells a file what to expect. It runs in the background, and may read.
 
-SMALL_BYTES = 1 << 18  # The least that is worth a request. A file of up to this size is always fetched whole.
+SMALL_BYTES = 1 << 18  # The smallest size that is worth a request. A file of up to this size is always fetched whole.
 PIECE_BYTES = 2 << 20  # One connection transfers it in about the time that a request waits for its first byte.
-WINDOW_BYTES = 32 << 20  # Ahead in one file, or in the next files together.
-BUDGET_BYTES = 48 << 20  # Ahead in all files of a process.
+WINDOW_BYTES = 32 << 20  # The read-ahead limit for one file, or for all queued files together.
+BUDGET_BYTES = 48 << 20  # The read-ahead limit for all files of a process.
 
-_GAP_BYTES = 1 << 15  # Spans that are closer share a request.
+_GAP_BYTES = 1 << 15  # Spans that are closer than this share a request.
 _GUESSED_PIECES_MAX = 1_024
-_DEPTH_STEP = 16  # Files.
+_DEPTH_STEP = 16  # Each file that is read in order raises the number of files opened ahead by this much.
 
 
 class _ByteBudget:
@@ -55,7 +55,7 @@ class _Piece(msgspec.Struct, eq=False):
     start: int
     end: int
     step: int = 0  # Reading a piece discards those of earlier steps.
-    is_streamed: bool = False  # Its step exceeds the window, so it is discarded once its end was read.
+    is_streamed: bool = False  # The piece's step exceeds the window, so the piece is discarded once it has been read.
 
     @property
     def bytes(self) -> int:
@@ -170,7 +170,9 @@ class RemoteFile(io.RawIOBase):
         """Return the start and content of a piece that has the current position, for a read of `size` bytes."""
         position = self._position
         last_start, last = self._current
-        piece = next((one for one in chain(self._requested, self._queued) if one.start <= position < one.end), None)
+        piece = next(
+            (piece for piece in chain(self._requested, self._queued) if piece.start <= position < piece.end), None
+        )
         if piece is None:
             if self.size <= SMALL_BYTES:
                 return 0, self._fetch(0, self.size)
@@ -180,7 +182,7 @@ class RemoteFile(io.RawIOBase):
             piece = self._queued[0]
         elif position == last_start + len(last):
             self._window = max(size, self._window + 2 * len(last))
-        self._discard(one for one in self._requested if one.step < piece.step)
+        self._discard(earlier for earlier in self._requested if earlier.step < piece.step)
         while self._queued and self._queued[0].step < piece.step:
             self._queued.popleft()
         if piece not in self._requested:
@@ -227,7 +229,7 @@ def _pieces_of(spans: Sequence[Span], step: int) -> Iterator[_Piece]:
             for offset in range(start, end, PIECE_BYTES):
                 yield _Piece(offset, min(offset + PIECE_BYTES, end), step)
         return
-    # Such spans are read side by side, as the columns of a large row group are.
+    # Spans that exceed the window are read side by side, as the columns of a large row group are.
     piece_bytes = max(_GAP_BYTES, min(PIECE_BYTES, WINDOW_BYTES // (2 * len(spans))))
     by_progress: list[tuple[float, int, int]] = []
     for start, end in spans:
@@ -284,7 +286,7 @@ class FileQueue:
         _queues.append(self)
 
     def __exit__(self, *_: object) -> None:
-        with suppress(ValueError):  # This is a fork.
+        with suppress(ValueError):  # A forked child starts without queues.
             _queues.remove(self)
         with self._lock:
             self._numbers.clear()
@@ -335,7 +337,7 @@ def _prepared(file: RemoteFile, prepare: Prepare) -> RemoteFile:
         else:
             prepare(file)
     except Exception as error:
-        if getattr(error, "errno", None):  # The format meets any other error again, and explains it.
+        if getattr(error, "errno", None):  # Any other error recurs when the format reads the file, which explains it.
             raise
     file.seek(0)
     return file
@@ -350,7 +352,7 @@ def take_opened(file: InputFile) -> RemoteFile | None:
 
 
 class TailCache:
-    """A context that keeps footers and small files, so that a query that runs where it is planned fetches them once."""
+    """A context that caches footers and small files, so that planning and an inline run fetch them only once."""
 
     def __init__(self) -> None:
         self.reset()

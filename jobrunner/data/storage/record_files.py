@@ -1,4 +1,4 @@
-"""Files of numbered records, of which one can be read without the others.
+"""Files of numbered records, each of which can be read on its own.
 
     offset of record 0, 1, ..., end of the last record │ CRC-32 and data of record 0 │ ...
 
@@ -43,8 +43,8 @@ def read_record_part(path: str, number: int, *, offset: int, bytes_max: int) -> 
         start, end = _BOUNDS.unpack(os.pread(descriptor, _BOUNDS.size, position))
         if not start <= start + offset < end <= file_bytes:
             raise CorruptData(f"record {number} of {path} has no byte {offset}")
-        left = end - start - offset
-        return os.pread(descriptor, min(left, bytes_max), start + offset), left > bytes_max
+        remaining = end - start - offset
+        return os.pread(descriptor, min(remaining, bytes_max), start + offset), remaining > bytes_max
 
 
 def verified_record(stored: bytes) -> bytes:

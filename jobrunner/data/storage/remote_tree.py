@@ -1,8 +1,8 @@
 """The directories of a remote input, each listed at most once.
 
-An object store lists any number of directories with one request for a thousand keys. So a listing starts at the longest
-literal prefix, is flat if the input takes every directory below that, and is matched here. Other stores are walked
-level by level. A directory that cannot be listed is an error, whereas fsspec's globs would take it for an empty one.
+An object store returns a thousand keys per request, across directories. So a listing starts at the longest literal
+prefix, is recursive ("flat") if the input takes every directory below it, and is filtered here. Other stores are walked
+level by level. A directory that cannot be listed is an error, whereas fsspec's globs would treat it as empty.
 """
 
 import glob
@@ -27,7 +27,7 @@ _EVERY_DIRECTORY = re.compile(r"([^*?\[]+=)?\*+")  # Such as *, ** and day=*.
 
 
 class RemoteTree:
-    """The store of a URL, whose own path is `path`. Propagates the client library's errors.
+    """The directory tree of a URL's store. `path` is the URL's path in it. Propagates the client library's errors.
 
     Listings may stop once they have `enough` files.
     """
@@ -46,7 +46,7 @@ class RemoteTree:
         return [_base_name(info) for info in self._listed[directory, ""]]
 
     def may_be_literal(self) -> bool:
-        """Return False if the first listing for `path` as a glob shows that it is not a name."""
+        """Return False if a listing shows that the wildcards in `path` are not part of a literal name."""
         parts = self.path.split("/")
         first = next(number for number, part in enumerate(parts) if glob.has_magic(part))
         if self.has_prefixes:
@@ -60,7 +60,7 @@ class RemoteTree:
         directory = {"name": path, "type": "directory"}
         if not self.has_prefixes:
             return directory  # A file lists itself.
-        # A name with an extension is probably a file, so both questions are asked at once.
+        # A name with an extension is probably a file, so request its status concurrently with the listing.
         as_file = BackgroundCall(lambda: file_info(self.filesystem, path), is_deferred="." not in _base_name(directory))
         try:
             if self._entries(path, is_flat=True):
@@ -94,24 +94,24 @@ class RemoteTree:
                     raise
                 return []
 
-        found = []
+        matches = []
         level = [root]
         remaining = parts[len(literal_parts) :]
         while level:
             listed = list(zip(level, self._map(entries, level), strict=True))
             level = []
-            for info in (info for directory, some in listed for info in some if info["name"] != directory):
+            for info in (info for directory, children in listed for info in children if info["name"] != directory):
                 path = info["name"]
                 if not is_wanted(path):
                     continue
                 is_directory = info["type"] == "directory"
                 if whole.match(path) or (is_directory and parts[-1] == "**" and whole.match(f"{path}/")):
-                    found.append(info)
+                    matches.append(info)
                 if is_directory and any(parent.match(path) for parent in parents):
                     level.append(path)
             if remaining[0] != "**":
                 remaining = remaining[1:]
-        return found
+        return matches
 
     def walk(self, roots: Sequence[Info]) -> tuple[dict[str, Info], dict[str, list[str]]]:
         """Return the files at or below the roots that are not hidden, and all names in each directory."""
@@ -163,14 +163,14 @@ class RemoteTree:
         entries = [self.filesystem.info(path or "/")]
         hidden = []
         if entries[0]["type"] == "directory":
-            hidden = [one for one in self._ls(path) if is_hidden(_base_name(one))]
-            visible = (one for one in self._ls(path) if not is_hidden(_base_name(one)))
-            entries = [self.filesystem.info(one["name"]) if one["type"] == "link" else one for one in visible]
-        for one in entries:
+            hidden = [entry for entry in self._ls(path) if is_hidden(_base_name(entry))]
+            visible = (entry for entry in self._ls(path) if not is_hidden(_base_name(entry)))
+            entries = [self.filesystem.info(entry["name"]) if entry["type"] == "link" else entry for entry in visible]
+        for entry in entries:
             # For a link on FTP, fsspec reports 0 bytes or the length of the target's name, and reads only that much.
-            if one["type"] not in ("file", "directory") or one.get("unix.mode", "").startswith("l"):
+            if entry["type"] not in ("file", "directory") or entry.get("unix.mode", "").startswith("l"):
                 fix = "if it is a link, name its target"
-                raise OSError(f"the server does not report the size of {one['name']}: {fix}")
+                raise OSError(f"the server does not report the size of {entry['name']}: {fix}")
         return entries + hidden
 
     def _list_on_web_server(self, url: str) -> list[Info]:
@@ -193,7 +193,7 @@ class RemoteTree:
         return self._entries(directory, prefix, is_flat=takes_prefix or parts[0] == "**")
 
     def _entries(self, directory: str, prefix: str = "", *, is_flat: bool) -> list[Info]:
-        """Return at least the entries whose names have a prefix. With `is_flat`, also remember all below them."""
+        """Return at least the entries whose names have a prefix. With `is_flat`, also cache their descendants."""
         for key in ((directory, ""), (directory, prefix)):
             if key in self._listed:
                 return self._listed[key]
@@ -215,9 +215,9 @@ class RemoteTree:
             keys: Iterable[Info] = filesystem.list_prefix(f"{directory}/{prefix}", is_flat=is_flat)
             return keys
         if is_flat or prefix:
-            found = send_for(filesystem, directory, lambda: filesystem.find(directory, prefix=prefix, detail=True))
-            if isinstance(found, dict):  # If a blob has this very name, adlfs returns a list with only that.
-                return found.values()
+            entries = send_for(filesystem, directory, lambda: filesystem.find(directory, prefix=prefix, detail=True))
+            if isinstance(entries, dict):  # If a blob has this very name, adlfs returns a list with only that.
+                return entries.values()
             if send_for(filesystem, directory, lambda: _has_blobs_below(filesystem, directory)):
                 raise OSError(f"{directory} is both a blob and a directory, which adlfs cannot list: rename the blob")
         return self._ls(directory)
@@ -235,7 +235,7 @@ def _has_blobs_below(filesystem: "AbstractFileSystem", path: str) -> bool:
 
 
 def _add_entry(listed: dict[str, list[Info]], info: Info) -> None:
-    """Add an entry to its directory, and any new directories to theirs. A folder marker only proves its directory."""
+    """Add an entry to its directory, creating missing ancestors. A folder marker only creates its directory."""
     parent, _, name = info["name"].rpartition("/")
     if parent not in listed:
         listed[parent] = []

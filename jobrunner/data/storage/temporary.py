@@ -2,7 +2,7 @@
 
     TEMPORARY_URL/jobrunner-result-CLUSTER-TIME-RANDOM/out
 
-Each has a parent of its own, which also holds its staging. Nothing with another name is ever deleted.
+Each output has its own parent directory, which also holds its staging. Nothing with another name is ever deleted.
 """
 
 import logging
@@ -29,7 +29,7 @@ def temporary_name(url: str) -> str:
 
 
 def list_temporary_urls(root: str, cluster_id: str, *, before_ms: int) -> list[str]:
-    """Return the cluster's temporary outputs that were named before a time. Raises OSError."""
+    """Return the cluster's temporary outputs whose names have a time before `before_ms`. Raises OSError."""
     from jobrunner.data.storage.listing import list_names
 
     urls = []

@@ -1,4 +1,4 @@
-"""What this process has asked of remote stores, and the threads that send requests in the background."""
+"""Counters of this process's requests to remote stores, and the threads that send requests in the background."""
 
 import os
 import threading
@@ -31,7 +31,7 @@ _planning_start = ContextVar[Counter[str]]("planning_start")
 
 
 class TrafficMeter:
-    """Counters that only grow. `WAIT_MS` is the time in which any thread but a background one waited for a store."""
+    """Monotonic counters. `WAIT_MS` is the time during which at least one foreground thread waited for a store."""
 
     def __init__(self) -> None:
         self.reset()
@@ -89,8 +89,8 @@ class TrafficMeter:
 class BackgroundCall(Generic[T]):
     """A call that starts as soon as one of `REQUESTS_MAX` threads is free. Callers limit how many they create.
 
-    With `is_deferred`, it starts only when its result is asked for, in that thread. As a context, it does not
-    outlive the block, except after an interrupt.
+    With `is_deferred`, the call runs only when a thread asks for its result, and in that thread. When used as a context
+    manager, the call does not outlive the block, except after an interrupt.
     """
 
     def __init__(self, call: Callable[[], T], *, is_deferred: bool = False) -> None:
@@ -119,7 +119,7 @@ class BackgroundCall(Generic[T]):
             self._value = self._call()
         except BaseException as error:  # `result` raises it.
             self._error = error
-            if not isinstance(error, Exception):  # Ctrl-C must not wait for that.
+            if not isinstance(error, Exception):  # Propagate Ctrl-C immediately.
                 raise
         finally:
             self._unfinished.release()

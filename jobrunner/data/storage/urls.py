@@ -16,7 +16,7 @@ _LOCAL = ("file://", "local://")
 _ONE_SLASH = ("hdfs:/", "viewfs:/")  # At least one slash.
 _SCHEME = re.compile(r"(?P<name>[a-z][a-z0-9+.-]+):(?P<slashes>/*)(?P<rest>.*)", re.IGNORECASE | re.DOTALL)
 _ESCAPE = re.compile(r"%[0-9a-f]{2}", re.IGNORECASE)
-_OF_DEFAULT_CLUSTER = ("hdfs", "viewfs")  # hdfs:/dir refers to the default cluster in Hadoop's configuration.
+_HADOOP_SCHEMES = ("hdfs", "viewfs")  # hdfs:/dir refers to the default cluster in Hadoop's configuration.
 _STORES = frozenset({*_ALIASES, *_ALIASES.values(), "webhdfs", "http", "https", "ftp", "sftp", "ssh", "adl", "oss"})
 _COMPRESSED = {
     ".gz": "gzip",
@@ -35,7 +35,7 @@ _PARAMETER = re.compile(rf"{_NAME.pattern}[^&#\s]*")
 _SECRET = re.compile("sig|token|secret|passw|pwd|credential|key|code|auth", re.IGNORECASE)
 
 
-def plain_url(text: str, what: str = "URL") -> str:
+def plain_url(text: str, subject: str = "URL") -> str:
     """Normalize a Hadoop-style URL: convert file:// URLs to paths, and add the missing slashes to hdfs:/dir.
 
     Raises SpecError for an ambiguous URL, or a malformed one that would otherwise be mistaken for a local path.
@@ -49,26 +49,26 @@ def plain_url(text: str, what: str = "URL") -> str:
     slashes = match["slashes"]
     rest = match["rest"]
     if scheme == "file":
-        return _path_of_file_url(text, slashes, rest, what)
-    if scheme in _OF_DEFAULT_CLUSTER and len(slashes) == 1:
+        return _path_of_file_url(text, slashes, rest, subject)
+    if scheme in _HADOOP_SCHEMES and len(slashes) == 1:
         return f"{scheme}:///{rest}"
-    is_store = scheme in _STORES or scheme in _OF_DEFAULT_CLUSTER
+    is_store = scheme in _STORES or scheme in _HADOOP_SCHEMES
     if len(slashes) == 1 or (is_store and not slashes):
         shown = shown_url(text)
-        raise SpecError(f"{what}: found {shown}, allowed: {scheme}://{rest}, or ./{shown} for a path of that name")
+        raise SpecError(f"the {subject} {shown} is ambiguous; write {scheme}://{rest}, or ./{shown} for a local path")
     return text
 
 
-def _path_of_file_url(text: str, slashes: str, rest: str, what: str) -> str:
+def _path_of_file_url(text: str, slashes: str, rest: str, subject: str) -> str:
     host = ""
     if len(slashes) == 2:
         host, _, rest = rest.partition("/")
     if not slashes or host not in ("", "localhost"):
-        raise SpecError(f"{what}: found {text}, allowed: a path, or file:///path on this machine")
+        raise SpecError(f"the {subject} {text} is ambiguous; write a path, or file:///path on this machine")
     if _ESCAPE.search(rest):
         raise SpecError(
-            f"{what}: found {text}, where {_ESCAPE.findall(rest)[0]} may be literal, as in Hadoop, or an escape, as "
-            f"in a browser; allowed: the path alone, as /{unquote(rest)} or /{rest}"
+            f"the {subject} {text} is ambiguous, because {_ESCAPE.findall(rest)[0]} may be literal, as in Hadoop, or "
+            f"an escape, as in a browser; write the path alone, as /{unquote(rest)} or /{rest}"
         )
     return f"/{rest}"
 
@@ -99,11 +99,11 @@ def is_text(path: str) -> bool:
     return True
 
 
-def local_path(url: str, what: str = "URL") -> str:
+def local_path(url: str, subject: str = "URL") -> str:
     """Return the path of a local URL (`file:///a/b`, `~/b` or a plain path). Raises SpecError for any other URL."""
     if not is_local(url):
-        raise SpecError(f"{what}: {shown_url(url)} is not a local path")
-    path = plain_url(url, what).removeprefix("local://")
+        raise SpecError(f"{subject}: {shown_url(url)} is not a local path")
+    path = plain_url(url, subject).removeprefix("local://")
     if path.startswith("~"):
         return os.path.expanduser(path)
     return path
@@ -155,20 +155,20 @@ def is_in_ray_working_directory(url: str) -> bool:
     return "/runtime_resources/working_dir_files/" in url and is_local(url)
 
 
-def refuse_ray_working_directory(what: str, url: str) -> None:
+def refuse_ray_working_directory(subject: str, url: str) -> None:
     """Raise SpecError for a canonical URL in the copy of a `working_dir`, where `ray job submit` starts a program."""
     if is_in_ray_working_directory(url):
         raise SpecError(
-            f"{what}: found {url}, in Ray's temporary copy of the working directory, which Ray deletes; "
-            "allowed: an absolute path on storage that all nodes share, or a URL such as s3://bucket/path"
+            f"the {subject} {url} is in Ray's temporary copy of the working directory, which Ray deletes; "
+            "use an absolute path on storage that all nodes share, or a URL such as s3://bucket/path"
         )
 
 
-def refuse_password(url: str, what: str) -> None:
+def refuse_password(url: str, subject: str) -> None:
     """Raise SpecError for a URL that contains a password, which would persist in the masters' log."""
     if _PASSWORD.match(url, max(0, url.find("://"))):
         raise SpecError(
-            f"{what}: {shown_url(url)} contains a password, which would be stored with the job; pass it to workers via "
+            f"{subject}: {shown_url(url)} contains a password, which would be stored with the job; pass it to workers via "
             "the environment, a profile or storage.config_dir",
             url=shown_url(url),
         )

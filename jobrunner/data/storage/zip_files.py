@@ -1,4 +1,4 @@
-"""ZIP archives with one file, which the formats of lines read like any other compressed file."""
+"""ZIP archives with one file, which line-based formats read like any other compressed file."""
 
 import zipfile
 from typing import BinaryIO, cast
@@ -27,7 +27,7 @@ class ZipMemberReader:
 
 
 class _FullReadFile:
-    """A file without the short reads of a remote one, which zipfile would take for its end."""
+    """A wrapper that completes the short reads of a remote file, which zipfile would mistake for the end."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file

@@ -13,7 +13,7 @@ from importlib.util import find_spec
 import msgspec
 
 from jobrunner.data.formats.registry import is_built_in, load_format, require_extras
-from jobrunner.data.storage.blobs import use_blobs
+from jobrunner.data.storage.blobs import catalog
 from jobrunner.data.storage.filesystem import preload, use_config_dir
 from jobrunner.engine.functions.decorators import PAIR_TABLES, traits_of
 from jobrunner.engine.functions.pickling import pickle_by_value
@@ -200,7 +200,7 @@ def load_plan(plan_file: str) -> JobPlan:
     with open(plan_file, "rb") as file:
         plan = decode_plan(file.read())
     use_config_dir(plan.storage.config_dir)
-    use_blobs(plan.large_blobs, os.path.dirname(os.path.abspath(plan_file)))
+    catalog.add_directory(os.path.dirname(os.path.abspath(plan_file)), plan.large_blobs)
     return plan
 
 

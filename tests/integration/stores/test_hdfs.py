@@ -262,7 +262,7 @@ def test_default_cluster_comes_from_configuration(hdfs: MiniHdfs, monkeypatch: p
 
 def test_errors_are_one_line(hdfs: MiniHdfs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HADOOP_USER_NAME", "nobody")
-    monkeypatch.setattr("jobrunner.data.storage.retries.PATIENCE_S", 0)
+    monkeypatch.setattr("jobrunner.data.storage.retries.BUSY_TIMEOUT_S", 0)
     for url, words in (
         (hdfs.urls["hdfs"].replace("127.0.0.1", "localhost"), "Permission denied: user=nobody"),  # A new client.
         (hdfs.urls["hdfs"].replace("//", "//alice@"), "HADOOP_USER_NAME"),

@@ -371,7 +371,7 @@ def test_credentials_are_requested_again(lake: Lake, tmp_path: Path, monkeypatch
     lake.put({"a": b"tea"})
     (tmp_path / "issued").write_text(json.dumps({"Version": 1, "AccessKeyId": KEY, "SecretAccessKey": SECRET}))
     use_profile(tmp_path, monkeypatch, f"credential_process = sh -c 'cd {tmp_path}; ! mkdir asked && cat issued'")
-    monkeypatch.setattr("jobrunner.data.storage.s3_access._CREDENTIALS_PATIENCE_S", 60)
+    monkeypatch.setattr("jobrunner.data.storage.s3_access._CREDENTIALS_TIMEOUT_S", 60)
     assert open_input(f"{lake.url}/a").read() == b"tea"
 
 

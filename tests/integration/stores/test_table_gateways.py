@@ -261,7 +261,7 @@ def test_request_without_an_answer_times_out(rest: Gateway, step: str, monkeypat
 
 
 def test_submitter_gives_up_on_a_catalog_that_is_down(rest: Gateway, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retries, "PATIENCE_S", 0.5)
+    monkeypatch.setattr(retries, "BUSY_TIMEOUT_S", 0.5)
     rest.proxy.inject(Fault(deliveries=0, answer=503), lambda request: True, times=ALWAYS)
     with pytest.raises(SpecError, match="the gateway's reason"):
         rest.lake.submit()

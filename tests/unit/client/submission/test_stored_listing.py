@@ -6,7 +6,7 @@ import pytest
 
 from jobrunner import Job
 from jobrunner.client.submission.preparation import make_request, prepare
-from jobrunner.data.storage.blobs import open_blob
+from jobrunner.data.storage.blobs import catalog
 from jobrunner.data.storage.record_files import pack_records, read_record_part, verified_record
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.engine.planner.plan import decode_plan, with_own_split, with_whole_listing
@@ -46,7 +46,7 @@ def test_each_split_and_the_whole_listing_are_restored_from_uploaded_blobs(tmp_p
     built = planned(tmp_path / "in", files=20)
     plan = decode_plan(built.blobs[built.submit.plan])
     assert plan.listing is not None
-    uploaded = {blob.hash: open_blob(blob.hash).read() for blob in built.submit.large_blobs}
+    uploaded = {blob.hash: catalog.open(blob.hash).read() for blob in built.submit.large_blobs}
     (tmp_path / "splits").write_bytes(uploaded[plan.listing.splits])
     for number, ranges in enumerate(built.plan.splits):
         split = with_own_split(plan, read_record(tmp_path / "splits", number)).split(number)

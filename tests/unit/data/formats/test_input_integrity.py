@@ -34,7 +34,7 @@ TEXT = "".join(f"{line}\n" for line in LINES).encode()
 @pytest.fixture(autouse=True)
 def _in_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("jobrunner.data.storage.retries.PATIENCE_S", 0)
+    monkeypatch.setattr("jobrunner.data.storage.retries.BUSY_TIMEOUT_S", 0)
 
 
 def plan_of(url: str, shape: Any = "text", **settings: object) -> JobPlan:

@@ -163,9 +163,9 @@ def test_urls_follow_hadoop_conventions(url: str, path: str) -> None:
 )  # fmt: skip
 def test_ambiguous_urls_are_rejected(url: str, allowed: str, tmp_path: Path) -> None:
     """This also applies when a command reads an output."""
-    with pytest.raises(SpecError, match=f"found {re.escape(url)}, .*{re.escape(allowed)}"):
+    with pytest.raises(SpecError, match=f"{re.escape(url)} is ambiguous.*{re.escape(allowed)}"):
         plain_url(url)
-    with pytest.raises(SpecError, match="found"):
+    with pytest.raises(SpecError, match="is ambiguous"):
         list_inputs([url])
-    with pytest.raises(SpecError, match="found"):
+    with pytest.raises(SpecError, match="is ambiguous"):
         canonical_url(url)

@@ -44,7 +44,7 @@ def test_file_keeps_its_name_unless_renamed() -> None:
         (["s3://bucket/a"], "allowed: local files"),
         (["data/a.txt", "./data/a.txt"], "files: found two named 'a.txt'"),
         (["data/a.txt#../x"], "allowed: a relative path without .."),
-        (["large"], r"files: .*large: found at least 9437184 bytes .*limits.job_data_bytes_max"),
+        (["large"], r"files: .*large: .* at least 9437184 bytes, .*limits.job_data_bytes_max"),
     ],
 )
 def test_error_names_invalid_file(files: list[str], line: str) -> None:
