@@ -44,9 +44,7 @@ _SLOP = 0.1  # A remainder of up to this share of the split size does not get a 
 
 def _equal_starts(file: InputFile, split_bytes: int, split_bytes_min: int) -> Sequence[int]:
     count = min(math.ceil(file.bytes / split_bytes - _SLOP), file.bytes // split_bytes_min)
-    if count > 1:
-        return [file.bytes * number // count for number in range(count)]
-    return [0]
+    return [file.bytes * number // count for number in range(count)] or [0]
 
 
 def _batch_of(block: bytes) -> pa.RecordBatch:

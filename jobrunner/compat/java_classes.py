@@ -76,10 +76,8 @@ def aggregate(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
     """Reduce the values of each key `Type:id` with the aggregator `Type`, like `-reducer aggregate`. Raises Fatal."""
     for key, values in groups_of(runs_of(blocks, INTERNAL_FIELDS, values=True)):
         kind, colon, name = key.partition(b":")
-        aggregator = None
-        if colon:
-            aggregator = _BY_LOWER_CASE.get(kind.lower())
-        if aggregator is None:
+        aggregator = _BY_LOWER_CASE.get(kind.lower())
+        if not colon or aggregator is None:
             form = f"TYPE:NAME, where TYPE is one of {', '.join(_AGGREGATORS)}"
             raise Fatal(f"reducer aggregate: the key {key!r:.200} must have the form {form}")
         try:

@@ -360,8 +360,8 @@ def _is_pure(method: object) -> bool:
     return type(getattr(method, "__self__", None)).__module__ == "mrjob.protocol"
 
 
-# For small values, json.loads and json.dumps spend most of their time in Python around the C scanner and encoder, so the
-# functions below call those directly. They are undocumented, so after any error the protocol handles the pair instead.
+# For small values, json.loads and json.dumps spend most of their time in Python around the C scanner and encoder.
+# The functions below call those directly. Both are undocumented, so after any error the protocol handles the pair.
 
 
 def _is_standard_json(method: object) -> bool:

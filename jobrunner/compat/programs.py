@@ -93,8 +93,7 @@ class _ProgramRun:
         workspace.make_executable(name)
         path = os.path.join(workspace.directory, name)
         if "/" not in name and not os.path.isfile(path):
-            on_path = shutil.which(name) or shutil.which(name, path=environment.get("PATH"))
-            path = on_path or path
+            path = shutil.which(name) or shutil.which(name, path=environment.get("PATH")) or path
 
         def start(*command: str) -> "subprocess.Popen[bytes]":
             return subprocess.Popen(

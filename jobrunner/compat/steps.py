@@ -73,8 +73,7 @@ def input_format(kind: str, properties: Properties, *, separator: bytes | None, 
 
 def mapper_separator(kind: str, properties: Properties) -> bytes | None:
     """Return what separates key and value in a mapper's input, or None if it reads only values."""
-    ignores_key = properties.flag("stream.map.input.ignoreKey", kind == "TextInputFormat")
-    if ignores_key:
+    if properties.flag("stream.map.input.ignoreKey", kind == "TextInputFormat"):
         return None
     return properties.separator("stream.map.input.field.separator")
 

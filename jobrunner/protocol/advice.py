@@ -12,6 +12,7 @@ import msgspec
 
 from jobrunner.protocol.status import Advice, FunctionSeconds, JobStatus, StageStatus, TaskResources
 from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.support.error_text import counted
 from jobrunner.support.spec.notes import INSTALL_PHASE
 
 LONG_MS = 5_000  # A shorter job, task or pause is not worth advice.
@@ -195,8 +196,7 @@ def _idle_slots(status: JobStatus, timeline: Timeline) -> _Finding | None:
     has_long_task = any(run.ran_ms >= LONG_MS for run in timeline.runs if run.stage in readers)
     if 2 * tasks > slots or not has_long_task:
         return None
-    noun = "map task" if tasks == 1 else "map tasks"
-    finding = f"This job has {tasks} {noun} for {slots} slots."
+    finding = f"This job has {counted(tasks, 'map task')} for {slots} slots."
     remedy = f"To use all slots, run it with mappers={slots} (--mappers {slots})."
     return 0.5 * (1 - tasks / slots), Advice(kind="idle_slots", finding=finding, remedy=remedy)
 

@@ -61,10 +61,6 @@ def _unpack_column(packed: bytes, count: int) -> list[int]:
         planes = zlib.decompress(packed)
         for position, start in enumerate(range(0, len(planes), count)):
             data[position::_VALUE_BYTES] = planes[start : start + count]
-    return _values_of(data)
-
-
-def _values_of(data: bytes | bytearray) -> list[int]:
     return from_little_endian("Q", data).tolist()
 
 
@@ -126,7 +122,7 @@ def _updated(table: MapOutputs | None, rows: EncodedRows) -> MapOutputs:
     attempt = _unpack_column(rows.attempt, rows.count)
     token = _unpack_column(rows.token, rows.count)
     size = [(1 << bits) - 1 for bits in _unpack_column(rows.size_bits, rows.count)]
-    digest = _values_of(rows.digest)
+    digest = from_little_endian("Q", rows.digest).tolist()
     if rows.partition is not None:
         assert table is not None, "the leader sends changes only to a worker that has the table"
         partitions = _unpack_column(rows.partition, rows.count)

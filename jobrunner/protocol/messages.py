@@ -32,11 +32,10 @@ class LeaderChanged(Message, frozen=True):
 AnyMessage = (
     Ack | AgentMessage | ClientMessage | LeaderChanged | LockMessage | MasterMessage | StatusMessage | WorkerMessage
 )
-MessageDecoder = msgspec.msgpack.Decoder[AnyMessage]
 
 
 @cache
-def message_decoder(*, strict: bool = False) -> "MessageDecoder":
+def message_decoder(*, strict: bool = False) -> "msgspec.msgpack.Decoder[AnyMessage]":
     """Return the decoder for all messages. It is cached because it is slow to build.
 
     Responses may contain integers wider than 64 bits (see big_integers.py). Masters pass `strict` to reject them.

@@ -15,6 +15,7 @@ from urllib.parse import quote, quote_plus, unquote
 
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.encoding.terminal import escape_controls
+from jobrunner.support.error_text import shorten
 
 HIDDEN = "***"
 COMMAND_CHARS_MAX = 1_000  # Every master keeps this in memory and in its snapshots.
@@ -88,7 +89,7 @@ def mask_value(name: str, value: str) -> str:
     """Return the truncated value, or `***` if its name or format suggests a secret."""
     if _is_secret_name(name) or _looks_secret(value):
         return HIDDEN
-    return _shorten(_mask_word(value), VALUE_CHARS_MAX)
+    return shorten(_mask_word(value), VALUE_CHARS_MAX)
 
 
 def mask_params(params: Mapping[str, str]) -> dict[str, str]:
@@ -101,7 +102,7 @@ def mask_params(params: Mapping[str, str]) -> dict[str, str]:
 
 def mask_command(arguments: Sequence[str]) -> str:
     """Return a command as a shell-quoted string, with secrets redacted."""
-    return _shorten(shlex.join(_mask_arguments(arguments)), COMMAND_CHARS_MAX)
+    return shorten(shlex.join(_mask_arguments(arguments)), COMMAND_CHARS_MAX)
 
 
 def program_command(arguments: Sequence[str]) -> str:
@@ -111,7 +112,7 @@ def program_command(arguments: Sequence[str]) -> str:
     command = shlex.join(["python", shown_url(arguments[0])])
     if len(arguments) > 1:
         command += " ..."
-    return _shorten(command, COMMAND_CHARS_MAX)
+    return shorten(command, COMMAND_CHARS_MAX)
 
 
 def sanitize(text: str) -> str:
@@ -314,9 +315,3 @@ def _end_of_value(text: str, name: re.Match[str]) -> int:
     value = pattern.match(text, name.end())
     assert value is not None  # The patterns also match the empty string.
     return value.end()
-
-
-def _shorten(text: str, chars_max: int) -> str:
-    if len(text) <= chars_max:
-        return text
-    return f"{text[: chars_max - 3]}..."

@@ -147,18 +147,12 @@ class StageStatus(Value, frozen=True):
 
     def describe_totals(self) -> str:
         """Describe what the finished tasks have read of the job's input, and what they have written."""
-        written = f"wrote {_describe_size(self.rows, self.bytes)}"
+        written = f"wrote {counted(self.rows or 0, 'row')}, {self.bytes or 0} bytes"
         if self.filtered_rows:
             written = f"key filters removed {counted(self.filtered_rows, 'row')}; {written}"
         if self.input_rows:
-            return f"read {_describe_size(self.input_rows, self.input_bytes)}; {written}"
+            return f"read {counted(self.input_rows or 0, 'row')}, {self.input_bytes or 0} bytes; {written}"
         return written
-
-
-def _describe_size(rows: int | None, size: int | None) -> str:
-    if rows == 1:
-        return f"1 row, {size} bytes"
-    return f"{rows} rows, {size} bytes"
 
 
 def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, done: int) -> StageStatus:

@@ -39,7 +39,10 @@ def nearest(path: str, known: Iterable[str]) -> str:
 
 def shown_value(value: object) -> str:
     """Return the value's `repr`, shortened to fit into one line."""
-    text = repr(value)
-    if len(text) <= _SHOWN_CHARACTERS_MAX:
+    return shorten(repr(value), _SHOWN_CHARACTERS_MAX)
+
+
+def shorten(text: str, chars_max: int) -> str:
+    if len(text) <= chars_max:
         return text
-    return text[: _SHOWN_CHARACTERS_MAX - 3] + "..."
+    return f"{text[: chars_max - 3]}..."

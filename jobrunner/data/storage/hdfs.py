@@ -52,28 +52,22 @@ class FileTree(Protocol):
     def info(self, path: str) -> FileStatus | None: ...
     def list(self, path: str) -> list[str]:
         """Return the sorted names in a directory."""
-        ...
 
     def read(self, path: str) -> bytes: ...
     def write(self, path: str) -> Any:
         """Create a file for writing. It is complete once closed."""
-        ...
 
     def make(self, path: str) -> None:
         """Create a directory and any missing parents. Does nothing if it exists."""
-        ...
 
     def rename(self, source: str, target: str) -> None:
         """Send a rename request. Neither an error nor success is conclusive; see `rename_and_check`."""
-        ...
 
     def delete(self, path: str) -> None:
         """Delete a file or, recursively, a directory. Does nothing if it does not exist."""
-        ...
 
     def delete_empty(self, path: str) -> None:
         """Delete a directory non-recursively, failing if it is not empty."""
-        ...
 
 
 def call_webhdfs(
@@ -93,11 +87,10 @@ class FsspecTree:
 
     def info(self, path: str) -> FileStatus | None:
         try:
-            info = self._filesystem.info(path)
+            with os_errors(path):
+                info = self._filesystem.info(path)
         except FileNotFoundError:
             return None
-        except Exception as error:
-            raise to_os_error(error, path) from error
         return FileStatus(int(info.get("size") or 0), info.get("type") == "directory")
 
     def list(self, path: str) -> list[str]:
@@ -110,9 +103,8 @@ class FsspecTree:
             return sorted(posixpath.basename(name.rstrip("/")) for name in self._filesystem.ls(path, detail=False))
 
     def read(self, path: str) -> bytes:
-        with os_errors(path):
-            with self._filesystem.open(path, "rb") as file:
-                return bytes(file.read())
+        with os_errors(path), self._filesystem.open(path, "rb") as file:
+            return bytes(file.read())
 
     def write(self, path: str) -> Any:
         with os_errors(path):

@@ -81,11 +81,9 @@ class ObjectSink(Protocol):
     def write(self, data: memoryview) -> None: ...
     def sync(self) -> None:
         """Make the whole file durable. No writes are allowed afterward."""
-        ...
 
     def close(self) -> None:
         """Discard the file unless it was synced. Idempotent."""
-        ...
 
 
 class ObjectStore(Protocol):
@@ -94,60 +92,47 @@ class ObjectStore(Protocol):
     @property
     def endpoint(self) -> str:
         """The URL of the server, or "" if it is unknown."""
-        ...
 
     @property
     def honours_create(self) -> bool:
         """True if the library sends `create` as one conditional request. The store may still ignore the condition."""
-        ...
 
     @property
     def can_withdraw(self) -> bool:
         """True if withdrawing a reservation makes any later fill or release ineffective."""
-        ...
 
     def read(self, path: str) -> tuple[bytes, str]:
         """Return the content and version. Raises FileNotFoundError."""
-        ...
 
     def head(self, path: str) -> ObjectStatus | None: ...
     def put(self, path: str, data: bytes) -> None: ...
     def create(self, path: str, data: bytes) -> bool:
         """Create a file. Return False if it exists, possibly because the library retried; see `create_or_read`."""
-        ...
 
     def replace(self, path: str, data: bytes, version: str) -> bool:
         """Replace the given version of a file. Return False if the current version differs."""
-        ...
 
     def delete(self, path: str) -> None:
         """Delete a file regardless of its version. Does nothing if it does not exist."""
-        ...
 
     def delete_many(self, paths: Sequence[str]) -> None:
         """Like `delete`, in any order, and in as few requests as the store allows."""
-        ...
 
     def delete_version(self, path: str, version: str) -> bool: ...
     def list_sizes(self, prefix: str) -> dict[str, int]:
         """Like `list_files`, with the size of each file, in any order."""
-        ...
 
     def list_files(self, prefix: str) -> list[str]:
         """Return the sorted paths of all files below a directory, given without a trailing slash."""
-        ...
 
     def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
         """Reserve a small file that will be released at most once. Pass the result to `fill`."""
-        ...
 
     def fill(self, target: str, reserved: str, data: bytes) -> StagedObject:
         """Write the content of a reserved file. Idempotent. Raises FileNotFoundError if it was withdrawn."""
-        ...
 
     def uploads(self, prefix: str) -> list[StagedObject]:
         """Return all incomplete uploads below a directory, or [] if the store has no multipart uploads."""
-        ...
 
     def stage(self, target: str, source: str, metadata: dict[str, str]) -> ObjectSink: ...
     def release(self, staged: StagedObject, *, if_absent: bool = False) -> bool:
@@ -155,11 +140,9 @@ class ObjectStore(Protocol):
 
         Raises FileNotFoundError if the source was already consumed or withdrawn.
         """
-        ...
 
     def withdraw(self, staged: StagedObject) -> None:
         """Prevent any later release. Does nothing if the file was already released or withdrawn."""
-        ...
 
 
 def is_denial(error: BaseException) -> bool:

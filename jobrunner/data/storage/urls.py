@@ -168,7 +168,7 @@ def refuse_password(url: str, subject: str) -> None:
     """Raise SpecError for a URL that contains a password, which would persist in the masters' log."""
     if _PASSWORD.match(url, max(0, url.find("://"))):
         raise SpecError(
-            f"{subject}: {shown_url(url)} contains a password, which would be stored with the job; pass it to workers via "
-            "the environment, a profile or storage.config_dir",
+            f"{subject}: {shown_url(url)} contains a password, which would be stored with the job; pass it to "
+            "workers via the environment, a profile or storage.config_dir",
             url=shown_url(url),
         )

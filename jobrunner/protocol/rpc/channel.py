@@ -311,14 +311,12 @@ class Channel:
 
     def _body(self, message: msgspec.Struct | bytes) -> msgspec.Raw:
         if isinstance(message, bytes):
+            kind = "message"
             body = message
         else:
+            kind = type(message).__name__
             body = self._encoder.encode(message)
         if len(body) + _ENVELOPE_BYTES > self.frame_bytes_max:
-            if isinstance(message, bytes):
-                kind = "message"
-            else:
-                kind = type(message).__name__
             raise SpecError(f"a {kind} of {len(body)} bytes does not fit a frame of {self.frame_bytes_max}")
         return msgspec.Raw(body)
 

@@ -308,8 +308,7 @@ class MasterClient:
                 frames = 0
                 if dialer.connection:
                     frames = dialer.connection.frames_received
-                heard = frames != self._frames.get(address)
-                if heard:
+                if frames != self._frames.get(address):
                     self._silent_ticks[address] = 0
                 else:
                     self._silent_ticks[address] = self._silent_ticks.get(address, 0) + 1

@@ -52,21 +52,17 @@ class Handler(Protocol):
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
         """Decode a message from a peer with the given role. Any exception closes the connection."""
-        ...
 
     async def on_request(self, peer: "Connection", message: msgspec.Struct) -> msgspec.Struct:
         """Return the reply, or raise a JobrunnerError for the caller. Cancelled at the caller's deadline."""
-        ...
 
     def on_push(self, peer: "Connection", message: msgspec.Struct) -> None:
         """Handle a pushed message. Raise Refused on a protocol violation to close the connection."""
-        ...
 
     def on_open(self, peer: "Connection") -> None: ...
 
     def on_close(self, peer: "Connection") -> None:
         """Handle a closed connection. Called asynchronously, once for every `on_open`."""
-        ...
 
 
 class RejectingHandler:

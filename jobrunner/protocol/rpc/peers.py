@@ -100,14 +100,10 @@ class PeerLinks:
 
         Raises SpecError if the message does not fit in a frame.
         """
-        link = self._links.get(to)
-        if link is None:
-            dialer = None
-        elif bulk:
-            dialer = link.bulk
-        else:
-            dialer = link.control
-        connection = dialer.connection if dialer else None
+        connection = None
+        if link := self._links.get(to):
+            dialer = link.bulk if bulk else link.control
+            connection = dialer.connection
         if connection is None or not connection.push(message):
             if not self._unreachable:
                 self._loop.call_soon(self._report_unreachable)

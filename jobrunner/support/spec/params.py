@@ -51,13 +51,9 @@ def refuse_read_outside(given: Iterable[str]) -> None:
             )
 
 
-def _on_fork() -> None:
-    asked.add(ALL)  # The child's reads are invisible.
-
-
 @cache
 def _watch_forks() -> None:
-    os.register_at_fork(before=_on_fork)
+    os.register_at_fork(before=lambda: asked.add(ALL))  # A child's reads cannot be tracked.
 
 
 class TaskParams:

@@ -15,11 +15,9 @@ _MEDIAN_STEP = 1.2
 class Clock(Protocol):
     def now(self) -> float:
         """Return monotonic seconds."""
-        ...
 
     def wall(self) -> float:
         """Return Unix seconds, for display only. The value may jump."""
-        ...
 
 
 class SystemClock:

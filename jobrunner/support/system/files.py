@@ -87,11 +87,9 @@ class FileHandle(Protocol):
         them durable at the next `sync`, even if the kernel dropped them after a failed one. A crash never changes
         durable bytes.
         """
-        ...
 
     def read(self, offset: int, length: int) -> bytes:
         """Return up to `length` bytes, fewer at the end of the file."""
-        ...
 
     def size(self) -> int: ...
 
@@ -107,19 +105,15 @@ class FileSystem(Protocol):
 
     def make_dir(self, directory: str) -> None:
         """Create a directory with mode 0700, and its parents, unless it exists."""
-        ...
 
     def lock(self, path: str) -> FileHandle:
         """Open `path` and lock it until the file is closed. Raises BlockingIOError if another process has the lock."""
-        ...
 
     def list(self, directory: str) -> list[str]:
         """Return the names in `directory`, sorted."""
-        ...
 
     def create(self, path: str) -> FileHandle:
         """Create a file, or truncate an existing one."""
-        ...
 
     def open(self, path: str) -> FileHandle: ...
 
