@@ -27,9 +27,10 @@ LINUX_NAMES = re.compile(
     r"CLOCK_BOOTTIME|E(REMOTEIO|UCLEAN|NOMEDIUM|NOKEY|BADFD)|linux|psutil|ctypes|fork"
 )
 LINUX_PATHS = re.compile(r"/(proc|sys|dev/shm)(/|$)|\0\w")  # The last alternative matches abstract socket names.
-# These two fork only in processes that `portability.start_process` has started.
+# These fork only in descendants of `portability.start_process`, and without Linux only before they load user code.
 LINUX_ALLOWED = {
     "cluster/embedded.py": {"fork"},
+    "support/system/forker.py": {"fork"},
     "worker/process/forkserver.py": {"fork"},
 }
 
