@@ -107,7 +107,8 @@ def test_restarted_scaler_adopts_the_busy_workers(cluster: RayCluster, nodes: No
     name = f"jobrunner-{ClusterDir.read(cluster.directory).cluster_id[:12]}-scaler-0"
     ask_ray(nodes.address, f"ray.kill(ray.get_actor({name!r}, namespace={cluster.home.name!r}), no_restart=False)")
     stopped = next(worker for worker in cluster.info().workers if worker.state == "live" and worker.slots)
-    os.kill(stopped.pid, signal.SIGINT)
+    actor_pids = {actor.get("pid"): actor.get("actor_pid") for actor in cluster.status()["ray"]["actors"]}
+    os.kill(actor_pids[stopped.pid], signal.SIGKILL)
     wait_until(lambda: set(cluster.live_workers()) - workers, timeout_s=120, what="a worker of the new scaler")
     assert not gone(attempts)()
     run.gate.open("map")
