@@ -484,8 +484,8 @@ def changed_job(job: Job, **changes: Any) -> Job:
 def _check_dataset_options(graph: JobGraph, format: OutputFormat) -> None:
     if graph.recipe:  # Only a dataset has one.
         return
-    refuse_policy(format.row_policy(), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")
-    if format.merge_rule() is None:
+    refuse_policy(format._row_policy(), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")
+    if format._merge_rule() is None:
         return
     fix = f'write jr.read_json(...).flat_map(function).to_job(jr.{type(format).__name__}(mode="merge", on=...))'
     raise SpecError(f"output_format: found mode merge, which only a dataset can plan; {fix}")

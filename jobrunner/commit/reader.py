@@ -542,7 +542,7 @@ def _has_line_per_record(manifest: Manifest, part: Part) -> bool:
     if entry is None or entry.type not in BUILT_IN:
         return False
     try:
-        return stored_format(entry, part.name).has_line_per_record
+        return stored_format(entry, part.name)._has_line_per_record
     except SpecError:
         return False
 

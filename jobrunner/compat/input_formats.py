@@ -72,17 +72,17 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
     encoding: str = ""
 
     @property
-    def allows_splits(self) -> bool:
+    def _allows_splits(self) -> bool:
         return not self.delimiter
 
     @property
-    def chooses_splits(self) -> bool:
+    def _chooses_splits(self) -> bool:
         return not self.shares_tasks
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return _TextReader(stream, byte_range, self)
 
-    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+    def _split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
         if not self.lines_per_task:
             return _equal_starts(file, context.split_bytes, self.split_bytes_min)
         if file.bytes < 0 or recognise(read_head(file.url, HEAD_BYTES), file.url, encoding=context.encoding).whole:
@@ -175,7 +175,7 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
     as_text: bool
     split_bytes_min: int = 1
 
-    chooses_splits = True
+    _chooses_splits = True
     head_bytes = SequenceFile.head_bytes
     description = SequenceFile.description
 
@@ -185,7 +185,7 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         return {}
 
-    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+    def _split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
         return _equal_starts(file, context.split_bytes, self.split_bytes_min)
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterator[pa.RecordBatch]:
@@ -226,14 +226,14 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
 class UnreadFiles(msgspec.Struct, FileInputFormat, frozen=True):
     """A format that gives each file a task but reads nothing, because the mapper opens the file itself."""
 
-    chooses_splits = True
+    _chooses_splits = True
     decompress = False
     head_bytes = 0
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         return set()
 
-    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+    def _split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
         return [0]
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterable[pa.RecordBatch]:

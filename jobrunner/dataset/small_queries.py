@@ -83,14 +83,14 @@ def _source_bytes(source: PrunedSource) -> int:
         return _LARGE
     if source.size is not None:
         return opening_bytes + max(source.size.bytes // _TABLE_SPEEDUP, source.size.rows * _ROW_BYTES)
-    if listing := input_format(source.input.format).scan_listing:
+    if listing := input_format(source.input.format)._scan_listing:
         return sum(map(_input_bytes, listing.files))
     return _LARGE
 
 
 def unscanned_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
     """Return the bytes that a planned job reads of its sources without a schema."""
-    is_scanned = [source.format.underlying is not source.format for source in job._graph.sources]
+    is_scanned = [source.format._underlying is not source.format for source in job._graph.sources]
     return sum(_input_bytes(one) for one in inputs if not is_scanned[one.source])
 
 

@@ -10,6 +10,7 @@ from jobrunner.client.job import Input
 from jobrunner.data.formats.binary.whole_files import File, Files
 from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.schemas import SchemaLike
 from jobrunner.data.formats.tabular.parquet import Parquet
@@ -155,7 +156,6 @@ def read_csv(
         names=names,
         header=header,
         types=cast(dict[str, object], types or {}),
-        _path_column=include_file_paths,
         infer_types=infer_types,
         null_values=null_values,
         quote=quote,
@@ -164,6 +164,7 @@ def read_csv(
         ragged=ragged,
         encoding=encoding,
     )
+    format = with_hints(format, path_column=include_file_paths)
     return _read("read_csv", urls, format, on_error=on_error, incremental=incremental, on_changed=on_changed)
 
 
@@ -206,9 +207,9 @@ def read_json(
         schema=schema,
         columns=columns,
         types=cast(dict[str, object], types or {}),
-        _path_column=include_file_paths,
         encoding=encoding,
     )
+    format = with_hints(format, path_column=include_file_paths)
     return _read("read_json", urls, format, on_error=on_error, incremental=incremental, on_changed=on_changed)
 
 
@@ -247,8 +248,8 @@ def read_parquet(
         columns=cast(tuple[str, ...], columns),
         nanoseconds=nanoseconds,
         types=cast(dict[str, object], types or {}),
-        _path_column=include_file_paths,
     )
+    format = with_hints(format, path_column=include_file_paths)
     return _read("read_parquet", urls, format, incremental=incremental, on_changed=on_changed)
 
 
@@ -350,9 +351,9 @@ def read_database(
     """
     names = cast(tuple[str, ...], columns)
     format = Database(url, table=table, query=query, partition_on=partition_on, columns=names)
-    if not format.own_urls:
+    if not format._own_urls:
         raise SpecError("read_database: found neither table nor query, allowed: one of them")
-    return _read("read_database", format.own_urls, format)
+    return _read("read_database", format._own_urls, format)
 
 
 @public_call

@@ -77,7 +77,7 @@ def check_input_format(
         return
     if is_splittable:
         _check_splits(format, url, records, text_bytes=0)
-    elif isinstance(format, LineFormat) and is_built_in(format) and format.allows_splits:
+    elif isinstance(format, LineFormat) and is_built_in(format) and format._allows_splits:
         # Boundaries are then offsets in the decompressed text.
         _check_splits(format, url, records, text_bytes=stat_input(url).bytes)
     if detects_truncation:

@@ -76,7 +76,7 @@ def test_avro_rows_follow_declared_schema() -> None:
         ("sequence", [2**63], "no Writable can hold a value of type uint64"),
         ("sequence", [1, None], "a value is None"),
         (SequenceFile(value_class="IntWritable"), [2**31], "does not fit the class IntWritable"),
-        (SequenceFile(value_class="IntWritable"), [0.5], "IntWritable cannot hold .*allowed: DoubleWritable"),
+        (SequenceFile(value_class="IntWritable"), [0.5], "IntWritable cannot hold .*use DoubleWritable"),
         (SequenceFile(value_class="Text"), [None], "a value is None"),
     ],
 )
@@ -86,7 +86,7 @@ def test_value_without_type_is_refused(format: Any, values: list[Any], message: 
 
 
 def test_invalid_options_are_refused() -> None:
-    with pytest.raises(SpecError, match="key_class 'int', allowed: Text"):
+    with pytest.raises(SpecError, match=r"key_class= must be 'Text'.* not 'int'"):
         SequenceFile(key_class="int")
     with pytest.raises(SpecError, match="only for input"):
         output_format(Avro(columns=("a",)))

@@ -174,5 +174,5 @@ def test_unreadable_files_are_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("options", [{"columns": "id"}, {"nanoseconds": "round"}, {"uncertain_times": True}])
 def test_invalid_option_is_refused(options: dict[str, Any]) -> None:
-    with pytest.raises(SpecError, match=f"Orc: found {next(iter(options))}"):
+    with pytest.raises(SpecError, match=f"Orc: {next(iter(options))}= must be"):
         Orc(**options)

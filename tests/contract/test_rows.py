@@ -424,18 +424,18 @@ def test_partition_function_decides_the_part_of_each_row(tmp_path: Path) -> None
     assert len(run_locally(job, tmp_path, ["x"], reducers=2).parts) == 6
 
 
-def test_large_partition_has_several_writers_and_small_parcels() -> None:
-    def parcels(task: int) -> list[list[Any]]:
+def test_large_partition_has_several_writers_and_small_batches() -> None:
+    def batches(task: int) -> list[list[Any]]:
         buffer = RowBuffer(jr.Parquet(partition_by="k"), bytes_max=1 << 22)
         buffer.add_all({"k": min(number, 1), "n": number, "v": "x" * 10_000} for number in range(600))
         return list(map(list, buffer.regrouped(task, 4, 16 << 20)))
 
-    sent, rows = list(map(parcels, range(4))), dict[str, list[list[int]]]()
-    assert sent[0] == parcels(0) and max(len(data) for some in sent[0] for _, data in some) < 3 << 20
+    sent, rows = list(map(batches, range(4))), dict[str, list[list[int]]]()
+    assert sent[0] == batches(0) and max(len(data) for some in sent[0] for _, data in some) < 3 << 20
     for writer in range(4):
         buffer = RowBuffer(jr.Parquet(partition_by="k"))
-        for parcel in (parcel for task in sent for parcel in task[writer]):
-            buffer.add_parcel(parcel)
+        for serialized in (serialized for task in sent for serialized in task[writer]):
+            buffer.add_serialized(serialized)
         for directory, batches in buffer.parts():
             rows.setdefault(directory, []).append([n for batch in batches for n in batch["n"].to_pylist()])
     assert rows == {"k=0/": [[0] * 4], "k=1/": [list(range(1, 600)) * 2] * 2}
@@ -576,7 +576,7 @@ def test_parquet_compression(tmp_path: Path, codec: str, record: Any) -> None:
 
 @pytest.mark.parametrize("options", [{"compression": "xz"}, {"max_file_bytes": 100}, {"max_file_bytes": "1GiB"}])
 def test_invalid_parquet_options_are_refused(options: dict[str, Any]) -> None:
-    with pytest.raises(jr.SpecError, match=f"Parquet: found {next(iter(options))}"):
+    with pytest.raises(jr.SpecError, match=f"Parquet: {next(iter(options))}= must be"):
         jr.Parquet(**options)
 
 

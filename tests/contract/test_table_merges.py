@@ -276,9 +276,9 @@ def test_equal_rows_and_losers_may_tie(delta: Lake) -> None:
         (pa.table({"id": [1]}), {"delete_if": "gone"}, "delete_if: found 'gone'"),
         (pa.table({"id": [1], "gone": [1]}), {"delete_if": "gone"}, "a column of booleans"),
         (pa.table({"id": [1], "other": [1]}), {}, "'other'.*schema_mode"),
-        ([{"id": 1}], {"on": []}, "mode merge without on"),
+        ([{"id": 1}], {"on": []}, "needs the key columns"),
         ([{"id": 1}], {"delete_if": "id"}, "different columns"),
-        ([{"id": 1}], {"delete_if": "gone", "partition_by": ["gone"]}, "'gone' in partition_by"),
+        ([{"id": 1}], {"delete_if": "gone", "partition_by": ["gone"]}, "cannot partition by 'gone'"),
         ([{"id": 1}], {"sequence_by": "seq", "schema_mode": "merge", "schema": pa.schema({"id": "int64"})}, "'seq'"),
     ],
 )

@@ -96,7 +96,7 @@ def test_values_and_partition_values_keep_their_types(lake: Lake, partition_by: 
     assert lake.read() == in_order(TYPED.to_pylist())
     assert lake.read(columns=["flag"]) == [{"flag": False}, {"flag": True}]
     assert open_output(lake.name, format=lake.format()).arrow().schema.names == TYPED.schema.names
-    with pytest.raises(SpecError, match="found 'nope', allowed: text, day"):
+    with pytest.raises(SpecError, match="no column 'nope'; its columns are text, day"):
         lake.read(columns=["nope"])
 
 

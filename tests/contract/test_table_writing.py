@@ -80,7 +80,7 @@ def test_maps_are_written_from_rows_and_batches(lake: Lake) -> None:
     assert [row for row in lake.rows() if row["m"]] == rows  # pyiceberg reads a null map of structs as empty.
     with pytest.raises(BadOutput, match=r"'m\.c': the schema has no such field"):
         lake.write(batch(pa.struct({"a": pa.int64(), "c": pa.int64()}), {"a": 4, "c": 5}))
-    with pytest.raises(BadOutput, match=r"'m\.a': found string"):
+    with pytest.raises(BadOutput, match=r"'m\.a': it is string"):
         lake.write(batch(pa.struct({"a": pa.string()}), {"a": "6"}))
 
 
@@ -89,7 +89,7 @@ def test_maps_are_written_from_rows_and_batches(lake: Lake) -> None:
     [
         ({"t": date(2026, 1, 2), "t_day": 1}, ["day(t)"], "t_day"),
         ({"a.b": 1, "a": {"b": 2}}, [], r"a\.b"),
-        ({"n": 1}, ["bucket(2, n)", "bucket(4, n)"], "allowed: one of them"),
+        ({"n": 1}, ["bucket(2, n)", "bucket(4, n)"], "only one of bucket"),
     ],
 )
 def test_iceberg_table_that_cannot_be_created_does_not_block_the_abort(
@@ -182,7 +182,7 @@ def test_values_that_tables_cannot_store_are_refused(lake: Lake, rows: Any, word
     ("mode", "options", "words"),
     [
         ("error", {}, "exists; set mode"),
-        ("append", {"partition_by": ["day"]}, "found day, allowed: the partitioning .* none"),
+        ("append", {"partition_by": ["day"]}, "must match the partitioning .* none, not day"),
         ("overwrite_partitions", {}, "has no partitions"),
         ("overwrite", {"schema": pa.schema([("n", "string")])}, "'n' has the type int64"),
     ],
@@ -427,7 +427,7 @@ def test_iceberg_catalogs_resolve_without_secrets(tmp_path: Path, monkeypatch: p
     assert jr.Iceberg(catalog="prod").address("a.b").catalog == {"name": "prod", "warehouse": "s3://b/w"}
     for catalog in (None, "./warehouse", tmp_path / "warehouse", "sqlite:///warehouse/catalog.db"):
         assert jr.Iceberg(catalog=catalog).address("a.b").catalog_file == f"{tmp_path}/warehouse/catalog.db"
-    with pytest.raises(SpecError, match="found 'prdo', allowed: prod"):
+    with pytest.raises(SpecError, match="'prdo' is not configured; use prod"):
         jr.Iceberg(catalog="prdo").address("a.b")
     with pytest.raises(SpecError, match=r"namespace\.table"):
         jr.Iceberg().address("sales")
@@ -445,7 +445,7 @@ def test_names_take_options() -> None:
     )
     for text, words in (
         ("delta:mood=append", "mood=append"),
-        ("delta:mode=add", "error, app"),
+        ("delta:mode=add", "'error', 'app"),
         ("delta:version=1", "input"),
     ):
         with pytest.raises(SpecError, match=words):
@@ -488,11 +488,11 @@ def test_output_inside_a_table_is_refused(lake: Lake) -> None:
 
 def test_iceberg_names_and_transforms_are_checked_before_any_work(iceberg: Lake) -> None:
     for text in ("week(t)", "bucket(id, 4)", "bucket(0, id)"):
-        with pytest.raises(SpecError, match=r"found partition_by .*bucket\(N, c\)"):
+        with pytest.raises(SpecError, match=r"partition_by= must be .*bucket\(N, c\)"):
             iceberg.format(partition_by=[text])
     assert list(map(str, iceberg.format(partition_by=["days(t)"]).partition_fields())) == ["day(t)"]
     iceberg.name = "lake.shop.sales"
-    with pytest.raises(SpecError, match=r"allowed in a SQL catalog: namespace\.table"):
+    with pytest.raises(SpecError, match=r"in a SQL catalog must be named namespace\.table"):
         iceberg.submit()
 
 

@@ -62,7 +62,7 @@ class _ListingArguments(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, source: Source) -> "_ListingArguments":
-        return cls(parse_urls("input", source.urls), source.format.shows_file_names)
+        return cls(parse_urls("input", source.urls), source.format._shows_file_names)
 
     def list_files(self, settings: Settings, *, warns: bool = True) -> Listing:
         listing = list_inputs(self.urls, as_records=self.as_records, may_be_empty=True)
@@ -101,7 +101,7 @@ def _check_request(request: JobRequest) -> None:
         if source.incremental is None:
             continue
         if not isinstance(source.format, FileInputFormat | LakehouseFormat):
-            found = type(source.format.underlying).__name__
+            found = type(source.format._underlying).__name__
             raise SpecError(f"incremental: found {found}, allowed: a format of files, Delta or Iceberg")
         if isinstance(source.format, LakehouseFormat) and source.format.pinned is not None:
             raise SpecError("incremental: given together with a version or snapshot, allowed: one of them")
@@ -197,7 +197,7 @@ def _has_data(source: Source) -> bool:
         return False
     if any(table.scan.files for table in source.incremental.tables):
         return True
-    return source.format.one_record_per_file or any(file.bytes for file in source.incremental.files)
+    return source.format._one_record_per_file or any(file.bytes for file in source.incremental.files)
 
 
 def _list_together(selections: Iterable[_ListingArguments], settings: Settings) -> dict[_ListingArguments, Listing]:

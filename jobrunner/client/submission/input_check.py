@@ -61,7 +61,7 @@ class StoredFiles:
 
         Without this check, a word count over a ZIP archive would succeed and produce garbage. Raises SpecError.
         """
-        if format.one_record_per_file:
+        if format._one_record_per_file:
             return set(range(len(files)))
         # Without range requests, each split would download the whole file.
         whole = {n for n, file in enumerate(files) if file.bytes > context.split_bytes and not has_ranges(file.url)}
@@ -69,7 +69,7 @@ class StoredFiles:
             return whole | format.check_files(files, context)
 
     def split_starts(self, file: InputFile, format: FileInputFormat, context: ReadContext) -> Sequence[int]:
-        return format.split_starts(file, context)
+        return format._split_starts(file, context)
 
     def compressed_text(self, file: InputFile, codecs: Container[str]) -> tuple[str, int] | None:
         if is_file_server(file.url) or not has_ranges(file.url):
@@ -95,7 +95,7 @@ def list_splits(
     splits: list[OpaqueSplit] = []
     spool = None
     offsets = dict[int, range]()
-    is_pinned = format.underlying.pins_versions
+    is_pinned = format._underlying._pins_versions
     with _errors_of(format):
         for split in format.splits(urls, context):
             if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
@@ -124,7 +124,7 @@ def _errors_of(format: InputFormat) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if isinstance(error, JobrunnerError) or is_built_in(format.underlying):
+        if isinstance(error, JobrunnerError) or is_built_in(format._underlying):
             raise
         frames = traceback.extract_tb(error.__traceback__)
         own = [frame for frame in frames if not frame.filename.startswith((_PACKAGE, contextlib.__file__))]
@@ -132,7 +132,7 @@ def _errors_of(format: InputFormat) -> Iterator[None]:
         if own:
             where = f" ({own[0].filename}, line {own[0].lineno})"
         text = shown_url(f"{type(error).__name__}: {error}")
-        raise SpecError(f"input_format: {type(format.underlying).__name__} failed{where}: {text}") from error
+        raise SpecError(f"input_format: {type(format._underlying).__name__} failed{where}: {text}") from error
 
 
 # The files in an input directory must form a complete data set:

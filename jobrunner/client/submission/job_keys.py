@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import msgspec
 
 from jobrunner.client.submission.planning_lock import exclusive
-from jobrunner.data.formats.database.format import Database
+from jobrunner.data.formats.database.format import Database, input_relations
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.request import JobRequest
@@ -16,7 +16,7 @@ from jobrunner.support.spec.job_key import JobKey
 
 def make_key(text: str, request: JobRequest) -> JobKey:
     """Return the key of a request. It reads no input, since that may be gone when the job is repeated."""
-    inputs = sorted({name for urls, format in request.sources() for name in _input_names(urls, format.underlying)})
+    inputs = sorted({name for urls, format in request.sources() for name in _input_names(urls, format._underlying)})
     params = sorted((name, str(value)) for name, value in request.params.items())
     return JobKey(
         text=text, inputs=_digest(inputs), params=_digest([params, request.limit]), code=_code_digest(request.graph)
@@ -26,7 +26,7 @@ def make_key(text: str, request: JobRequest) -> JobKey:
 def _input_names(urls: Sequence[str], format: InputFormat) -> Sequence[str]:
     """The URL and the query of a database tell one input from another, as a path does."""
     if isinstance(format, Database):
-        return [f"{format.url} {relation.sql}" for relation in format.relations(urls)]
+        return [f"{format.url} {relation.sql}" for relation in input_relations(format, urls)]
     return urls
 
 

@@ -3,7 +3,7 @@
 import logging
 import shlex
 from collections.abc import Callable
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.cluster.run_directory import forget_job, killed_runs_of
@@ -17,9 +17,6 @@ from jobrunner.data.storage.urls import canonical_url, is_local, refuse_password
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import Settings
-
-if TYPE_CHECKING:
-    from jobrunner.data.formats.database.format import Database
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +45,9 @@ def clean_up_leftovers(
             output = location_of(url, format)
             location: OutputLocation = TableLocation(output)
         elif is_database(format):
-            output = cast("Database", format).output_url(url)
+            from jobrunner.data.formats.database.format import Database, output_url
+
+            output = output_url(cast(Database, format), url)
             location = committer_named(DATABASE).open_location(output)
         else:
             if is_local(url):

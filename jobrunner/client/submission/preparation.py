@@ -137,7 +137,7 @@ def prepare(
 
     settings = job_settings(request.graph, settings)
     use_config_dir(settings.storage.config_dir)
-    require_extras([*(format.underlying for _, format in request.sources()), *request.graph.outputs.values()])
+    require_extras([*(format._underlying for _, format in request.sources()), *request.graph.outputs.values()])
 
     request = _with_final_stages(request, settings)
     graph = request.graph
@@ -266,7 +266,7 @@ def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
 
 
 def _urls_of(source: Source) -> tuple[str, ...]:
-    urls = parse_urls("input", source.urls) or source.format.own_urls
+    urls = parse_urls("input", source.urls) or source.format._own_urls
     if not urls:
         raise SpecError("input: found none, allowed: at least one file, glob, directory or URL, or items")
     if "" in urls:
@@ -488,12 +488,12 @@ def _list_input(
     from jobrunner.engine.planner.build import logged_bytes_max
 
     sources = request.graph.sources
-    by_name = {index for index, source in enumerate(sources) if source.format.shows_file_names}
+    by_name = {index for index, source in enumerate(sources) if source.format._shows_file_names}
     file_urls = _file_urls(request)
     chosen = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
     warnings = list[str]()
     for index, source in enumerate(sources):
-        if scanned := source.format.scan_listing:
+        if scanned := source.format._scan_listing:
             chosen[index] = scanned.files
             warnings += scanned.warnings
     pipes = [url for url in chain.from_iterable(file_urls) if pipe_name(url)]
@@ -514,9 +514,9 @@ def _list_input(
         else:
             context = read_context(settings.input, splitting.wanted_tasks(index))
             scan_tasks = partial(splitting.scan_tasks, calls_python=splitting.workloads[index].calls_python)
-            context = msgspec.structs.replace(context, scan_tasks=scan_tasks, grown=splitting.split_bytes)
+            context = msgspec.structs.replace(context, _scan_tasks=scan_tasks, _grown=splitting.split_bytes)
             if incremental := sources[index].incremental:
-                context = msgspec.structs.replace(context, table_scans=incremental.table_scans())
+                context = msgspec.structs.replace(context, _table_scans=incremental.table_scans())
             files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)
     check_utf8("input", [file.url for file in files])
     return files

@@ -62,7 +62,7 @@ def _begin_requests(request: JobRequest, settings: Settings, stack: ExitStack) -
         stack.enter_context(BackgroundCall(call))
     for urls, format in request.sources():
         if isinstance(format, FileInputFormat) and all(map(is_object_store, urls)):
-            BackgroundCall(partial(list_inputs, urls, as_records=format.shows_file_names))  # An error need not wait.
+            BackgroundCall(partial(list_inputs, urls, as_records=format._shows_file_names))  # An error need not wait.
 
 
 def locate_output(request: JobRequest, settings: Settings) -> str:

@@ -17,7 +17,8 @@ from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.data.formats.database.address import DatabaseError, database_errors
-from jobrunner.data.formats.database.format import Database
+from jobrunner.data.formats.database.format import Database, named_table, output_url
+from jobrunner.data.formats.database.output import DatabaseOutput
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget
 from jobrunner.data.formats.registry import load_format
 from jobrunner.protocol.run_report import Commit, RunReport
@@ -46,20 +47,20 @@ class DatabaseCommitter(OutputCommitter):
 
     @classmethod
     def locate(cls, request: OutputRequest) -> str:
-        return _format_of(request).output_url(request.url)
+        return output_url(_format_of(request), request.url)
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
         format = _format_of(request)
         address = format.address
-        table = format.table_name(request.url)
+        table = named_table(format, request.url)
         if table.name.lower().startswith(OWN_PREFIX):
             raise SpecError(f"table: found {table}, allowed: a name that does not start with {OWN_PREFIX}")
         mode = format.mode
         if request.is_trial:  # It must not change a table, even one that appears while it runs.
             mode = "error"
         table = resolve_table(address, table)
-        target = DatabaseTarget(address=address, table=table, mode=mode, merge=format.merge_rule())
+        target = DatabaseTarget(address=address, table=table, mode=mode, merge=format._merge_rule())
         columns = None
         if is_created(address):
             with opened(address, table, f"write to {table}") as session:
@@ -74,14 +75,14 @@ class DatabaseCommitter(OutputCommitter):
         if columns is not None and mode == "error":
             raise SpecError(f"output: {table} exists in {address}; set mode to append, merge or overwrite")
         target = replace(target, columns=columns)
-        return OutputTarget(cls.locate(request), "database", format=format.bound_to(target))
+        return OutputTarget(cls.locate(request), "database", format=DatabaseOutput(target))
 
     @classmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
         format = _format_of(request)
         if not is_created(format.address):
             return None
-        table = resolve_table(format.address, format.table_name(request.url))
+        table = resolve_table(format.address, named_table(format, request.url))
         with opened(format.address, table, f"read the jobs of {table}") as session:
             return commit_of_key(session, key)
 

@@ -18,7 +18,13 @@ from jobrunner.commit.listing import summarize
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.paths import ROOT
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table, planned_snapshot, require_library
+from jobrunner.data.formats.lakehouse.formats import (
+    LakehouseFormat,
+    open_table,
+    output_for,
+    planned_snapshot,
+    require_library,
+)
 from jobrunner.data.formats.lakehouse.table import (
     OVERWRITING,
     JobOutcome,
@@ -106,7 +112,7 @@ class LakehouseCommitter(OutputCommitter):
         if request.schema:
             derived = row_values.decode_arrow_schema(request.schema)
         declared = format.row_schema()
-        rule = format.merge_rule()
+        rule = format._merge_rule()
         if rule is not None and declared is not None:
             declared = rule.stored_schema(declared)
         target = plan_layout(target, declared=declared, derived=derived)
@@ -117,7 +123,7 @@ class LakehouseCommitter(OutputCommitter):
             _check_location(address, location, request, is_new=snapshot is None)
             if rule is not None and not request.is_trial:
                 target, merge_files = plan_merge(target, rule, snapshot)
-        return OutputTarget(location, "table", format=format.bound_to(target), merge_files=merge_files)
+        return OutputTarget(location, "table", format=output_for(format, target), merge_files=merge_files)
 
     @classmethod
     def locate(cls, request: OutputRequest) -> str:
@@ -319,8 +325,8 @@ def _as_read(latest: TableSnapshot, request: OutputRequest) -> TableSnapshot:
 def _input_locations(request: OutputRequest) -> Iterator[str]:
     """Yield the directories of the tables that the job reads, which identify them however they were named."""
     for url, format in request.sources:
-        if isinstance(format.underlying, LakehouseFormat):
-            snapshot = planned_snapshot(format.underlying.address(url))
+        if isinstance(format._underlying, LakehouseFormat):
+            snapshot = planned_snapshot(format._underlying.address(url))
             if snapshot:
                 yield snapshot.location
 

@@ -12,5 +12,5 @@ arrow           arrays from buffers and back, without pyarrow's slow imports
 fields          the fields of a dict, a dataclass or a model
 object_reuse    copies of the objects that user code may modify after yielding them
 
-It knows nothing of files. The masters cannot import pyarrow, so they merge types in `support.spec.column_types`.
+This package knows nothing of files. Masters cannot import pyarrow, so they merge types in `support.spec.column_types`.
 """

@@ -35,7 +35,7 @@ _BYTES_MAX = (1 << 31) - 1  # Per column.
 _BINARY = pa.binary()
 _SHORT_TEXT_CHARS = 48
 _COMMON_DAYS = 36_525  # From 1970 on, these dates are created once and shared.
-_SHARED_DATES_ROWS_MIN = 512  # Short columns are not worth creating them.
+_SHARED_DATES_ROWS_MIN = 512  # Building the shared dates does not pay off for shorter columns.
 _EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # The default context rounds to 28 digits.
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _FIRST_DAY, _END_DAY = np.datetime64("0001-01-01"), np.datetime64("10000-01-01")  # The range of Python's dates.
@@ -69,7 +69,7 @@ def stored(array: pa.Array, dtype: npt.DTypeLike) -> np.ndarray:
 
 
 def validity(array: pa.Array) -> Mask | None:
-    """Return which values are not null, or None if all are."""
+    """Return a mask of the values that are not null, or None if there are no nulls."""
     if not array.null_count:
         return None
     return numbers_of(array.is_valid()).view(np.bool_)
@@ -416,7 +416,7 @@ def aggregate(table: pa.Table, aggregates: Sequence[tuple[str, str]], keys: Sequ
 
 
 def copy_if_table(item: object) -> object:
-    """Copy the buffers of a table, which may be those of a larger one, or of an array that a later call overwrites."""
+    """Copy a table or batch, whose buffers may belong to a larger table or to an array that is overwritten later."""
     if isinstance(item, pa.RecordBatch) and item.num_columns:
         return pa.RecordBatch.from_arrays([pa.concat_arrays([column]) for column in item.columns], schema=item.schema)
     if isinstance(item, pa.Table):

@@ -18,9 +18,9 @@ from jobrunner.data.columns.types import (
     children,
     contains_type,
     family,
+    field_error,
     is_list,
     is_nested,
-    misfit,
     path_below,
     plain_type,
 )
@@ -55,7 +55,7 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored:
     Only conversions within a family of types or between numbers are allowed, so text is not parsed and numbers are not
     formatted. They must be exact, except that floats are rounded to a narrower float.
 
-    is_stored: `target` says what the column of a file means, as a table's schema does. Other fields are then dropped,
+    is_stored: `target` is the declared type of a file's column, as in a table's schema. Other fields are then dropped,
                nulls are not checked, and any of Arrow's casts is allowed, such as from bytes to text.
     """
     kind = column.type
@@ -72,7 +72,7 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored:
             return _conform_nested(column, target, path, is_stored=is_stored)
         return _conform_scalars(column, target, path, is_stored=is_stored)
     except pa.ArrowException as error:
-        raise misfit(path, f"a value does not fit the type {target}: {error}") from error
+        raise field_error(path, f"a value does not fit the type {target}: {error}") from error
 
 
 def _recode(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool) -> pa.Array:
@@ -90,7 +90,7 @@ def _recode(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool
         return convert(in_plain_layout(column.values).take(number_column(runs)), target)
     if pa.types.is_dictionary(target):
         if target.ordered and column.null_count < len(column):
-            raise misfit(path, LOST_CATEGORY_ORDER)
+            raise field_error(path, LOST_CATEGORY_ORDER)
         return convert(column, target.value_type).dictionary_encode().cast(target)
     if pa.types.is_run_end_encoded(target):
         return pc.run_end_encode(convert(column, target.value_type), run_end_type=target.run_end_type)
@@ -106,13 +106,13 @@ def _recode(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool
 
 
 def in_plain_layout(column: pa.Array) -> pa.Array:
-    if isinstance(column, pa.NumericArray | pa.BooleanArray | pa.StringArray):  # Every operand passes here.
+    if isinstance(column, pa.NumericArray | pa.BooleanArray | pa.StringArray):  # A fast path for the common types.
         return column
     return conform(column, plain_type(column.type), is_stored=True)
 
 
 def without_unused_categories(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """Remove the values of other rows from dictionaries. An ordered one stays whole, or parts would lose the order."""
+    """Remove unused values from dictionaries. Ordered dictionaries stay whole, or parts would lose their order."""
     return batch_of(list(map(_trimmed, batch.columns)), len(batch), batch.schema)
 
 
@@ -132,7 +132,7 @@ def _uuid_bytes(texts: pa.Array, path: str) -> pa.Array:
     try:
         data = b"".join(bytes(16) if text is None else UUID(text).bytes for text in texts.to_pylist())
     except ValueError as error:
-        raise misfit(path, f"a value is not a UUID: {error}") from error
+        raise field_error(path, f"a value is not a UUID: {error}") from error
     return array_of(np.frombuffer(data, "V16"), pa.binary(16), validity(texts))
 
 
@@ -154,7 +154,7 @@ def _conform_nested(column: pa.Array, target: pa.DataType, path: str, *, is_stor
         converted.append(conform(child, field.type, path, is_stored=is_stored))
         if child.null_count and not (field.nullable or is_stored):
             subject = "an item" if is_list(target) else "a value of the map"
-            raise misfit(path, f"{subject} is None, but the schema does not allow nulls")
+            raise field_error(path, f"{subject} is None, but the schema does not allow nulls")
     return with_child_arrays(column, target, converted)
 
 
@@ -166,7 +166,7 @@ def _conform_fields(column: pa.StructArray, target: pa.StructType, path: str, *,
         name = path_below(path, field.name)
         columns.append(conform(given.pop(field.name, pa.nulls(len(column))), field.type, name, is_stored=is_stored))
         if not (field.nullable or is_stored) and columns[-1].null_count > column.null_count:
-            raise misfit(name, "it is missing or None, but the schema does not allow nulls")
+            raise field_error(name, "it is missing or None, but the schema does not allow nulls")
     if given and not is_stored:
         unknown = path_below(path, next(iter(given)))
         raise UnknownField(f"field {unknown!r}: the schema has no such field, only {[field.name for field in target]}")
@@ -219,8 +219,8 @@ def _as_union(column: pa.Array, target: pa.UnionType, path: str) -> pa.Array:
     """
     matches = [number for number, member in enumerate(target) if _are_one_family(member.type, column.type)]
     if len(matches) != 1:
-        problem = f"found {column.type}{_example(column)}, which matches {len(matches)} members of the union {target}"
-        raise misfit(path, f"{problem}; drop() the column, or convert it to one type with jr.apply()")
+        problem = f"{column.type}{_example(column)} matches {len(matches)} members of the union {target}"
+        raise field_error(path, f"{problem}; drop() the column, or convert it to one type with jr.apply()")
     (chosen,) = matches
     rows = len(column)
     codes = np.full(rows, target.type_codes[chosen], np.int8)
@@ -236,23 +236,23 @@ def _as_union(column: pa.Array, target: pa.UnionType, path: str) -> pa.Array:
 
 
 def _conform_scalars(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool) -> pa.Array:
-    found = family(column.type)
+    given = family(column.type)
     wanted = family(target)
-    are_numbers = {found, wanted} <= NUMBERS and (found, wanted) != (Family.FLOAT, Family.DECIMAL)
+    are_numbers = {given, wanted} <= NUMBERS and (given, wanted) != (Family.FLOAT, Family.DECIMAL)
     if not (are_numbers or is_stored or _are_one_family(column.type, target)):
         raise _wrong_family(column, target, path)
     if not are_numbers:
         return cast_bytes(column, target)
     if wanted is Family.FLOAT:
         source = column
-        if found is Family.DECIMAL:  # Arrow's direct cast misses the nearest float: 19.99 becomes 19.990000000000002.
+        if given is Family.DECIMAL:  # Arrow's direct cast misses the nearest float: 19.99 becomes 19.990000000000002.
             source = column.cast(pa.string())
         exact = source.cast(pa.float64())
         result = exact.cast(target)
         if not pc.is_inf(result.cast(pa.float64())).equals(pc.is_inf(exact)):
-            raise misfit(path, f"a value is too large for a {target}")
-        if found is not Family.FLOAT and not result.cast(pa.float64()).cast(column.type).equals(column):
-            raise misfit(path, f"a value has more digits than a {target}")
+            raise field_error(path, f"a value is too large for a {target}")
+        if given is not Family.FLOAT and not result.cast(pa.float64()).cast(column.type).equals(column):
+            raise field_error(path, f"a value has more digits than a {target}")
         return result
     if wanted is Family.DECIMAL:
         return _conform_decimals(column, target, path)
@@ -264,7 +264,7 @@ def _conform_decimals(column: pa.Array, target: pa.DataType, path: str) -> pa.Ar
         column = column.cast(pa.decimal128(DIGITS_MAX, 0))
     result = column.cast(target)
     if not result.cast(column.type, safe=False).equals(column):  # Arrow misses some overflows when it adds places.
-        raise misfit(path, f"a value has more digits than a {target}")
+        raise field_error(path, f"a value has more digits than a {target}")
     return result
 
 
@@ -280,14 +280,14 @@ def _example(column: pa.Array) -> str:
     return f" such as {shown!r:.100}"
 
 
-def _are_one_family(one: pa.DataType, other: pa.DataType) -> bool:
-    if family(one) in (Family.LIST, Family.STRUCT, Family.OTHER):
-        return bool(one == other)
-    return family(one) is family(other)
+def _are_one_family(kind: pa.DataType, other: pa.DataType) -> bool:
+    if family(kind) in (Family.LIST, Family.STRUCT, Family.OTHER):
+        return bool(kind == other)
+    return family(kind) is family(other)
 
 
 def _wrong_family(column: pa.Array, target: pa.DataType, path: str) -> ColumnTypeError:
-    return misfit(path, f"found {column.type}{_example(column)}, but the schema has {target}")
+    return field_error(path, f"it is {column.type}{_example(column)}, but the schema has {target}")
 
 
 def first_failure(count: int, convert: Callable[[int, int], object]) -> int:

@@ -97,20 +97,20 @@ def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
         return _KINDS[kind]
     if kind is int:
         return _int_type(values)
-    some = [value for value in values if value is not None]
+    present = [value for value in values if value is not None]
     if kind is Decimal:
-        return _decimal_type(some)
+        return _decimal_type(present)
     if kind is datetime:
-        return merge_types(sorted(datetime_types(some)))
-    if kind is tuple and len(set(map(len, some))) == 1 and some[0]:
-        return _whole(["tuple", *map(type_of, zip(*some, strict=True))])
+        return merge_types(sorted(datetime_types(present)))
+    if kind is tuple and len(set(map(len, present))) == 1 and present[0]:
+        return _whole(["tuple", *map(type_of, zip(*present, strict=True))])
     if kind in (list, tuple):
-        return _whole(["list", type_of(list(chain.from_iterable(some)))])
+        return _whole(["list", type_of(list(chain.from_iterable(present)))])
     if kind is dict:
-        return _dict_type(some)
-    if items := _vector_items(some):
+        return _dict_type(present)
+    if items := _vector_items(present):
         return ["list", items]
-    return type_of(list(map(plain_value, some)))
+    return type_of(list(map(plain_value, present)))
 
 
 def _whole(kind: list[Any]) -> ColumnType | None:
@@ -151,12 +151,12 @@ def _decimal_type(values: Sequence[Decimal]) -> str:
         return f"decimal {SCALE}"
     except pa.ArrowException:
         finite = [value for value in values if value.is_finite()]
-    behind = max((-int(value.normalize().as_tuple().exponent) for value in finite), default=0)
-    before = max((value.adjusted() + 1 for value in finite if value), default=0)
-    if behind > SCALE:
-        scale = min(behind, DIGITS_MAX)
+    places = max((-int(value.normalize().as_tuple().exponent) for value in finite), default=0)
+    whole_digits = max((value.adjusted() + 1 for value in finite if value), default=0)
+    if places > SCALE:
+        scale = min(places, DIGITS_MAX)
     else:
-        scale = max(0, min(SCALE, DIGITS_MAX - before))
+        scale = max(0, min(SCALE, DIGITS_MAX - whole_digits))
     return f"decimal {scale}"
 
 

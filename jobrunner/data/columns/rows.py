@@ -47,9 +47,9 @@ from jobrunner.data.columns.types import (
     ColumnTypeError,
     Family,
     family,
+    field_error,
     is_list,
     map_children,
-    misfit,
     path_below,
     with_fields,
 )
@@ -190,14 +190,14 @@ def row_type(kind: pa.DataType) -> ColumnType:
 
 
 def scalar_type(kind: pa.DataType) -> ColumnType:
-    """Return the column type of the Python values of a scalar Arrow type, or "null" if only they can tell it."""
-    found = row_type(kind)
-    if not isinstance(found, str):
+    """Return the column type of the Python values of a scalar Arrow type, or "null" if it depends on the values."""
+    column_type = row_type(kind)
+    if not isinstance(column_type, str):
         return "null"
-    found = widest_type(found)
-    if found.startswith(_OPAQUE):
+    column_type = widest_type(column_type)
+    if column_type.startswith(_OPAQUE):
         return "null"
-    return found
+    return column_type
 
 
 def without_metadata(schema: pa.Schema) -> pa.Schema:
@@ -239,11 +239,11 @@ def decode_arrow_schema(text: str) -> pa.Schema:
     return pa.ipc.read_schema(pa.py_buffer(base64.b64decode(text)))
 
 
-def widened(one: ColumnType, other: ColumnType, path: str = "") -> ColumnType:
+def widened(kind: ColumnType, other: ColumnType, path: str = "") -> ColumnType:
     """Return the narrowest type for the values of both. Raises ColumnTypeError."""
-    merged = merge_row_types(one, other)
+    merged = merge_row_types(kind, other)
     if merged is None:
-        raise ColumnTypeError(f"{describe_conflict(one, other, path)}; a column must have one type")
+        raise ColumnTypeError(f"{describe_conflict(kind, other, path)}; a column must have one type")
     check_widths(merged, path)
     return merged
 
@@ -264,7 +264,7 @@ def _check_width(names: Sized, path: str, names_max: int = FIELDS_MAX) -> None:
         fix = "put data in values, not in names"
         if path:
             fix = "use a list of pairs, or declare a map in schema="
-        raise misfit(path, f"more than {names_max} different names; {fix}")
+        raise field_error(path, f"more than {names_max} different names; {fix}")
 
 
 # --- Python values to arrays -----------------------------------------------------------------------------------------
@@ -290,13 +290,13 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
         else:
             column = _mixed_column(values, target, path)
     except UnicodeError as error:
-        raise misfit(path, NO_TEXT) from error
+        raise field_error(path, NO_TEXT) from error
     except (pa.ArrowException, OverflowError) as error:
-        raise misfit(path, error) from error
+        raise field_error(path, error) from error
     if valid is not None:
         if is_struct_with_union(column.type):
-            raise misfit(path, "a struct that contains a union cannot be None; drop() it, or select() its fields")
-        positions = np.maximum(np.cumsum(valid) - 1, 0)  # Of each value among those that are not None.
+            raise field_error(path, "a struct that contains a union cannot be None; drop() it, or select() its fields")
+        positions = np.maximum(np.cumsum(valid) - 1, 0)  # The index of each value among those that are not None.
         column = column.take(array_of(positions, pa.int64(), valid))
     if target is None:
         return column
@@ -331,7 +331,7 @@ def check_text(column: pa.Array, path: str = "") -> None:
         try:
             column.validate(full=True)
         except pa.ArrowInvalid as error:
-            raise misfit(path, NO_TEXT) from error
+            raise field_error(path, NO_TEXT) from error
 
 
 def _is_ascii(column: pa.Array) -> bool:
@@ -354,14 +354,16 @@ def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | Non
         return column
     is_pandas_time = kind.__name__ in ("Timestamp", "Timedelta") and kind.__module__.startswith("pandas")
     if is_pandas_time and getattr(target, "unit", "") == "ns":
-        own = pa.duration("ns")
+        time_type = pa.duration("ns")
         if issubclass(kind, datetime):
-            own = pa.timestamp("ns", column_of([value.replace(nanosecond=0) for value in values], None, path).type.tz)
-        return _numbers(np.array([value.value for value in values], np.int64), own)
+            time_type = pa.timestamp(
+                "ns", column_of([value.replace(nanosecond=0) for value in values], None, path).type.tz
+            )
+        return _numbers(np.array([value.value for value in values], np.int64), time_type)
     if kind is Decimal and target is not None and pa.types.is_decimal(target):
         return decimal_column(values, target)
     if kind is Decimal:
-        with suppress(pa.ArrowInvalid):  # Most values fit the default scale, and finding out is the conversion.
+        with suppress(pa.ArrowInvalid):  # Most values fit the default scale, so try it before inferring a scale.
             return decimal_column(values, _DEFAULT_DECIMAL)
     try:
         if kind in inference.PLAIN:
@@ -371,7 +373,7 @@ def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | Non
         else:
             plain = list(map(plain_copy, values))
     except (ColumnTypeError, TypeError, RecursionError) as error:
-        raise misfit(path, error) from error
+        raise field_error(path, error) from error
     return column_of(plain, target, path)
 
 
@@ -422,7 +424,7 @@ def field_names(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: in
     _check_width(names, path, names_max)
     for name in names:
         if not isinstance(name, str):
-            raise misfit(path, f"the name {name!r:.100} of type {type(name).__name__}; names must be strings")
+            raise field_error(path, f"the name {name!r:.100} of type {type(name).__name__}; names must be strings")
     if len(names) == len(first):
         return first
     ordered: ColumnType = {}
@@ -460,10 +462,10 @@ def _map_column(values: Sequence[Collection[Any]], target: pa.MapType, path: str
     """Convert collections of pairs to maps."""
     pairs = list(chain.from_iterable(values))
     if not all(map(is_pair, pairs)):
-        raise misfit(path, f"expected a dict or a list of pairs for {target}")
+        raise field_error(path, f"expected a dict or a list of pairs for {target}")
     keys = column_of(list(map(itemgetter(0), pairs)), target.key_type, path)
     if keys.null_count:
-        raise misfit(path, "a key of the map is None")
+        raise field_error(path, "a key of the map is None")
     items = column_of(list(map(itemgetter(1), pairs)), target.item_type, path)
     return pa.MapArray.from_arrays(_offsets(values), keys, items)
 
@@ -495,13 +497,13 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
 def _interval_column(values: Sequence[Sized], path: str) -> pa.Array:
     parts = pa.struct([pa.field(f"f{number}", kind, False) for number, kind in enumerate(("int32", "int32", "int64"))])
     if not _fit_struct(values, parts):
-        raise misfit(path, "expected months, days and nanoseconds for an interval")
+        raise field_error(path, "expected months, days and nanoseconds for an interval")
     numbers = column_of(list(map(tuple, values)), parts, path)  # type: ignore[arg-type]
     return _numbers(np.rec.fromarrays(list(map(numbers_of, numbers.flatten()))), pa.month_day_nano_interval())
 
 
 def _are_like_vectors(arrays: Sequence[npt.NDArray[Any]]) -> bool:
-    return {(one.dtype, one.ndim) for one in arrays} == {(arrays[0].dtype, 1)}
+    return {(vector.dtype, vector.ndim) for vector in arrays} == {(arrays[0].dtype, 1)}
 
 
 def _fit_struct(tuples: Sequence[Sized], target: pa.DataType) -> bool:

@@ -7,9 +7,9 @@ from functools import partial
 import numpy as np
 import pyarrow as pa
 
-ENCODED_TEXT = pa.dictionary(pa.int32(), pa.string())  # As Arrow reads a dictionary of Parquet.
-DIGITS_MAX = 38  # Of a decimal128, the widest decimal that all readers support.
-WIDE_DIGITS_MAX = 76  # Of a decimal256.
+ENCODED_TEXT = pa.dictionary(pa.int32(), pa.string())  # Arrow's type for a dictionary-encoded Parquet column.
+DIGITS_MAX = 38  # The precision of decimal128, the widest decimal that all readers support.
+WIDE_DIGITS_MAX = 76  # The precision of decimal256.
 LOST_CATEGORY_ORDER = "plain values cannot restore the order of an ordered categorical; make that column a string"
 NO_CATEGORY_ORDER = (
     "an ordered categorical cannot be compared or sorted by its categories; use is_in(), number them with jr.when(), "
@@ -29,7 +29,7 @@ class ColumnTypeError(ValueError):
     row = 0
 
 
-def misfit(path: str, reason: object) -> ColumnTypeError:
+def field_error(path: str, reason: object) -> ColumnTypeError:
     if not path:
         return ColumnTypeError(f"the rows have {reason}")
     return ColumnTypeError(f"field {path!r}: {reason}")
@@ -92,7 +92,7 @@ def family(kind: pa.DataType) -> Family:
             return Family.INSTANT
         return Family.DATETIME
     if kind.id not in _FAMILY_BY_ID:
-        matches = (found for found, tests in _TESTS.items() if any(test(kind) for test in tests))
+        matches = (candidate for candidate, tests in _TESTS.items() if any(test(kind) for test in tests))
         _FAMILY_BY_ID[kind.id] = next(matches, Family.OTHER)
     return _FAMILY_BY_ID[kind.id]
 
@@ -167,7 +167,7 @@ def without_dictionaries(kind: pa.DataType) -> pa.DataType:
 
 
 def plain_schema(schema: pa.Schema) -> pa.Schema:
-    """Return the schema with `plain_type`s and nullable columns, and without metadata, which a `select` would belie."""
+    """Return the schema with `plain_type`s and nullable columns, and without metadata, which a `select` makes stale."""
     return pa.schema([pa.field(field.name, plain_type(field.type)) for field in schema])
 
 
@@ -196,33 +196,33 @@ def plain_type(kind: pa.DataType) -> pa.DataType:
 
 
 def wider_type(
-    one: pa.DataType, other: pa.DataType, *, is_exact: bool = False, is_computed: bool = False
+    left: pa.DataType, right: pa.DataType, *, is_exact: bool = False, is_computed: bool = False
 ) -> pa.DataType:
     """Return a type for the values of two plain types. Fields of structs are matched by name. Raises NoCommonType.
 
     is_exact:    No value may change its type, so only null types and missing fields are filled in.
-    is_computed: The rules of arithmetic apply too. A decimal meets a float as a float, a date meets a timestamp as
-                 its midnight, the first zone stays, and a decimal128 does not grow into a decimal256.
+    is_computed: The rules of arithmetic apply too. A decimal and a float give a float, a date and a timestamp give a
+                 timestamp, the left time zone wins, and a decimal128 does not grow into a decimal256.
     """
-    if one == other or pa.types.is_null(other):
-        return one
-    if pa.types.is_null(one):
-        return other
+    if left == right or pa.types.is_null(right):
+        return left
+    if pa.types.is_null(left):
+        return right
     wider = partial(wider_type, is_exact=is_exact, is_computed=is_computed)
-    both = (one, other)
+    both = (left, right)
     if all(map(pa.types.is_nested, both)):
-        return _wider_nested(one, other, wider)
-    if is_exact or is_ordered_categorical(one) != is_ordered_categorical(other):
+        return _wider_nested(left, right, wider)
+    if is_exact or is_ordered_categorical(left) != is_ordered_categorical(right):
         raise NoCommonType
-    if is_ordered_categorical(one):
-        return pa.dictionary(pa.int32(), wider(one.value_type, other.value_type), ordered=True)
+    if is_ordered_categorical(left):
+        return pa.dictionary(pa.int32(), wider(left.value_type, right.value_type), ordered=True)
     if any(map(pa.types.is_dictionary, both)):
-        return wider(value_type(one), value_type(other))
+        return wider(value_type(left), value_type(right))
     families = set(map(family, both))
     if families <= NUMBERS:
         return _wider_number(both, is_computed=is_computed)
     if families <= TEMPORAL:
-        return _wider_time(one, other, is_computed=is_computed)
+        return _wider_time(left, right, is_computed=is_computed)
     if families == {Family.TEXT}:
         return pa.large_string()
     if families != {Family.BYTES}:
@@ -234,7 +234,7 @@ def _wider_number(both: Sequence[pa.DataType], *, is_computed: bool) -> pa.DataT
     families = set(map(family, both))
     if families == {Family.FLOAT}:
         return max(both, key=lambda kind: kind.bit_width)
-    if Family.FLOAT in families:  # pandas stores integers as floats in the files where one is missing.
+    if Family.FLOAT in families:  # pandas stores an integer column as floats if it has a missing value.
         if Family.DECIMAL in families and not is_computed:
             raise NoCommonType
         return pa.float64()
@@ -259,33 +259,33 @@ def _whole_digits(kind: pa.DataType) -> int:
     return len(str(np.iinfo(str(kind)).max))
 
 
-def _wider_time(one: pa.DataType, other: pa.DataType, *, is_computed: bool) -> pa.DataType:
-    families = {family(one), family(other)}
+def _wider_time(left: pa.DataType, right: pa.DataType, *, is_computed: bool) -> pa.DataType:
+    families = {family(left), family(right)}
     if families == {Family.DATE}:
         return pa.date64()
     if families == WALL_CLOCK and is_computed:
-        return one if pa.types.is_timestamp(one) else other
+        return left if pa.types.is_timestamp(left) else right
     if len(families) > 1:
         raise NoCommonType
-    finer = max(one, other, key=lambda kind: UNITS.index(kind.unit))
-    if families != {Family.INSTANT} or one.tz == other.tz:
+    finer = max(left, right, key=lambda kind: UNITS.index(kind.unit))
+    if families != {Family.INSTANT} or left.tz == right.tz:
         return finer
-    return pa.timestamp(finer.unit, one.tz if is_computed else "UTC")
+    return pa.timestamp(finer.unit, left.tz if is_computed else "UTC")
 
 
 def _wider_nested(
-    one: pa.DataType, other: pa.DataType, wider: Callable[[pa.DataType, pa.DataType], pa.DataType]
+    left: pa.DataType, right: pa.DataType, wider: Callable[[pa.DataType, pa.DataType], pa.DataType]
 ) -> pa.DataType:
-    if pa.types.is_struct(one) and pa.types.is_struct(other):
-        types = {field.name: field.type for field in one}
-        for field in other:
+    if pa.types.is_struct(left) and pa.types.is_struct(right):
+        types = {field.name: field.type for field in left}
+        for field in right:
             types[field.name] = wider(types.get(field.name, pa.null()), field.type)
         return pa.struct(types)
-    if pa.types.is_map(one) and pa.types.is_map(other):
-        return pa.map_(wider(one.key_type, other.key_type), wider(one.item_type, other.item_type))
-    if not (is_list(one) and is_list(other)):
+    if pa.types.is_map(left) and pa.types.is_map(right):
+        return pa.map_(wider(left.key_type, right.key_type), wider(left.item_type, right.item_type))
+    if not (is_list(left) and is_list(right)):
         raise NoCommonType
-    item = wider(one.value_type, other.value_type)
-    if pa.types.is_large_list(one) or pa.types.is_large_list(other):
+    item = wider(left.value_type, right.value_type)
+    if pa.types.is_large_list(left) or pa.types.is_large_list(right):
         return pa.large_list(item)
     return pa.list_(item)

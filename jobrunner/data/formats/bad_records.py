@@ -87,8 +87,8 @@ class BadRecords:
         if count <= _LOGGED_MAX and not self._quiet:
             print(f"skipped: {_describe_position(position)}: {reason}", file=sys.stderr)
         if 0 < self.plan.count_max < count:
-            most = f"more than input.bad_records_max = {self.plan.count_max} bad records"
-            raise Fatal(f"{most}; the last one is {_describe_position(position)}: {reason}")
+            problem = f"more than input.bad_records_max = {self.plan.count_max} bad records"
+            raise Fatal(f"{problem}; the last one is {_describe_position(position)}: {reason}")
 
     def _keep(self, position: RecordPosition, record: object, *, function: str, reason: str) -> None:
         encoded, is_cut = _encode_record(record)
@@ -103,17 +103,17 @@ class BadRecords:
 
     def flush(self) -> None:
         """Pass the records that are held to `store`, ordered by file and position."""
-        held = sorted(self._held, key=lambda one: (one.position.url, one.position.offset, one.function))
+        held = sorted(self._held, key=lambda entry: (entry.position.url, entry.position.offset, entry.function))
         self._held = []
         self._held_bytes = 0
         rows = []
-        for url, group in groupby(held, key=lambda one: one.position.url):
+        for url, group in groupby(held, key=lambda entry: entry.position.url):
             kept = list(group)
             lines: Iterable[int | None] = repeat(None)
             if url:
-                offsets = [one.position.offset for one in kept]
-                lines = line_numbers(url, kept[0].plan.format.underlying, offsets, encoding=kept[0].plan.encoding)
-            rows += [{"json": _as_json(one, line)} for line, one in zip(lines, kept, strict=False)]
+                offsets = [entry.position.offset for entry in kept]
+                lines = line_numbers(url, kept[0].plan.format._underlying, offsets, encoding=kept[0].plan.encoding)
+            rows += [{"json": _as_json(entry, line)} for line, entry in zip(lines, kept, strict=False)]
         if rows:
             self.store(rows)
 
@@ -144,7 +144,7 @@ def _describe_position(position: RecordPosition | None) -> str:
 
 
 def _encode_record(record: object) -> tuple[bytes, bool]:
-    """Return a record as JSON, and whether it was cut. One that is too long or not JSON-serializable becomes text."""
+    """Return a record as JSON, and whether it was truncated. A record that JSON cannot hold becomes text."""
     with suppress(Exception):  # Lone surrogates raise ValueError, and the conversion of an object may be user code.
         encoded = msgspec.json.encode(record, enc_hook=_serializable)
         if len(encoded) <= SKIPPED_CHARS_MAX or len(encoded.decode()) <= SKIPPED_CHARS_MAX:
@@ -200,11 +200,11 @@ def line_numbers(url: str, format: object, offsets: Iterable[int], *, encoding: 
                 continue
             while position < offset:
                 data = data or read_exactly(text.file, BLOCK_BYTES)
-                some = data[: offset - position]
+                skipped = data[: offset - position]
                 data = data[offset - position :]
-                if not some:
+                if not skipped:
                     break  # The file was truncated; its reader will report that.
-                line += format.count_line_ends(some, before)
-                position += len(some)
-                before = some[-1:]
+                line += format._count_line_ends(skipped, before)
+                position += len(skipped)
+                before = skipped[-1:]
             yield line

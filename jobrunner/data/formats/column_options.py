@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any, ClassVar, cast
 
 from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lazy_imports import pa, value_texts
+from jobrunner.data.formats.options import PlannerHints
 from jobrunner.data.storage.partition_columns import file_column_types, file_columns
 from jobrunner.data.storage.urls import is_local, local_path
 from jobrunner.support.error_text import AMBIGUOUS_FLOAT
@@ -22,52 +23,52 @@ class ColumnOptions(FileInputFormat):
 
     __slots__ = ()
     columns: Sequence[str]
-    types: dict[str, Any]  # The names of the types, after `check_column_options`.
-    _path_column: str | None  # The `include_file_paths` of a dataset's source.
+    types: dict[str, Any]  # The names of the types, after `_check_column_options`.
+    _hints: ClassVar[PlannerHints]
 
-    def check_column_options(self, *other_lists: str) -> None:
+    def _check_column_options(self, *other_lists: str) -> None:
         """Give the options the form in which a plan stores them. Raises SpecError."""
-        word = type(self).__name__
+        format_name = type(self).__name__
         for option in ("columns", *other_lists):
             texts = getattr(self, option)
             is_list = isinstance(texts, list | tuple) and all(isinstance(text, str) for text in texts)
             if not is_list or len(set(texts)) < len(texts):
-                raise SpecError(f"{word}: found {option} {texts!r:.200}, allowed: a list of different strings")
+                raise SpecError(f"{format_name}: {option}= must be a list of distinct strings, not {texts!r:.200}")
             force_setattr(cast(Any, self), option, tuple(texts))
         if not isinstance(self.types, Mapping):
-            raise SpecError(f"{word}: found types {self.types!r:.200}, allowed: a dict such as {{'id': 'string'}}")
-        type_names = {name: _type_name(word, name, kind) for name, kind in self.types.items()}
+            raise SpecError(f"{format_name}: types= must be a dict such as {{'id': 'string'}}, not {self.types!r:.200}")
+        type_names = {name: _type_name(format_name, name, kind) for name, kind in self.types.items()}
         force_setattr(cast(Any, self), "types", type_names)
-        if not isinstance(self._path_column, str | None) or self._path_column in ("", *self.types):
-            raise self.path_column_error()
+        if not isinstance(self._hints.path_column, str | None) or self._hints.path_column in ("", *self.types):
+            raise self._path_column_error()
 
-    def path_column_error(self) -> SpecError:
-        return SpecError(f"include_file_paths: found {self._path_column!r:.200}, allowed: the name of a new column")
+    def _path_column_error(self) -> SpecError:
+        return SpecError(f"include_file_paths= must be the name of a new column, not {self._hints.path_column!r:.200}")
 
-    def path_texts(self, file: InputFile) -> dict[str, str | None]:
+    def _path_texts(self, file: InputFile) -> dict[str, str | None]:
         texts = file_columns(file)
-        if self._path_column is None:
+        if self._hints.path_column is None:
             return texts
-        if self._path_column in texts:
-            raise self.path_column_error()
+        if self._hints.path_column in texts:
+            raise self._path_column_error()
         path = local_path(file.url) if is_local(file.url) else file.url
-        return texts | {self._path_column: path}
+        return texts | {self._hints.path_column: path}
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         types = {name: self.types.get(name, kind) for name, kind in file_column_types(file).items()}
         return {name: kind for name, kind in types.items() if not self.columns or name in self.columns}
 
 
-def _type_name(word: str, column: str, kind: object) -> str:
+def _type_name(format_name: str, column: str, kind: object) -> str:
     """Return the form in which a plan stores a type of `types`. Raises SpecError."""
     if isinstance(kind, str):
         if kind.lower() == "float":
-            raise SpecError(f"{word}: column {column!r}: {AMBIGUOUS_FLOAT}")
+            raise SpecError(f"{format_name}: column {column!r}: {AMBIGUOUS_FLOAT}")
         with suppress(ValueError):
             if kind not in ("int64", "float64", "string"):  # The submitter of a Job needs no pyarrow for these.
                 value_texts.named_type(kind)
             return kind
     elif isinstance(kind, pa.DataType):
         return value_texts.type_name(kind)
-    allowed = "a pyarrow type, or an alias such as 'string', 'int64', 'float64', 'date32' or 'decimal(10, 2)'"
-    raise SpecError(f"{word}: found type {kind!r:.100} of column {column!r}, allowed: {allowed}")
+    expected = "a pyarrow type or an alias such as 'string', 'int64', 'float64', 'date32' or 'decimal(10, 2)'"
+    raise SpecError(f"{format_name}: the type of column {column!r} must be {expected}, not {kind!r:.100}")

@@ -7,7 +7,9 @@ Readers split text at 0x0a. In some encodings, such as UTF-16, that byte can be 
 are transcoded to UTF-8 on the fly. Undecodable bytes are preserved as lone surrogates, as with `surrogateescape`.
 """
 
+import bz2
 import codecs
+import lzma
 import re
 import zlib
 from collections.abc import Iterator
@@ -101,9 +103,9 @@ def is_zip(url: str) -> bool:
 
 def recognise_text(head: bytes, *, encoding: str = "") -> DetectedContent:
     """Detect the format of uncompressed data. A byte order mark overrides `encoding`."""
-    for magic, what, help in _FOREIGN:
+    for magic, description, advice in _FOREIGN:
         if head.startswith(magic):
-            return DetectedContent(foreign=f"{what}: {help}")
+            return DetectedContent(foreign=f"{description}: {advice}")
     if head[257:262] == b"ustar":
         return DetectedContent(foreign=f"a tar archive: {UNPACK}")
     for mark, name in _MARKS:
@@ -114,9 +116,9 @@ def recognise_text(head: bytes, *, encoding: str = "") -> DetectedContent:
             foreign='a WARC file: input_format = "warc" reads it, or input.encoding = utf-8 its lines'
         )
     if not encoding and b"\x00" in head:
-        for magic, what, help in _NUL_HEADED:
+        for magic, description, advice in _NUL_HEADED:
             if head.startswith(magic):
-                return DetectedContent(foreign=f"{what}: {help}")
+                return DetectedContent(foreign=f"{description}: {advice}")
         if name := _guess_utf16(head):
             return DetectedContent(
                 foreign=f"{name.upper()} without a byte order mark: input.encoding = {name} reads it"
@@ -186,7 +188,7 @@ def is_splittable(encoding: str) -> bool:
     return all(text.endswith("\n") for text in ends)
 
 
-def check_encoding(word: str, encoding: str) -> None:
+def check_encoding(keyword: str, encoding: str) -> None:
     """Raise SpecError for an unknown encoding. "" is allowed."""
     if not encoding:
         return
@@ -195,10 +197,10 @@ def check_encoding(word: str, encoding: str) -> None:
     except LookupError:
         known = False
     if not known:
-        raise SpecError(f"{word}: found {encoding!r}, allowed: a Python text encoding, such as latin-1 or cp1252")
+        raise SpecError(f"{keyword} must name a Python text encoding such as latin-1 or cp1252, not {encoding!r}")
 
 
-_ZSTD_SAMPLE_BYTES = 16 << 20  # Of text. Arrow reads ahead, which would distort a small sample.
+_ZSTD_SAMPLE_BYTES = 16 << 20  # After decompression. Arrow reads ahead, which would distort a small sample.
 _SAMPLE_TEXT_BYTES = 800_000  # Slightly less than a bzip2 block, which is decompressed only when it is complete.
 _SAMPLE_STEP_BYTES = 1 << 12
 _SAMPLE_STEP_TEXT_BYTES = 48 << 20  # Bounds the memory for very repetitive text, but holds any whole bzip2 block.
@@ -222,9 +224,6 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
     """
     if codec == "zstd":
         return _estimate_zstd_bytes(file, size)
-    import bz2
-    import lzma
-
     gzip = partial(zlib.decompressobj, 16 + zlib.MAX_WBITS)
     start: Any = {"gzip": gzip, "bz2": bz2.BZ2Decompressor, "xz": lzma.LZMADecompressor}[codec]
     stream = start()

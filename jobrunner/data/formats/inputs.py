@@ -5,6 +5,7 @@
     FileInputFormat   validate(), is_splittable()    read(stream, byte_range)
 
 For files, `open_range` adds what is common to all formats: version checks, decompression and partition columns.
+Members with a leading underscore are for the planner and the built-in formats, and custom formats do not need them.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import msgspec
 
 from jobrunner.data.formats.detection import ENDLESS, HEAD_BYTES, detect_compression
 from jobrunner.data.formats.lazy_imports import arrow, compression, object_reuse, pa, value_batches, value_texts
+from jobrunner.data.formats.options import PublicStructMeta
 from jobrunner.data.storage.blobs import read_stored
 from jobrunner.data.storage.filesystem import (
     changed,
@@ -58,7 +60,7 @@ logger = logging.getLogger(__name__)
 
 _LOCAL_OPENING_BYTES = 16 << 10
 _REMOTE_OPENING_BYTES = 128 << 10
-SHARED_BYTES_MAX = 16 << 20  # Several tasks may divide the records of a file up to this size. See `_RecordShare`.
+SHARED_BYTES_MAX = 16 << 20  # Several tasks may share the records of a file up to this size. See `_RecordShare`.
 
 _SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to validate.
 _REMOTE_SAMPLE_MAX = 16  # The same for remote files, each of which costs a request.
@@ -96,7 +98,7 @@ class TableSize(NamedTuple):
 class ScanWork(msgspec.Struct, frozen=True, kw_only=True):
     """What a dataset knows about its Parquet files, besides their size."""
 
-    share: float  # Of the stored bytes, that of the columns which are read.
+    share: float  # The fraction of the stored bytes that is in the columns to read.
     groups: int  # The number of row groups to read. Further tasks would have to share them.
     rows: int = 0  # An estimate.
     opening_bytes: int = 0  # See the function of that name.
@@ -108,13 +110,13 @@ def opening_bytes(urls: Iterable[str]) -> int:
 
 
 class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
-    """What a dataset's destination tells about the columns of a source."""
+    """What is known about a source's columns from the table that the dataset is written to."""
 
-    types: Mapping[str, pa.DataType] = {}  # Of the columns that are only carried to it.
-    is_lenient: bool = False  # The types also take texts such as 007, as declared types do.
-    sequences: frozenset[str] = frozenset()  # The columns that are carried to `sequence_by`.
+    types: Mapping[str, pa.DataType] = {}  # For the columns that reach the table unchanged.
+    is_lenient: bool = False  # These types also accept texts such as 007, as declared types do.
+    sequences: frozenset[str] = frozenset()  # The source's names for the `sequence_by` column.
     optional: frozenset[str] = frozenset()  # The columns that are None if no file has them.
-    unparsed: frozenset[str] = frozenset()  # The columns of CSV files that stay text until they reach it.
+    unparsed: frozenset[str] = frozenset()  # The CSV columns that stay text until they are written.
 
     def choose_type(self, name: str, texts: pa.Array, inferred: pa.DataType, *, is_lenient: bool) -> pa.DataType:
         """Return the destination's type if the texts fit it, and otherwise `inferred`. Raises SpecError."""
@@ -124,33 +126,31 @@ class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
                 kind = value_texts.parse_texts(texts, self.types[name], is_inferred=not is_lenient).type
         if name not in self.sequences or kind != pa.string():
             return kind
-        found = value_texts.infer_type(texts)
+        detected = value_texts.infer_type(texts)
         are_utc = (text.endswith(("Z", "+00:00")) for text in texts.to_pylist() if text)
-        has_offsets = getattr(found, "tz", None) and not all(are_utc)
-        if has_offsets or found in (pa.int64(), pa.float64()):
+        has_offsets = getattr(detected, "tz", None) and not all(are_utc)
+        if has_offsets or detected in (pa.int64(), pa.float64()):
             raise SpecError(
                 f"sequence_by: the values of {name!r} would be compared as text, in which 10 precedes 9; give the "
-                f"column the type {found}, also in the table, or accept that order with types={{{name!r}: 'string'}}"
+                f"column the type {detected}, also in the table, or accept that order with types={{{name!r}: 'string'}}"
             )
         return kind
 
 
-class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
+class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_only=True, repr_omit_defaults=True):
     """The job's settings for reading input, and the task's callbacks.
 
-    split_bytes, encoding, errors, line_bytes_max: The `input` settings of the same names.
-    tasks:       In the submitter, the number of map tasks that this input should get, or 0 if `split_bytes` decides.
-    batches:     True if the map function takes Arrow record batches.
-    partitioned: False if directory names must not be read as partition columns.
-    counters:    The task's input counters.
-    skip_record: Receives bad records, or is None if they fail the job. See `bad_record`.
-    progress:    Resets the task's timeout.
-    scan_tasks:  In the submitter, returns the number of tasks for a dataset's scan of so many bytes. Internal.
-    grown:       In the submitter, returns the split size for so many bytes. Internal. See `split_bytes_for`.
-    expected:    In the submitter, what a dataset knows about the columns. Internal.
-    has_read_footers: In the submitter, true if a dataset has found all files to be valid Parquet. Internal.
-    table_scans: In the submitter, a `SnapshotScan` of the new rows of each incremental table, by location. Internal.
-    hints:       In a dataset's task, the work that a reader may omit. Internal.
+    Attributes:
+        split_bytes: The target size of a split, in bytes.
+        encoding: The text encoding of the input. "" means UTF-8.
+        errors: How to handle undecodable bytes, from the setting `input.errors`.
+        line_bytes_max: The size limit of one record, in bytes.
+        tasks: In the submitter, the number of map tasks that this input should get, or 0 if `split_bytes` decides.
+        batches: Whether the map function takes Arrow record batches.
+        partitioned: Whether directory names are read as partition columns.
+        counters: The task's input counters.
+        skip_record: A function that receives bad records, or None if they fail the job. See `bad_record`.
+        progress: A function that resets the task's timeout.
     """
 
     split_bytes: int = ENDLESS
@@ -163,21 +163,31 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     counters: MutableMapping[str, int] = {}
     skip_record: SkipRecord | None = None
     progress: Callable[[], None] | None = None
-    scan_tasks: Callable[[int, ScanWork], int] | None = None
-    grown: Callable[[int], int] | None = None
-    expected: ExpectedColumns = ExpectedColumns()
-    has_read_footers: bool = False
-    table_scans: Mapping[str, object] = {}
-    hints: ScanHints = msgspec.field(default_factory=ScanHints)
+    _scan_tasks: Callable[[int, ScanWork], int] | None = None  # Returns the task count for a scan of this many bytes.
+    _grown: Callable[[int], int] | None = None  # Implements `split_bytes_for`.
+    _expected: ExpectedColumns = ExpectedColumns()
+    _has_read_footers: bool = False  # A dataset has already found all files to be valid Parquet.
+    _table_scans: Mapping[str, object] = {}  # A `SnapshotScan` of each incremental table's new rows, by location.
+    _hints: ScanHints = msgspec.field(default_factory=ScanHints)
 
     def split_bytes_for(self, input_bytes: int) -> int:
-        """Return the split size for an input of this size. It exceeds `split_bytes` for a very large one."""
-        if self.grown is None:
+        """Return the split size in bytes for an input of `input_bytes`. It exceeds `split_bytes` for a huge input."""
+        if self._grown is None:
             return self.split_bytes
-        return self.grown(input_bytes)
+        return self._grown(input_bytes)
 
     def bad_record(self, url: str, offset: int, *, text: str, reason: str) -> None:
-        """Report a record that cannot be parsed. Return if `input.bad_records` allows skipping it, otherwise raise."""
+        """Report a record that cannot be parsed, and return if the job skips or keeps bad records.
+
+        Args:
+            url: The file that contains the record.
+            offset: The position of the record in the file, in bytes.
+            text: The record as text.
+            reason: Why the record is invalid.
+
+        Raises:
+            TaskError: If bad records fail the job, or if there are too many.
+        """
         if self.skip_record is None:
             message = f"{shown_url(url)}: the record at byte {offset}: {reason}"
             raise BadRecord(message, url=url, offset=offset, reason=reason)
@@ -187,9 +197,10 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
 class InputSplit(msgspec.Struct, frozen=True):
     """The input of one map task, for an `InputFormat` that does not read files.
 
-    name: Identifies the split in errors, in `task().split.path` and in the manifest. It must not contain secrets.
-    data: Everything that `read_split` needs, in any encoding. It is stored with the job.
-    size: About how many bytes the task will read, or 0 if unknown. A job gets enough reducers for their sum.
+    Attributes:
+        name: Identifies the split in errors, in `task().split.path` and in the manifest. It must not contain secrets.
+        data: Everything that `read_split` needs, in any encoding. It is stored with the job.
+        size: About how many bytes the task will read, or 0 if unknown. The total determines the number of reducers.
     """
 
     name: str
@@ -200,9 +211,11 @@ class InputSplit(msgspec.Struct, frozen=True):
 class ByteRange(msgspec.Struct, frozen=True):
     """The bytes [start, end) of an input file.
 
-    file:       The file's `url`, and its size in `bytes`.
-    start, end: Offsets in the stream. If its size is unknown, as for a compressed file, `end` exceeds any offset.
-    context:    The job's settings and the task's callbacks.
+    Attributes:
+        file: The file, which has a `url` and a size in `bytes`.
+        start: The offset of the first byte in the stream.
+        end: The offset after the last byte. It exceeds any offset if the size is unknown, as for a compressed file.
+        context: The job's settings and the task's callbacks.
     """
 
     file: InputFile
@@ -250,54 +263,54 @@ class InputFormat:
 
     A format object is pickled and ships with the job, like a map function.
 
-    preload:        Modules that workers import once per job, before they fork the processes that run tasks.
-    required_extra: For a built-in format, the extra that submitters and workers must have installed.
+    Attributes:
+        preload: Modules that workers import once per job, before they fork the processes that run tasks.
     """
 
     __slots__ = ()
     preload: ClassVar[tuple[str, ...]] = ()
-    one_record_per_file: ClassVar[bool] = False  # Internal. Files are neither split nor opened, and empty ones count.
-    required_extra: ClassVar[Extra | None] = None
-    has_unsized_work: ClassVar[bool] = False  # Internal. No size in bytes tells its work, so it gets a task per slot.
-    pins_versions: ClassVar[bool] = True  # Internal. If False, a later run may find other records in an equal split.
+    _one_record_per_file: ClassVar[bool] = False  # Files are neither split nor opened, and empty files are records too.
+    _required_extra: ClassVar[Extra | None] = None
+    _has_unsized_work: ClassVar[bool] = False  # The input's size does not predict the work, so each slot gets a task.
+    _pins_versions: ClassVar[bool] = True  # If false, a later run may read different records from the same split.
 
     @property
-    def own_urls(self) -> tuple[str, ...]:
-        """The input of a run that names none. Internal."""
+    def _own_urls(self) -> tuple[str, ...]:
+        """The input to read if the run does not name any."""
         return ()
 
     @property
-    def chooses_splits(self) -> bool:
-        """True if `split_starts` replaces the planner's splits. Internal."""
+    def _chooses_splits(self) -> bool:
+        """True if `_split_starts` replaces the planner's splits."""
         return False
 
     @property
-    def shows_file_names(self) -> bool:
-        """True if functions see the names under which files are listed, so that each link is an input. Internal."""
-        return self.one_record_per_file or self.chooses_splits
+    def _shows_file_names(self) -> bool:
+        """True if functions see the names under which files are listed, so that each link is an input."""
+        return self._one_record_per_file or self._chooses_splits
 
     @property
-    def underlying(self) -> InputFormat:
-        """The format that plans and checks the input, if this one only narrows it to some columns. Internal."""
+    def _underlying(self) -> InputFormat:
+        """The format that this one wraps to select some columns, or else this format itself."""
         return self
 
     @property
-    def shares_rows(self) -> bool:
-        """True if its reader finds its part of a file with `RecordShares` without reading all of it. Internal."""
+    def _shares_rows(self) -> bool:
+        """True if the reader can find its `RecordShares` of a file without reading the whole file."""
         return False
 
     @property
-    def scan_work(self) -> ScanWork | None:
-        """Set for a dataset's scan of Parquet files. Internal."""
+    def _scan_work(self) -> ScanWork | None:
+        """The estimated work of a dataset's scan of Parquet files, or None for any other input."""
         return None
 
     @property
-    def scan_listing(self) -> Listing | None:
-        """The files to read, if a dataset's scan has listed and chosen them. Internal."""
+    def _scan_listing(self) -> Listing | None:
+        """The files to read, if a dataset's scan has listed and chosen them."""
         return None
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
-        """Divide the job's input into splits, one per map task. Runs in the submitter.
+        """Divide `urls`, the job's input, into splits, one per map task. Runs in the submitter.
 
         A split must pin the version of its data, because every attempt of a task must read the same records.
         """
@@ -316,7 +329,7 @@ class InputFormat:
         return None
 
     def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
-        """Return the size of some columns, or None unless it is cheap to find. A join broadcasts a small source."""
+        """Return upper bounds for the rows and bytes of the columns in `schema`, or None if that would be slow."""
         return None
 
     def with_columns(self, schema: pa.Schema) -> InputFormat:
@@ -334,10 +347,11 @@ class FileInputFormat(InputFormat):
     jobrunner lists the files, plans the splits, checks that the files do not change, decompresses them and adds
     partition columns. It does not call `splits` or `read_split`.
 
-    decompress:       If true, files with an extension such as `.gz` are decompressed, and are not split.
-    head_bytes:       The size of `head` in `validate` and `is_splittable`. With 0, the submitter opens no file.
-    has_large_blocks: True if a small byte range rarely has any records. `TotalOrder()` then samples whole files.
-    description:      What the format reads, for error messages.
+    Attributes:
+        decompress: If true, files with an extension such as `.gz` are decompressed, and are not split.
+        head_bytes: The size of `head` in `validate` and `is_splittable`. With 0, the submitter opens no file.
+        has_large_blocks: True if a small byte range rarely has any records. `TotalOrder()` then samples whole files.
+        description: What the format reads, for error messages.
     """
 
     __slots__ = ()
@@ -349,27 +363,31 @@ class FileInputFormat(InputFormat):
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterable[Any]:
         """Yield the records that belong to a byte range, or Arrow record batches, or return a `RecordReader`.
 
-        `stream` is the whole file, buffered and positioned at offset 0. It is seekable unless it is being decompressed.
-        The range covers the file unless `is_splittable` returned True. Raise an exception if the file is truncated.
+        Args:
+            stream: The whole file, buffered and at offset 0. It is seekable unless it is being decompressed.
+            byte_range: The part to read. It covers the whole file unless `is_splittable` returned True.
+
+        Raises:
+            Exception: Any exception, if the file is truncated or corrupt.
         """
         raise NotImplementedError
 
-    def range_reader(self, byte_range: ByteRange) -> RecordReader:
-        """Implement the function `open_range`. Internal."""
+    def _range_reader(self, byte_range: ByteRange) -> RecordReader:
+        """Implement the function `open_range`."""
         is_whole = byte_range.end - byte_range.start >= byte_range.file.bytes
-        if isinstance(byte_range.file.cut, RecordShares) and not (is_whole or self.underlying.shares_rows):
+        if isinstance(byte_range.file.cut, RecordShares) and not (is_whole or self._underlying._shares_rows):
             return _RecordShare(self, byte_range)
         return _FileReader(self, byte_range)
 
-    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
-        """Request what `read` will need first of a remote file, while earlier files are read. Internal."""
+    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+        """Prefetch the first bytes that `read` will need from a remote file, while earlier files are being read."""
         if byte_range.file.cut is None:
             stream.range_end = byte_range.end
         if byte_range.start == 0:
             stream.expect_start()
 
-    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
-        """Return the offsets at which a file's splits start. Internal, and called only if `chooses_splits`."""
+    def _split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+        """Return the offsets at which a file's splits start. Called only if `_chooses_splits`."""
         raise NotImplementedError
 
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
@@ -386,8 +404,8 @@ class FileInputFormat(InputFormat):
         Files that are empty or that jobrunner decompresses are not validated.
         """
 
-    def path_texts(self, file: InputFile) -> dict[str, str | None]:
-        """Return the columns that follow from a file's path, as text. Internal."""
+    def _path_texts(self, file: InputFile) -> dict[str, str | None]:
+        """Return the columns that follow from a file's path, as text."""
         return file_columns(file)
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
@@ -400,7 +418,7 @@ class FileInputFormat(InputFormat):
         Override it for checks that involve all files.
         """
         whole = {number for number, file in enumerate(files) if file.bytes == UNSIZED or _decompresses(self, file)}
-        if context.has_read_footers:
+        if context._has_read_footers:
             return whole
         problems = []
         for number, head in _read_heads(self, files, context.split_bytes):
@@ -458,12 +476,12 @@ def is_archive(url: str) -> bool:
     return url.lower().endswith(_ARCHIVES)
 
 
-def refuse_files(problems: list[str], allowed: str) -> None:
+def refuse_files(problems: list[str], expected: str) -> None:
     """Raise one SpecError for all problems, if there are any."""
     if not problems:
         return
     shown = first_few(problems, _PROBLEMS_SHOWN, "; ")
-    raise SpecError(f"input: {shown} (allowed: {allowed})", problems=problems)
+    raise SpecError(f"input: {shown}. The input must be {expected}", problems=problems)
 
 
 def _decompresses(format: FileInputFormat, file: InputFile) -> bool:
@@ -531,7 +549,7 @@ def open_file_range(
         counters=counters,
         skip_record=skip_record,
         progress=progress,
-        hints=hints or ScanHints(),
+        _hints=hints or ScanHints(),
     )
     if isinstance(file, InputFile):
         end = file_range.start + file_range.length
@@ -544,7 +562,7 @@ def open_file_range(
 
 def reading_ranges(ranges: Iterable[tuple[FileInputFormat, ByteRange]]) -> FileQueue:
     """Return a context in which `open_range` expects these ranges in this order, and requests them ahead."""
-    return reading_ahead((one.file, partial(format.request_ahead, byte_range=one)) for format, one in ranges)
+    return reading_ahead((span.file, partial(format._request_ahead, byte_range=span)) for format, span in ranges)
 
 
 def open_split(format: InputFormat, split: InputSplit, context: ReadContext) -> RecordReader:
@@ -554,7 +572,7 @@ def open_split(format: InputFormat, split: InputSplit, context: ReadContext) -> 
 
 def open_range(format: FileInputFormat, byte_range: ByteRange) -> RecordReader:
     """Open a byte range. Iteration raises InputChanged, BadInput, OSError, and any error from the format."""
-    return format.range_reader(byte_range)
+    return format._range_reader(byte_range)
 
 
 class _FormatReader(RecordReader):
@@ -594,11 +612,11 @@ class _FormatReader(RecordReader):
         except JobrunnerError:
             raise
         except Exception as error:
-            name = type(self._format.underlying).__name__
-            where = ""
+            name = type(self._format._underlying).__name__
+            location = ""
             if self._start.offset:
-                where = f" from byte {self._start.offset}"
-            error.add_note(f"({name} was reading {shown_url(self._start.url)}{where})")
+                location = f" from byte {self._start.offset}"
+            error.add_note(f"({name} was reading {shown_url(self._start.url)}{location})")
             raise
 
 
@@ -663,8 +681,10 @@ class _FileReader(_FormatReader):
             raise raw.error.with_traceback(None)
 
     def _with_fields(self, records: list[Any]) -> list[Any]:
-        own = {name for name in self._types if all(name in record for record in records if type(record) is dict)}
-        columns = {name: arrow.python_values(value)[0] for name, value in self._values(own).items()}
+        stored_names = {
+            name for name in self._types if all(name in record for record in records if type(record) is dict)
+        }
+        columns = {name: arrow.python_values(value)[0] for name, value in self._values(stored_names).items()}
         if not columns:
             return records
         return [{**columns, **record} if type(record) is dict else record for record in records]
@@ -674,10 +694,10 @@ class _FileReader(_FormatReader):
             batch = batch.append_column(name, pa.repeat(value[0], len(batch)))
         return batch
 
-    def _values(self, own: Container[str]) -> dict[str, pa.Array]:
-        """Return each partition column as an array of one value, except for the file's `own`. Raises BadInput."""
+    def _values(self, stored_names: Container[str]) -> dict[str, pa.Array]:
+        """Return each partition column that the file does not store, as an array of one value. Raises BadInput."""
         file = self._range.file
-        types = {name: value_texts.named_type(kind) for name, kind in self._types.items() if name not in own}
+        types = {name: value_texts.named_type(kind) for name, kind in self._types.items() if name not in stored_names}
         return {name: path_value(self._format, file, name, kind) for name, kind in types.items()}
 
 
@@ -688,12 +708,12 @@ def _parsed_text(text: str | None, kind: pa.DataType) -> pa.Array:
 
 def path_value(format: FileInputFormat, file: InputFile, name: str, kind: pa.DataType) -> pa.Array:
     """Return the value of a file's partition column as an array of length one. Raises BadInput."""
-    text = format.path_texts(file)[name]
+    text = format._path_texts(file)[name]
     try:
         return _parsed_text(text, kind)
     except value_texts.TextParseError as error:
-        why = f"column {name} in its path: {text!r} is not a valid {kind}"
-        raise BadInput(f"{file.url}: {why}", url=file.url, offset=0) from error
+        reason = f"column {name} in its path: {text!r} is not a valid {kind}"
+        raise BadInput(f"{file.url}: {reason}", url=file.url, offset=0) from error
 
 
 def record_share(byte_range: ByteRange, count: int) -> tuple[int, int]:
@@ -704,7 +724,7 @@ def record_share(byte_range: ByteRange, count: int) -> tuple[int, int]:
 
 
 class _RecordShare(RecordReader):
-    """The consecutive records of a small file whose share of all records equals a byte range's share of the file.
+    """A reader of a fraction of a small file's records: the same fraction that the byte range covers of the file.
 
     This divides any file evenly, such as a compressed one or a single row group. It costs each task two passes over the
     file, the first of which counts the records.
@@ -736,17 +756,17 @@ class _RecordShare(RecordReader):
 
     def _between(self, chunks: Iterator[Any], *, first: int, end: int) -> Iterator[Any]:
         """Yield the slices of lists or batches that hold the records [first, end)."""
-        at = 0
+        position = 0
         for records in chunks:
-            self._skipped = max(0, first - at)
+            self._skipped = max(0, first - position)
             if self._skipped < len(records):
-                yield records[self._skipped : end - at]
-            at += len(records)
-            if at >= end:
+                yield records[self._skipped : end - position]
+            position += len(records)
+            if position >= end:
                 break
 
     def _open(self, *, reports: bool) -> RecordReader:
-        """Open the whole file. Only one pass of one task `reports` bad records and counters."""
+        """Open the whole file. Bad records and counters are dropped unless `reports`, so that they count only once."""
         file = self._range.file
         context = self._range.context
         if not reports:
@@ -910,7 +930,7 @@ def rows_of(batch: pa.RecordBatch) -> list[dict[str, Any]]:
 
 
 def dicts_of(names: Sequence[str], columns: Sequence[Iterable[object]]) -> list[dict[str, Any]]:
-    """Return one dict per row, given a column of values for each name. There must be at least one."""
+    """Return one dict per row, given a column of values for each name. There must be at least one column."""
     return _dict_builder(len(names))(zip(*columns, strict=True), *names)
 
 
@@ -959,5 +979,5 @@ def _open_planned(planned: InputFile) -> Iterator[BinaryIO]:
 
 def wrongly_split(url: str) -> BadInput:
     """Return the error for a partial range of a file that turns out to be unsplittable."""
-    what = "can only be read from its start, but was split during planning"
-    return BadInput(f"{shown_url(url)} {what}: increase input.split_bytes", url=url, offset=0)
+    reason = "can only be read from its start, but was split during planning"
+    return BadInput(f"{shown_url(url)} {reason}: increase input.split_bytes", url=url, offset=0)

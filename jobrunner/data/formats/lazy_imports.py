@@ -1,4 +1,4 @@
-"""Modules that import pyarrow or numpy, loaded on first use.
+"""Modules that import pyarrow, numpy or an extra, loaded on first use.
 
 A format's class shares a module with its reader and writer. Submitters construct that class and must not import
 pyarrow, so format modules take these names from here. After its first use, an attribute is as fast as a real module's.
@@ -8,8 +8,9 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 __all__ = [
-    "arrow", "arrow_types", "compression", "conversion", "inference", "json_columns", "np", "object_reuse", "pa",
-    "pa_csv", "pc", "pq", "row_values", "value_batches", "value_texts", "value_types",
+    "arrow", "arrow_types", "avro_types", "compression", "conversion", "database_reading", "database_writer",
+    "fastavro", "inference", "json_columns", "lakehouse_scan", "lakehouse_writer", "np", "object_reuse", "pa", "pa_csv",
+    "pc", "pq", "row_values", "table_columns", "value_batches", "value_texts", "value_types",
 ]  # fmt: skip
 
 
@@ -25,6 +26,7 @@ class _LazyModule:
 
 
 if TYPE_CHECKING:
+    import fastavro
     import numpy as np
     import pyarrow as pa
     import pyarrow.compute as pc
@@ -34,12 +36,19 @@ if TYPE_CHECKING:
     from jobrunner.data.columns import arrow, conversion, inference, object_reuse
     from jobrunner.data.columns import rows as row_values
     from jobrunner.data.columns import types as arrow_types
+    from jobrunner.data.formats.database import reading as database_reading
+    from jobrunner.data.formats.database.writing import writer as database_writer
+    from jobrunner.data.formats.lakehouse import scan as lakehouse_scan
+    from jobrunner.data.formats.lakehouse import writer as lakehouse_writer
+    from jobrunner.data.formats.tabular import avro_types
     from jobrunner.data.formats.values import batches as value_batches
     from jobrunner.data.formats.values import json_columns
+    from jobrunner.data.formats.values import known_columns as table_columns
     from jobrunner.data.formats.values import text_types as value_texts
     from jobrunner.data.formats.values import types as value_types
     from jobrunner.data.storage import compression
 else:
+    fastavro = _LazyModule("fastavro")
     np = _LazyModule("numpy")
     pa = _LazyModule("pyarrow")
     pc = _LazyModule("pyarrow.compute")
@@ -56,3 +65,9 @@ else:
     value_texts = _LazyModule("jobrunner.data.formats.values.text_types")
     value_types = _LazyModule("jobrunner.data.formats.values.types")
     compression = _LazyModule("jobrunner.data.storage.compression")
+    database_writer = _LazyModule("jobrunner.data.formats.database.writing.writer")
+    database_reading = _LazyModule("jobrunner.data.formats.database.reading")
+    lakehouse_writer = _LazyModule("jobrunner.data.formats.lakehouse.writer")
+    lakehouse_scan = _LazyModule("jobrunner.data.formats.lakehouse.scan")
+    table_columns = _LazyModule("jobrunner.data.formats.values.known_columns")
+    avro_types = _LazyModule("jobrunner.data.formats.tabular.avro_types")

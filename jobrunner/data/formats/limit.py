@@ -10,11 +10,7 @@ import msgspec
 from jobrunner.data.formats.inputs import ReadContext, RecordReader, SkipRecord, open_file_range
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.support.ids import RecordPosition
-from jobrunner.support.spec.plan_values import (
-    FileRange,
-    InputPlan,
-    PlannedInput,
-)
+from jobrunner.support.spec.plan_values import FileRange, InputPlan, PlannedInput
 
 
 class RecordBudget:
@@ -47,7 +43,7 @@ class RecordBudget:
 
 
 class _LimitedReader(RecordReader):
-    """A reader parses whole blocks, so the bad records that it finds count only if they precede the last record."""
+    """A reader that stops at the budget. Blocks are parsed whole, so it ignores bad records beyond that point."""
 
     def __init__(
         self,

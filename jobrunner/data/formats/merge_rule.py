@@ -26,15 +26,15 @@ class MergeRule(msgspec.Struct, frozen=True):
                 raise SpecError(f"{name}: on, sequence_by and delete_if work only with mode merge, {other}")
             return
         if not self.on:
-            raise SpecError(f'{name}: found mode merge without on, allowed: the columns of the key, as in on="id"')
-        found = f"sequence_by {self.sequence_by!r} and delete_if {self.delete_if!r}"
+            raise SpecError(f'{name}: mode="merge" needs the key columns, as in on="id"')
         if not all(isinstance(column, str) and column for column in others):
-            raise SpecError(f"{name}: found {found}, allowed: the name of one column, or None")
+            raise SpecError(f"{name}: sequence_by= and delete_if= must each name one column, but they are {others}")
         if len({*self.on, *others}) < len(self.on) + len(others):
-            raise SpecError(f"{name}: found on {list(self.on)}, {found}, allowed: different columns")
+            names = [*self.on, *others]
+            raise SpecError(f"{name}: on=, sequence_by= and delete_if= must name different columns, not {names}")
 
     def compared_columns(self) -> Iterator[tuple[str, str]]:
-        """Yield the columns whose values are compared, each after the option that names it."""
+        """Yield (option, column) for each column whose values a merge compares."""
         for name in self.on:
             yield "on", name
         if self.sequence_by is not None:

@@ -3,6 +3,8 @@
 pairs ──► PartWriter ──► RecordWriter ──► stream ──► compression ──► staged part file
 rows ──► RowBuffer ──► PartWriter ──► RowWriter ──► stream ──► ...
 open_output ──► OutputFormat.read_back or read_rows ──► records
+
+Members with a leading underscore are for the planner and the built-in formats, and custom formats do not need them.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from jobrunner.data.formats.lazy_imports import (
     row_values,
     value_types,
 )
+from jobrunner.data.formats.options import PlannerHints, PublicStructMeta
 from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.data.storage.partition_columns import check_partition_names
 from jobrunner.data.storage.urls import compression_of, shown_url
@@ -170,39 +173,41 @@ class OutputFormat:
 
     A format object is pickled and ships with the job, like a map function.
 
-    extension:           The end of the part files' names, such as ".avro".
-    is_text:             If true, `output.compression` applies, and `jobrunner run` prints the parts verbatim.
-    has_line_per_record: If true, `jobrunner verify` counts lines. It does so for built-in formats only.
-    preload:             As in InputFormat.
-    shares_schema:       If false, a part without rows need not be rewritten once the schema of the rows is known.
-    keeps_partition_columns: If true, partition columns are also written to the files, which most readers refuse.
-    derives_partitions:  If true, `partitioning` does not name fields, but the results of `derive_partitions`.
-    required_extra:      For a built-in format, the extra that submitters and workers must have installed.
+    Attributes:
+        extension: The end of the part files' names, such as ".avro".
+        is_text: If true, the parts can be compressed, and `jobrunner run` prints them verbatim.
+        preload: Modules that workers import once per job, before they fork the processes that run tasks.
+        shares_schema: If false, a part without rows need not be rewritten once the schema of the rows is known.
+        keeps_partition_columns: If true, partition columns are also written to the files, which most readers refuse.
+        derives_partitions: If true, `partitioning` does not name fields, but the results of `derive_partitions`.
     """
 
     __slots__ = ()
     extension: ClassVar[str]
     is_text: ClassVar[bool] = False
-    has_line_per_record: ClassVar[bool] = False
+    _has_line_per_record: ClassVar[bool] = False  # If true, `jobrunner verify` counts lines.
     preload: ClassVar[tuple[str, ...]] = ()
     shares_schema: ClassVar[bool] = True
     keeps_partition_columns: ClassVar[bool] = False
     derives_partitions: ClassVar[bool] = False
-    required_extra: ClassVar[Extra | None] = None
+    _required_extra: ClassVar[Extra | None] = None
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         """Return a writer for one part of pairs, which may be empty.
 
-        `stream` supports `write` and `tell`, but not `seek`. `schema` is the `FileStats.schema` of the parts completed
-        so far. Ignore it unless the writers return one.
+        Args:
+            stream: The part file. It supports `write` and `tell`, but not `seek`.
+            schema: The `FileStats.schema` of the parts completed so far. Ignore it unless the writers return one.
         """
         raise NotImplementedError
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        """Return a writer for one part of rows, which may be empty. `stream` is as in `open`.
+        """Return a writer for one part of rows, which may be empty.
 
-        All committed parts have the same `schema`. It lacks the partition columns. A column that has only None has the
-        type `pa.null()`, and if the job has no rows at all, there may be no columns.
+        Args:
+            stream: The part file. It supports `write` and `tell`, but not `seek`.
+            schema: The columns of all parts, without the partition columns. A column that has only None has the type
+                `pa.null()`. If the job has no rows at all, there may be no columns.
         """
         raise NotImplementedError
 
@@ -210,8 +215,8 @@ class OutputFormat:
         """Return the schema that all rows must fit, including partition columns, or None to infer it from the rows."""
         return None
 
-    def known_columns(self) -> KnownColumns | None:
-        """Return the converter of rows for an existing table, or None. For built-in formats only."""
+    def _known_columns(self) -> KnownColumns | None:
+        """Return the converter of rows for an existing table, or None."""
         return None
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
@@ -221,33 +226,31 @@ class OutputFormat:
         """
         return schema
 
-    def adapt_rows(self, rows: list[dict[str, Any]]) -> None:
-        """Change copies of the job's rows before their types are inferred. For built-in formats only."""
+    def _adapt_rows(self, rows: list[dict[str, Any]]) -> None:
+        """Change copies of the job's rows before their types are inferred."""
 
     def partitioning(self) -> Sequence[str]:
         """Return the fields whose values name the directories of the parts, outermost first."""
         return ()
 
-    def row_policy(self) -> ErrorPolicy | None:
-        """Return what a dataset does with rows that do not fit, unless it fails. For built-in formats only."""
+    def _row_policy(self) -> ErrorPolicy | None:
+        """Return the policy for a dataset's rows that do not fit the table, or None if they fail the job."""
         return None
 
-    def merge_rule(self) -> MergeRule | None:
-        """Return how rows are merged into a table, which needs stages of its own. For built-in formats only."""
+    def _merge_rule(self) -> MergeRule | None:
+        """Return how rows are merged into a table, which needs stages of its own."""
         return None
 
-    def file_bytes_max(self) -> int | None:
-        """Return the size at which a task starts another part of rows, or None. For built-in formats only."""
+    def _file_bytes_max(self) -> int | None:
+        """Return the size at which a task starts another part of rows, or None."""
         return None
 
     def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
         """Return each row's value for each name in `partitioning`: text, integers or dates. Raises BadOutput."""
         raise NotImplementedError
 
-    def writes_pairs(self) -> bool:
-        return type(self).open is not OutputFormat.open
-
     def writes_rows(self) -> bool:
+        """Return True if the format implements `open_rows`."""
         return type(self).open_rows is not OutputFormat.open_rows
 
     def rows_required(self) -> str:
@@ -256,14 +259,14 @@ class OutputFormat:
             return "partition_by needs rows"
         if self.row_schema() is not None:
             return "schema= needs rows"
-        if self.file_bytes_max():
+        if self._file_bytes_max():
             return "max_file_bytes needs rows"
-        if self.writes_pairs():
+        if type(self).open is not OutputFormat.open:
             return ""
         return f"{type(self).__name__} writes only rows"
 
-    def row_texts(self) -> RowTexts | None:
-        """Return a new converter if the format's RowWriter expects text. For built-in formats only."""
+    def _row_texts(self) -> RowTexts | None:
+        """Return a new converter if the format's RowWriter expects text."""
         return None
 
     def reader(self) -> FileInputFormat | None:
@@ -307,10 +310,16 @@ class OutputFormat:
         return self.reading_hint(parts)
 
 
-class PartitionedFormat(msgspec.Struct, OutputFormat, frozen=True, kw_only=True):
+class PartitionedFormat(
+    msgspec.Struct, OutputFormat, metaclass=PublicStructMeta, frozen=True, kw_only=True, repr_omit_defaults=True
+):
     """Base class of the built-in formats with the keyword-only option `partition_by`."""
 
     partition_by: Sequence[str] = ()
+    if TYPE_CHECKING:  # Editors would otherwise offer it as an argument.
+        _hints: ClassVar[PlannerHints]
+    else:
+        _hints: PlannerHints = PlannerHints()
 
     def __post_init__(self) -> None:
         given = self.partition_by or ()
@@ -320,7 +329,7 @@ class PartitionedFormat(msgspec.Struct, OutputFormat, frozen=True, kw_only=True)
             names = (cast(str, given),)
         check_partition_names(type(self).__name__, names)
         msgspec.structs.force_setattr(self, "partition_by", names)
-        if check_input_options := getattr(super(), "__post_init__", None):  # Of a base class for input.
+        if check_input_options := getattr(super(), "__post_init__", None):  # An input base class may define it.
             check_input_options()
 
     def partitioning(self) -> Sequence[str]:
@@ -343,7 +352,7 @@ def refuse_input_options(format: Any, *allowed: str) -> None:
     """Raise SpecError if a format that is a struct has options other than `allowed` set."""
     for name in format.__struct_fields__:
         if name not in (*allowed, "partition_by") and getattr(format, name) != getattr(type(format)(), name):
-            raise SpecError(f"output_format: found {type(format).__name__}({name}=...), which is only for input")
+            raise SpecError(f"output_format: {type(format).__name__}({name}=...) is only for input")
 
 
 class ChunkedWriter(RecordWriter):
@@ -471,8 +480,8 @@ def _open_writer(
 ) -> tuple[PartWriter, weakref.ref[_WriterStream]]:
     writer = getattr(format, opener)(stream, schema)
     if not isinstance(writer, kind):
-        found = f"{type(format).__name__}.{opener}() returned {writer!r:.100}"
-        raise TaskError(f"{found}, expected a jobrunner.{kind.__name__}")
+        problem = f"{type(format).__name__}.{opener}() returned {writer!r:.100}"
+        raise TaskError(f"{problem}, expected a jobrunner.{kind.__name__}")
     names = ["write", "close"]
     if kind is RowWriter:
         names.append("write_batch")

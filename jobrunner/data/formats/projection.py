@@ -1,7 +1,7 @@
 """The formats with which a dataset reads some columns of a source, all with the same types. See `dataset/scans/`.
 
-What a scan has chosen to read stays in the submitter. The rest ships with the job, and does not depend on the files, so
-`--resume` can reuse the tasks of those that have not changed.
+The list of chosen files stays in the submitter. The rest of the format ships with the job and does not depend on the
+files, so `--resume` can reuse the tasks of unchanged files.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _LIST_ROWS = 1 << 10
 
 
 class NarrowedFiles(FileInputFormat):
-    """The columns `schema` of files in another format, including the `path_columns`, which no file stores."""
+    """A wrapper that reads only the columns of `encoded_schema`. The `path_columns` come from the files' paths."""
 
     def __init__(
         self,
@@ -64,44 +64,44 @@ class NarrowedFiles(FileInputFormat):
         return NarrowedFiles, (self._format, self._encoded_schema, self._path_columns)
 
     @property
-    def underlying(self) -> InputFormat:
-        return self._format.underlying
+    def _underlying(self) -> InputFormat:
+        return self._format._underlying
 
     @property
-    def scan_work(self) -> ScanWork | None:
+    def _scan_work(self) -> ScanWork | None:
         return self._work
 
     @property
-    def scan_listing(self) -> Listing | None:
+    def _scan_listing(self) -> Listing | None:
         return self._listing
 
-    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
         if not self._is_excluded(byte_range):
-            self._format.request_ahead(stream, byte_range)
+            self._format._request_ahead(stream, byte_range)
 
     def _is_excluded(self, byte_range: ByteRange) -> bool:
         """Return whether a value in the file's path is outside one of the task's key ranges."""
-        format = self.underlying
+        format = self._underlying
         assert isinstance(format, FileInputFormat)
-        for keys in byte_range.context.hints.key_ranges:
-            if keys.column in self._path_columns and keys.column in format.path_texts(byte_range.file):
+        for keys in byte_range.context._hints.key_ranges:
+            if keys.column in self._path_columns and keys.column in format._path_texts(byte_range.file):
                 kind = pa.ipc.read_schema(pa.py_buffer(self._encoded_schema)).field(keys.column).type
                 if keys.excludes_constant(path_value(format, byte_range.file, keys.column, kind)):
                     return True
         return False
 
-    def range_reader(self, byte_range: ByteRange) -> RecordReader:
+    def _range_reader(self, byte_range: ByteRange) -> RecordReader:
         if self._is_excluded(byte_range):
             return _NoRecords()
         context = msgspec.structs.replace(byte_range.context, batches=True, partitioned=False)
         reader = open_range(self._format, msgspec.structs.replace(byte_range, context=context))
-        return _ConformingReader(reader, self._encoded_schema, byte_range.file, self.underlying, context.hints)
+        return _ConformingReader(reader, self._encoded_schema, byte_range.file, self._underlying, context._hints)
 
 
 class NarrowedSplits(InputFormat):
-    """The columns `schema` of an input that does not consist of files.
+    """A wrapper that reads only the columns of `encoded_schema` from an input that does not consist of files.
 
-    `divide` returns its splits. `snapshots` are the versions of tables that it reads because they were the latest.
+    `divide` returns the splits. `snapshots` are the table versions to read, unless the user has pinned a version.
     """
 
     def __init__(
@@ -120,8 +120,8 @@ class NarrowedSplits(InputFormat):
         return NarrowedSplits, (self._format, self._encoded_schema)
 
     @property
-    def underlying(self) -> InputFormat:
-        return self._format.underlying
+    def _underlying(self) -> InputFormat:
+        return self._format._underlying
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
         assert self._divide is not None
@@ -129,7 +129,7 @@ class NarrowedSplits(InputFormat):
 
     def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:
         reader = open_split(self._format, split, msgspec.structs.replace(context, batches=True))
-        return _ConformingReader(reader, self._encoded_schema, InputFile(split.name, UNSIZED, -1), self, context.hints)
+        return _ConformingReader(reader, self._encoded_schema, InputFile(split.name, UNSIZED, -1), self, context._hints)
 
 
 class _NoRecords(RecordReader):
@@ -161,7 +161,7 @@ class _ConformingReader(RecordReader):
         for batch in self._reader.batches():
             if isinstance(self._format, FileInputFormat):
                 missing = set(self._schema.names).difference(batch.schema.names, self._constants)
-                for name in missing.intersection(self._format.path_texts(self._file)):
+                for name in missing.intersection(self._format._path_texts(self._file)):
                     self._constants[name] = path_value(self._format, self._file, name, self._schema.field(name).type)[0]
             try:
                 conformed = conform_batch(batch, self._schema_for(batch), self._constants)
@@ -184,5 +184,5 @@ class _ConformingReader(RecordReader):
         frozen._reader = self._reader.positions(self._first + count)
         return frozen
 
-    def _bad(self, why: str) -> BadInput:
-        return BadInput(f"{shown_url(self._file.url)}: {why}", url=self._file.url, offset=0)
+    def _bad(self, reason: str) -> BadInput:
+        return BadInput(f"{shown_url(self._file.url)}: {reason}", url=self._file.url, offset=0)

@@ -20,6 +20,7 @@ import msgspec
 
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
 from jobrunner.data.formats.lazy_imports import row_values
+from jobrunner.data.formats.options import check_choice
 from jobrunner.data.formats.outputs import BadOutput, OutputFormat
 from jobrunner.data.formats.schemas import describe_schema
 from jobrunner.data.storage.partition_columns import check_partition_names
@@ -49,11 +50,17 @@ BUILT_IN = {
     "iceberg": "jobrunner.data.formats.lakehouse.formats:Iceberg",
     "database": "jobrunner.data.formats.database.format:Database",
 }
+# In a plan, these classes replace the output format of the same name. Their field `target` describes the table.
+_TABLE_OUTPUTS = {
+    "delta": "jobrunner.data.formats.lakehouse.output:DeltaOutput",
+    "iceberg": "jobrunner.data.formats.lakehouse.output:IcebergOutput",
+    "database": "jobrunner.data.formats.database.output:DatabaseOutput",
+}
 TABLES = ("delta", "iceberg")
 ENTRY_POINT_GROUP = "jobrunner.formats"
 ROW_FORMATS = 'output_format="parquet", "csv", "jsonl", "arrow" or "avro"'
 
-_NAMES = {path: name for name, path in BUILT_IN.items()}
+_NAMES = {path: name for name, path in (*BUILT_IN.items(), *_TABLE_OUTPUTS.items())}
 _UNNAMED = "class:"  # Prefix of a class name that is recorded for display only, and is never imported.
 _EXTENSION = re.compile(r"(\.[A-Za-z0-9]{1,16}){0,3}")
 
@@ -63,7 +70,7 @@ def input_format(value: object) -> InputFormat:
     format: InputFormat = _resolve("input_format", value, InputFormat)
     if not isinstance(format, FileInputFormat):
         _require("input_format", format, InputFormat, "splits", "read_split")
-    elif format.underlying is format:
+    elif format._underlying is format:
         _require("input_format", format, FileInputFormat, "read")
     return format
 
@@ -76,8 +83,8 @@ def output_format(value: object) -> OutputFormat:
     check_partition_names(type(format).__name__, format.partitioning())
     extension = getattr(format, "extension", None)
     if not isinstance(extension, str) or not _EXTENSION.fullmatch(extension):
-        found = f"{type(format).__name__} with extension {extension!r}"
-        raise SpecError(f"output_format: found {found}, allowed: an extension of letters and digits, such as '.avro'")
+        name = type(format).__name__
+        raise SpecError(f"the extension of {name} must be letters and digits such as '.avro', not {extension!r}")
     format.check_output_options()
     return format
 
@@ -85,8 +92,8 @@ def output_format(value: object) -> OutputFormat:
 def require_extras(formats: Iterable[InputFormat | OutputFormat], *, where: str = "") -> None:
     """Raise SpecError if a format needs an extra that is not installed. For `where`, see `Extra.require`."""
     for format in formats:
-        if format.required_extra:
-            format.required_extra.require(f"the format {type(format).__name__}", where=where)
+        if format._required_extra:
+            format._required_extra.require(f"the format {type(format).__name__.removesuffix('Output')}", where=where)
 
 
 def row_output(plan: OutputPlan) -> OutputPlan:
@@ -108,8 +115,8 @@ def with_schema(plan: OutputPlan, given: str) -> OutputPlan:
     from jobrunner.data.formats.values.row_buffer import written_schema  # Lazy: it imports pyarrow.
 
     if not (plan.format.writes_rows() or plan.is_printed):
-        found = f"{type(plan.format).__name__}, which writes only (key, value) pairs"
-        raise SpecError(f"output_format: found {found}, allowed for rows: {ROW_FORMATS}")
+        name = type(plan.format).__name__
+        raise SpecError(f"the output format {name} writes only (key, value) pairs; for rows, use {ROW_FORMATS}")
     try:
         schema = written_schema(row_output(plan).format, row_values.decode_arrow_schema(given))
     except BadOutput as error:
@@ -123,34 +130,32 @@ def _resolve(key: str, value: object, kind: type) -> Any:
     name = options = ""
     if isinstance(value, str):
         name, _, options = value.partition(":")
-    found = None
+    format_class = None
     if name in BUILT_IN or (name and not options):
-        found = _class_named(name)
-    if found is not None and issubclass(found, kind):
+        format_class = _class_named(name)
+    if format_class is not None and issubclass(format_class, kind):
         try:
             if options:
-                return _with_options(key, found, options)
-            return found()
+                return _with_options(key, format_class, options)
+            return format_class()
         except TypeError as error:
-            raise SpecError(
-                f"{key}: found {value!r}, allowed: {found.__name__}(...) with its options: {error}"
-            ) from None
+            raise SpecError(f"{key}: {value!r} needs options, as in {format_class.__name__}(...): {error}") from None
     if isinstance(value, type) and issubclass(value, kind):
-        raise SpecError(f"{key}: found the class {value.__name__}, allowed: an instance, as in {value.__name__}()")
+        raise SpecError(f"{key} must be an instance, as in {value.__name__}(), not the class {value.__name__}")
     names = _built_in_choices(kind)
     installed = {point.name for point in _entry_points()} - set(BUILT_IN)
-    if found:  # It is a format of the other kind.
+    if format_class:  # It is a format of the other kind.
         installed.discard(str(value))
     names += sorted(installed)
-    allowed = f"{', '.join(names)}, or an instance of {kind.__name__}"
-    raise SpecError(f"{key}: found {shown_url(repr(value))}, allowed: {allowed}")
+    expected = f"{', '.join(names)}, or an instance of {kind.__name__}"
+    raise SpecError(f"{key} must be {expected}, not {shown_url(repr(value))}")
 
 
 def _built_in_choices(kind: type) -> list[str]:
     """List the built-in formats of a kind as a user writes them: by name, or by class if options are required."""
     choices = []
     for name in BUILT_IN:
-        format = _built_in_class(name)
+        format = _load_class(BUILT_IN[name])
         if not issubclass(format, kind):
             continue
         if any(field.required for field in msgspec.structs.fields(format)):
@@ -169,11 +174,10 @@ def _with_options(key: str, format: Any, text: str) -> Any:
         is_list = get_origin(types.get(name)) in (tuple, Sequence)
         is_repeated = name in options and not is_list
         if not equals or name not in types or is_repeated:
-            allowed = f"NAME=VALUE for {', '.join(types) or 'none'}"
-            raise SpecError(f"{key}: found the option {shown_url(item)!r}, allowed: {allowed}")
-        choices = _choices(types[name])
-        if choices and value not in choices:
-            raise SpecError(f"{key}: found the option {item!r}, allowed: {', '.join(choices)}")
+            fix = f"write NAME=VALUE once for any of {', '.join(types)}" if types else "this format has no options"
+            raise SpecError(f"{key}: the option {shown_url(item)!r} is invalid; {fix}")
+        if choices := _choices(types[name]):
+            check_choice(key, name, value, choices)
         if is_list:
             items = re.split(r",(?![^(]*\))", value)  # A comma in parentheses does not separate items.
             options.setdefault(name, []).extend(items)
@@ -182,7 +186,7 @@ def _with_options(key: str, format: Any, text: str) -> Any:
     try:
         return msgspec.convert(options, format, strict=False)
     except msgspec.ValidationError as error:
-        raise SpecError(f"{key}: found the options {shown_url(text)!r}: {error}") from None
+        raise SpecError(f"{key}: the options {shown_url(text)!r} are invalid: {error}") from None
 
 
 def _choices(kind: object) -> list[str]:
@@ -210,11 +214,11 @@ def is_database(format: object) -> bool:
 def _require(key: str, format: object, base: type, *methods: str) -> None:
     for method in methods:
         if getattr(type(format), method) is getattr(base, method):
-            raise SpecError(f"{key}: found {type(format).__name__}, which does not implement {method}()")
+            raise SpecError(f"{key}: {type(format).__name__} does not implement {method}()")
 
 
-def _built_in_class(name: str) -> Any:
-    module, _, attribute = BUILT_IN[name].partition(":")
+def _load_class(path: str) -> Any:
+    module, _, attribute = path.partition(":")
     return getattr(importlib.import_module(module), attribute)
 
 
@@ -227,7 +231,7 @@ def _entry_points() -> "list[EntryPoint]":
 def _class_named(name: str) -> type | None:
     """Return the built-in or installed format of this name, or None. Raises SpecError."""
     if name in BUILT_IN:
-        built_in: type = _built_in_class(name)
+        built_in: type = _load_class(BUILT_IN[name])
         return built_in
     points = {point.value: point for point in _entry_points() if point.name == name}
     if len(points) > 1:
@@ -238,7 +242,7 @@ def _class_named(name: str) -> type | None:
         except Exception as error:  # Importing runs third-party code.
             raise SpecError(f"format {name!r}: cannot load {value}: {type(error).__name__}: {error}") from error
         if not (isinstance(loaded, type) and issubclass(loaded, InputFormat | OutputFormat)):
-            raise SpecError(f"format {name!r}: found {value}, allowed: a subclass of InputFormat or OutputFormat")
+            raise SpecError(f"format {name!r}: {value} is not a subclass of InputFormat or OutputFormat")
         return loaded
     return None
 
@@ -248,7 +252,7 @@ def _path_of(format: object) -> str:
 
 
 def is_built_in(format: object) -> bool:
-    """Return True if workers can rebuild a format from its description. A subclass of a built-in format is not one."""
+    """Return True if workers can rebuild a format from its description, which excludes users' subclasses."""
     return _path_of(format) in _NAMES
 
 
@@ -259,7 +263,8 @@ def describe_format(format: Any) -> dict[str, Any]:
     if is_built_in(format):
         options = msgspec.structs.asdict(format)
         options["schema"] = describe_schema(options.get("schema"))
-        for name in ("schema", "partition_by", "max_file_bytes", "types", "_path_column"):  # Most outputs use none.
+        options["_hints"] = msgspec.to_builtins(options.get("_hints"))
+        for name in ("schema", "partition_by", "max_file_bytes", "types", "_hints"):  # Most outputs use none.
             if not options.get(name):
                 options.pop(name, None)
         if format.__struct_config__.omit_defaults:
@@ -275,9 +280,10 @@ def load_format(format: Any) -> Any:
         return format
     options = dict(format)
     name = options.pop("type")
-    if name not in BUILT_IN or not options.keys() <= set(_built_in_class(name).__struct_fields__):
+    path = (_TABLE_OUTPUTS if "target" in options else BUILT_IN).get(name)
+    if path is None or not options.keys() <= set(_load_class(path).__struct_fields__):
         raise SpecError(f"format {format!r:.200} needs a newer version of jobrunner")
-    return msgspec.convert(options, _built_in_class(name))
+    return msgspec.convert(options, _load_class(path))
 
 
 def manifest_entry(output: str, format: OutputFormat) -> FormatEntry:
@@ -311,9 +317,9 @@ def _encode_options(format: object) -> str:
         return ""
 
 
-def _has_same_attributes(one: object, other: object) -> bool:
+def _has_same_attributes(format: object, other: object) -> bool:
     """Compare the attributes of two objects. Those that do not define equality are compared by their pickles."""
-    first = getattr(one, "__dict__", {})
+    first = getattr(format, "__dict__", {})
     second = getattr(other, "__dict__", {})
     return first.keys() == second.keys() and all(
         value == second[name] or pickle.dumps(value) == pickle.dumps(second[name]) for name, value in first.items()
@@ -328,12 +334,12 @@ def stored_format(entry: FormatEntry, part_name: str) -> OutputFormat:
     if entry.type in BUILT_IN:
         return output_format(load_format({**options, "type": entry.type}))
     if entry.type.startswith(_UNNAMED):
-        found = None
+        format_class = None
         fix = "pass it"
     else:
-        found = _class_named(entry.type)
+        format_class = _class_named(entry.type)
         fix = "install its package, or pass it"
-    if found is None:
+    if format_class is None:
         name = entry.type.removeprefix(_UNNAMED)
         raise SpecError(f"{part_name} has the custom format {name}: {fix} as open_output(url, format=...)")
-    return output_format(found(**options))
+    return output_format(format_class(**options))

@@ -18,7 +18,7 @@ from jobrunner.support.errors import SpecError
 SchemaLike: TypeAlias = "pa.Schema | Mapping[str, object] | type | None"
 
 _SERIALIZED = "/////"  # The start of any Arrow message in base64, and of no alias.
-_EXAMPLES = {  # A class has the type of its values.
+_EXAMPLES = {  # The Arrow type of each class is inferred from an example value.
     bool: True, int: 0, float: 0.0, str: "", bytes: b"", Decimal: Decimal(0), UUID: "", date: date.min, time: time.min,
     datetime: datetime.min, timedelta: timedelta(0),
 }  # fmt: skip
@@ -34,8 +34,8 @@ def declared_schema(owner: str, schema: SchemaLike) -> pa.Schema | None:
     except (ValueError, TypeError, NameError) as error:
         raise SpecError(f"{owner}: schema: {error}") from None
     if not fields:
-        allowed = 'a pyarrow.Schema with different names, a dict like {"id": "int64"}, a dataclass or a pydantic model'
-        raise SpecError(f"{owner}: found schema={schema!r:.200}, allowed: {allowed}")
+        expected = 'a pyarrow.Schema with distinct names, a dict like {"id": "int64"}, a dataclass or a pydantic model'
+        raise SpecError(f"{owner}: schema= must be {expected}, not {schema!r:.200}")
     return pa.schema(fields)
 
 
@@ -83,7 +83,7 @@ def _declared_type(hint: Any, parents: tuple[object, ...]) -> pa.DataType:
         return pa.list_(_declared_type(arguments[0], parents))
     if origin in (dict, Mapping) and arguments:
         return pa.map_(*(_declared_type(argument, parents) for argument in arguments))
-    raise ValueError(f'found {hint!r:.200}, allowed: one type, such as "int32", str or list[float]')
+    raise ValueError(f'{hint!r:.200} is not a column type such as "int32", str or list[float]')
 
 
 def is_described_schema(schema: object) -> bool:
@@ -91,14 +91,14 @@ def is_described_schema(schema: object) -> bool:
 
 
 def describe_schema(schema: Any) -> object:
-    """Return the option, in either form, as a JSON value."""
+    """Serialize a schema as a JSON value, unless it is None or already serialized."""
     if schema is None or is_described_schema(schema):
         return schema
     return {"arrow": row_values.encode_arrow_schema(schema)}
 
 
 def load_schema(schema: Any) -> pa.Schema | None:
-    """Return the option, in either form, as the user gave it."""
+    """Undo `describe_schema`. A schema that is not serialized is returned unchanged."""
     if is_described_schema(schema):
         return row_values.decode_arrow_schema(schema["arrow"])
     return schema

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
+from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.values.items import Items
@@ -209,7 +210,7 @@ class Stages:
             assert branch.read is not None
             format = input_format(branch.source.format)
             if type(format) is JsonLines and function.takes == "lists":
-                format = format.with_long_lists()
+                format = with_hints(format, wants_long_lists=True)
             return self.builder.read(
                 name,
                 branch.source.urls,
@@ -356,7 +357,7 @@ def _input_kind(branch: Branch) -> Takes:
     if branch.scan is not None:
         return "batches"
     format = input_format(branch.source.format)
-    if isinstance(format, Items) or format.one_record_per_file:
+    if isinstance(format, Items) or format._one_record_per_file:
         return "records"
     if takes != "chunks":
         return takes

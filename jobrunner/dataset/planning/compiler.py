@@ -82,7 +82,7 @@ def compile_plan(
     if schema is not None and plan.unparsed:
         schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
     format = output_format(format)
-    rule = format.merge_rule()
+    rule = format._merge_rule()
     if rule is not None:
         from jobrunner.dataset.planning.merging import check_new_columns, merged  # Lazy: it imports pyarrow.
 
@@ -111,14 +111,14 @@ def compile_plan(
 
 def _screened(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> Branches:
     """Apply the `on_error` of a table."""
-    policy = format.row_policy() or ErrorPolicy(name="write")
+    policy = format._row_policy() or ErrorPolicy(name="write")
     if policy.on_error == "fail" and not plan.unparsed:
         return branches
     from jobrunner.dataset.tables.screening import BatchScreen, RecordScreen  # Lazy, because it imports pyarrow.
 
     fixed = fixed_columns(plan)
-    on_records = RecordScreen(policy, format.merge_rule(), fixed)
-    on_batches = BatchScreen(policy, format.merge_rule(), fixed, tuple(plan.unparsed))
+    on_records = RecordScreen(policy, format._merge_rule(), fixed)
+    on_batches = BatchScreen(policy, format._merge_rule(), fixed, tuple(plan.unparsed))
     return [branch.then(on_batches if branch.gives_batches else on_records) for branch in branches]
 
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from jobrunner.client.job import Job, job_from_graph
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
+from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.textual.csv import Csv
@@ -88,7 +89,7 @@ class DeferredPlan:
             stages.append(Stage(f"source-{len(stages) + 1}", StageFunctions(function), sources=(source,)))
         format = output_format(format)
         if isinstance(self._root, CheckedNode) and isinstance(format, LakehouseFormat):
-            format = replace(format, _checked=checked_columns(self._root))
+            format = with_hints(format, checked_columns=checked_columns(self._root))
         outputs = {MAIN_OUTPUT: format}
         graph = JobGraph(stages=tuple(stages), outputs=outputs, recipe=summary(self._root), logical_plan=self)
         return job_from_graph(replace(graph, min_rows=self._min_rows, settings=self._settings), **options)

@@ -15,7 +15,7 @@ from typing import cast
 from msgspec.structs import replace
 
 from jobrunner.data.formats.column_options import ColumnOptions
-from jobrunner.data.formats.database.format import Database
+from jobrunner.data.formats.database.format import Database, named_table
 from jobrunner.data.formats.inputs import (
     ByteRange,
     ExpectedColumns,
@@ -28,6 +28,7 @@ from jobrunner.data.formats.inputs import (
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, planned_snapshot
 from jobrunner.data.formats.lakehouse.table import table_errors
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
+from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
@@ -94,14 +95,14 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
         )
         if type(format) is JsonLines:
             format = _informed_json(node, format, expected)
-        elif type(format) is Csv and isinstance(table, LakehouseFormat) and not table.row_policy():
-            format = replace(format, _table_columns=tuple(expected.types))
+        elif type(format) is Csv and isinstance(table, LakehouseFormat) and not table._row_policy():
+            format = with_hints(format, table_columns=tuple(expected.types))
         return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
 
     typed = with_reads(root, informed)
     parsed = {name: kind for name, kind in types.items() if kind != pa.string() and name != table.delete_if}
     usual = None
-    if not table.row_policy():  # Parsing late is slower, so it only serves to show the row that fails the job.
+    if not table._row_policy():  # Parsing late is slower, so it only serves to show the row that fails the job.
         usual = resolve(typed, settings)
         formats = [node.source.format for node in reads_of(output)]
         infers = any(type(format) is Csv and format.infer_types is not False for format in formats)
@@ -206,7 +207,7 @@ def _database_types(url: str, database: Database) -> dict[str, pa.DataType]:
     address = database.address
     if database.mode == "error" or not is_created(address):
         return {}
-    table = resolve_table(address, database.table_name(url))
+    table = resolve_table(address, named_table(database, url))
     with opened(address, table, f"write to {table}") as session:
         return source_types(address.kind, session.columns() or ())
 
@@ -217,19 +218,19 @@ def _informed_json(node: ReadNode, format: JsonLines, expected: ExpectedColumns)
     if files and format.schema is None:
         absent = _absent_fields(format, files, {*expected.optional, *format.types})
         warn_of_absent(parse_urls("input", node.source.urls)[0], absent)
-        format = replace(format, _absent=tuple(absent))
+        format = with_hints(format, absent_fields=tuple(absent))
     if format.has_schema:
         return format
     for name in expected.sequences.difference(format.types):
         untyped = [file for file in files or local_files(node.source, node.incremental) if not file.partition_types]
         texts = arrow.text_column([file_columns(file).get(name) for file in untyped])
         expected.choose_type(name, texts, pa.string(), is_lenient=True)
-    return replace(format, _path_types={name: value_texts.type_name(kind) for name, kind in expected.types.items()})
+    return with_hints(format, path_types={name: value_texts.type_name(kind) for name, kind in expected.types.items()})
 
 
 def _absent_fields(format: JsonLines, files: Sequence[InputFile], names: set[str]) -> list[str]:
     """Return the names that no record at the start of a file has."""
-    absent = names.intersection(format.columns or names) - {format._path_column}
+    absent = names.intersection(format.columns or names) - {format._hints.path_column}
     context = ReadContext(skip_record=ignore_record)
     plain = JsonLines(encoding=format.encoding)
     readers = (open_range(plain, ByteRange(file, 0, abs(file.bytes), context)) for file in sample_of(files))

@@ -12,6 +12,7 @@ from typing import TypeVar
 from msgspec.structs import asdict, replace
 
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset.expressions.tree import Call, Column, Expression, substitute
 from jobrunner.dataset.fields import FieldStep
@@ -95,7 +96,7 @@ class RecordPlanner:
         source = node.source
         used = self._used(node)
         if type(source.format) is JsonLines and used is not None:
-            source = dataclasses.replace(source, format=source.format.with_fields(used))
+            source = dataclasses.replace(source, format=with_hints(source.format, used_fields=tuple(used)))
         return self._fields.after(node, Branch(source=source, read=node, calls=(node.call,)))
 
     def _used(self, node: Node) -> tuple[str, ...] | None:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from jobrunner.client.job import Input
-from jobrunner.data.formats.database.format import Database
+from jobrunner.data.formats.database.format import Database, input_relations
 from jobrunner.data.formats.database.reading import open_source, plan_splits
 from jobrunner.data.formats.database.source import ALWAYS, DatabaseSource, SourceColumn, schema_of
 from jobrunner.data.formats.inputs import InputSplit, ReadContext
@@ -30,7 +30,7 @@ def open_database(urls: Sequence[str], format: Database) -> Scan:
     """Raises UnreadableSourceError."""
     try:
         require_extras([format])
-        with open_source(format.address, format.relations(urls)[0]) as source:
+        with open_source(format.address, input_relations(format, urls)[0]) as source:
             columns = source.columns(format.columns)
     except SpecError as error:
         raise UnreadableSourceError(error.message) from error
@@ -54,7 +54,7 @@ class _DatabaseScan(Scan):
     def _splits(
         self, columns: Sequence[SourceColumn], filters: Sequence[tree.Expression], context: ReadContext
     ) -> list[InputSplit]:
-        relations = self._format.relations(self._urls)
+        relations = input_relations(self._format, self._urls)
         tasks = -(-context.tasks // len(relations))
         filtered = [self._columns[name] for one in filters for name in one.columns]
         splits = []

@@ -14,6 +14,7 @@ from jobrunner.data.columns.types import value_type
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, ignore_record, open_range
 from jobrunner.data.formats.lazy_imports import value_texts
+from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_of, constant_range, has_bounds
 from jobrunner.data.formats.textual.csv import Csv
@@ -106,7 +107,7 @@ def _overridden(format: FileInputFormat, names: set[str], context: ReadContext, 
     if type(format) is JsonLines:
         format = JsonLines(encoding=format.encoding)
     elif isinstance(format, Csv):
-        format = replace(format, infer_types=False, types={}, columns=(), _path_column=None)
+        format = with_hints(replace(format, infer_types=False, types={}, columns=()), path_column=None)
     with suppress(BadInput, BadCompression):  # The load that wants the file reports it.
         if isinstance(format, Csv | ColumnFormat) and (stored := format.table_schema([file], context)) is not None:
             if names.isdisjoint(stored.names):

@@ -57,7 +57,7 @@ def open_scan(
     if source.incremental and isinstance(format, ColumnOptions):
         expected = replace(expected, optional=expected.optional.union(format.types))
     section = replace(resolved.input, bad_records=source.on_error or resolved.input.bad_records)
-    context = replace(local_context(section), expected=expected)
+    context = replace(local_context(section), _expected=expected)
     if isinstance(format, FileInputFormat) and incremental is not None:
         return files.open_new_files(urls, format, incremental.files, context)
     if isinstance(format, FileInputFormat):
@@ -67,11 +67,11 @@ def open_scan(
         from jobrunner.dataset.scans.lakehouse import open_tables
 
         scans = incremental.table_scans() if incremental else {}
-        return open_tables(urls, format, replace(context, table_scans=scans))
+        return open_tables(urls, format, replace(context, _table_scans=scans))
     if type(format) is Database:
         from jobrunner.dataset.scans.database import open_database
 
-        return open_database(urls or format.own_urls, format)
+        return open_database(urls or format._own_urls, format)
     return splits.open_splits(urls, format, section)
 
 

@@ -120,8 +120,8 @@ def _open_listed(
         raise UnreadableSourceError(shown_url(f"input: {error}")) from error
     if stored is None:
         return None
-    if isinstance(format, Csv) and context.expected.is_lenient:
-        taken = {field.name: field.type for field in stored if field.type == context.expected.types.get(field.name)}
+    if isinstance(format, Csv) and context._expected.is_lenient:
+        taken = {field.name: field.type for field in stored if field.type == context._expected.types.get(field.name)}
         format = replace(format, types=format.types | taken)
     return _FileScan(urls, format, listing, context, stored)
 
@@ -168,17 +168,17 @@ class _FileScan(Scan):
             selected = list(format.columns)
         if isinstance(format, ColumnOptions):
             self._declared = {name: value_texts.named_type(kind) for name, kind in format.types.items()}
-            if format._path_column in stored.names:
-                raise format.path_column_error()
-            if format._path_column:
-                names[format._path_column] = None
-                self._declared[format._path_column] = pa.string()
+            if format._hints.path_column in stored.names:
+                raise format._path_column_error()
+            if format._hints.path_column:
+                names[format._hints.path_column] = None
+                self._declared[format._hints.path_column] = pa.string()
                 if selected:
-                    selected.append(format._path_column)
+                    selected.append(format._hints.path_column)
         fields = {field.name: field.type for field in plain_schema(stored)}
         self._partitions = {name: self._partition_values(name) for name in names if name not in fields}
         fields |= {name: values.type for name, values in self._partitions.items()}
-        optional = context.expected.optional
+        optional = context._expected.optional
         absent = [name for name in selected or sorted(optional.union(self._declared)) if name not in fields]
         if missing := [name for name in absent if name not in optional]:
             raise UnreadableSourceError(f"input: no file of {shown_url(urls[0])} has the column {', '.join(missing)}")
@@ -188,7 +188,7 @@ class _FileScan(Scan):
 
     def _partition_values(self, name: str) -> pa.Array:
         """Return a column with the value in the path of each file."""
-        texts = text_column([self._format.path_texts(file).get(name) for file in self._files])
+        texts = text_column([self._format._path_texts(file).get(name) for file in self._files])
         recorded = []
         for file in self._files:
             if name in dict(file.partition_types) and (type_name := self._format.partition_columns(file).get(name)):
@@ -200,7 +200,7 @@ class _FileScan(Scan):
         elif isinstance(self._format, Csv) and self._format.infer_types is False:
             kind = pa.string()
         else:
-            kind = self._context.expected.choose_type(name, texts, directory_type(texts), is_lenient=True)
+            kind = self._context._expected.choose_type(name, texts, directory_type(texts), is_lenient=True)
         try:
             return value_texts.parse_texts(texts, kind)
         except value_texts.TextParseError as error:
@@ -251,7 +251,7 @@ class _FileScan(Scan):
             return None
         row_bytes = 0
         for name in self._partitions.keys() & set(schema.names):
-            lengths = (len(self._format.path_texts(file).get(name) or "") for file in files)
+            lengths = (len(self._format._path_texts(file).get(name) or "") for file in files)
             row_bytes += CONSTANT_BYTES + max(lengths, default=0)
         return TableSize(rows=size.rows, bytes=size.bytes + size.rows * row_bytes)
 
@@ -286,7 +286,7 @@ class _ParquetScan(_FileScan):
         if not conditions:
             return False
         declared = {name: kind for name, kind in format.types.items() if name in names}
-        strict = replace(context, expected=replace(context.expected, optional=frozenset()))
+        strict = replace(context, _expected=replace(context._expected, optional=frozenset()))
         try:
             paths = _FileScan(urls, Parquet(types=declared), Listing(tuple(files)), strict, stored=pa.schema([]))
             chosen = [one.file for one in paths._choose(conditions)]

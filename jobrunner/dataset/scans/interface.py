@@ -80,8 +80,8 @@ class PrunedSource(msgspec.Struct, frozen=True, dict=True):
     def read(self) -> Iterator[pa.RecordBatch]:
         """Yield the batches in this process, in order and lazily. Raises what a task would, such as BadInput."""
         format = input_format(self.input.format)
-        if isinstance(format, FileInputFormat) and format.scan_listing:
-            ranges = [ByteRange(file, 0, abs(file.bytes), self.context) for file in format.scan_listing.files]
+        if isinstance(format, FileInputFormat) and format._scan_listing:
+            ranges = [ByteRange(file, 0, abs(file.bytes), self.context) for file in format._scan_listing.files]
             for byte_range in ranges[:1]:  # Often the only one that is needed.
                 yield from open_range(format, byte_range).batches()
             with reading_ranges((format, byte_range) for byte_range in ranges[1:]):

@@ -18,7 +18,7 @@ from jobrunner.data.formats.inputs import (
     opening_bytes,
 )
 from jobrunner.data.formats.lakehouse import scan as snapshots
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, input_addresses, scan_table
 from jobrunner.data.formats.lakehouse.scan import ScanFile
 from jobrunner.data.formats.lakehouse.table import TableAddress, table_errors
 from jobrunner.data.formats.projection import NarrowedSplits
@@ -44,7 +44,7 @@ def open_tables(urls: Sequence[str], format: InputFormat, context: ReadContext) 
     """Raises UnreadableSourceError, and SpecError for conflicting types."""
     assert isinstance(format, LakehouseFormat)
     try:
-        tables = [_TableVersion(address, format, context) for address in format.input_addresses(urls)]
+        tables = [_TableVersion(address, format, context) for address in input_addresses(format, urls)]
     except SpecError as error:
         raise UnreadableSourceError(error.message) from error
     return _LakehouseScan(urls, format, context, tables)
@@ -55,7 +55,7 @@ class _TableVersion:
 
     def __init__(self, address: TableAddress, format: LakehouseFormat, context: ReadContext) -> None:
         self.address = address
-        self.snapshot, self.scan = format.open_scan(address, context)
+        self.snapshot, self.scan = scan_table(format, address, context)
         self.scan.check_decodable()
         self.schema = self.scan.schema
         self._footers: dict[str, Footer | None] = {}
@@ -201,9 +201,9 @@ def _splits(
         name = f"version {table.snapshot.version}"
         tasks = -(-context.tasks // len(chosen))
         cuts_groups = tasks > 0
-        if not tasks and files and context.scan_tasks is not None:
+        if not tasks and files and context._scan_tasks is not None:
             work = table.work(files, columns)
-            tasks = context.scan_tasks(sum(file.bytes for file in files), work)
+            tasks = context._scan_tasks(sum(file.bytes for file in files), work)
             cuts_groups = tasks > work.groups
         yield from snapshots.plan_splits(scan, name, context, tasks, cuts_groups=cuts_groups)
 

@@ -35,7 +35,7 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import NO_CATEGORY_ORDER, ColumnTypeError, is_ordered_categorical
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
+from jobrunner.data.formats.lakehouse.formats import planned_output
 from jobrunner.data.formats.lakehouse.merging import (
     INTERVALS_MAX,
     TableFiles,
@@ -46,7 +46,6 @@ from jobrunner.data.formats.lakehouse.merging import (
 from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, read_scan, without_rows
 from jobrunner.data.formats.lakehouse.table import Footprint, Interval, KeyRanges
 from jobrunner.data.formats.merge_rule import MergeRule
-from jobrunner.data.formats.registry import load_format
 from jobrunner.data.formats.tabular.value_ranges import bounds_of
 from jobrunner.data.formats.values.known_columns import KnownColumns
 from jobrunner.data.storage.urls import shown_url
@@ -89,11 +88,6 @@ _STAYS = -1
 _SENT_INTERVALS = 2 * INTERVALS_MAX  # By one task, to all others together.
 _INTERVALS_MIN = 16
 _WRITER_BYTES = 64 << 20  # Fewer new rows than this go to one task, so that a small merge adds few files.
-
-
-def _format() -> LakehouseFormat:
-    format: LakehouseFormat = load_format(task().plan.output.format)
-    return format
 
 
 def _table_files() -> TableFiles:
@@ -187,7 +181,7 @@ class NewBatches(NewRecords, frozen=True):
 
 def _known_columns() -> KnownColumns | None:
     """A row that deletes or loses needs no values for required columns. The table's writer checks the others."""
-    known = _format().known_columns()
+    known = planned_output(task().plan.output)._known_columns()
     if known is None:
         return None
     return known.all_optional()
@@ -234,7 +228,7 @@ class ByMergeKey(Partitioner, frozen=True):
     rule: MergeRule
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
-        has_table = _format().target.merged_version is not None
+        has_table = planned_output(task().plan.output).target.merged_version is not None
         partitions = task().output_partitions
         intervals_max = min(max(_SENT_INTERVALS // partitions, _INTERVALS_MIN), INTERVALS_MAX)
         keys = None

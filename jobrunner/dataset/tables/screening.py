@@ -14,9 +14,9 @@ import pyarrow as pa
 from jobrunner.data.columns import rows as row_values
 from jobrunner.data.columns.arrow import batch_of
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import ColumnTypeError, misfit
+from jobrunner.data.columns.types import ColumnTypeError, field_error
+from jobrunner.data.formats.lakehouse.formats import planned_output
 from jobrunner.data.formats.merge_rule import MergeRule
-from jobrunner.data.formats.registry import load_format
 from jobrunner.data.formats.values.known_columns import KnownColumns
 from jobrunner.data.formats.values.text_types import TextParseError, infer_type, parse_texts
 from jobrunner.dataset.expressions.arrays import is_true
@@ -121,12 +121,14 @@ class _RowCheck:
 
     def __init__(self, rule: MergeRule | None, fixed: tuple[str, ...] | None) -> None:
         self._rule = rule or MergeRule(on=())
-        format = load_format(task().plan.output.format)
-        known = format.known_columns()
+        format = planned_output(task().plan.output)
+        known = format._known_columns()
         fields = {field.name: field for field in (known.type if known else ())}
         fields |= {name: pa.field(name, pa.bool_()) for name in [self._rule.delete_if] if name}
         self._required = [name for name, field in fields.items() if not field.nullable]
-        columns = KnownColumns(pa.schema(fields.values()), is_open=True, shows_rows=False, checked=format._checked)
+        columns = KnownColumns(
+            pa.schema(fields.values()), is_open=True, shows_rows=False, checked=format.checked_columns
+        )
         self._columns = columns.all_optional()
         # One wrong cell changes the inferred type of all others, so each of these columns must prove that a value fits.
         self._unproven = set[str]() if fixed is None else fields.keys() - fixed
@@ -164,13 +166,13 @@ class _RowCheck:
         columns = columns_of(pa.RecordBatch.from_struct_array(converted))
         for name in self._rule.on:
             if name not in columns or columns[name].null_count:
-                raise misfit(name, "the key is missing or None")
+                raise field_error(name, "the key is missing or None")
         for name in self._required:
             is_missing = is_true(columns[name].is_null())
             if self._rule.delete_if is not None:
                 is_missing = is_missing & ~is_true(columns[self._rule.delete_if])
             if is_missing.any():
-                raise misfit(name, "it is missing or None, but the table does not allow nulls")
+                raise field_error(name, "it is missing or None, but the table does not allow nulls")
 
 
 def _parsed(texts: pa.Array, field: pa.Field) -> pa.Array:

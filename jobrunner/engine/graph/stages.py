@@ -56,7 +56,7 @@ class Source(msgspec.Struct, frozen=True):
     is_for_checks: bool = False  # None of its rows reach the output, so it is never recorded and may be the output.
 
     def __post_init__(self) -> None:
-        if is_batch(self.map) and self.format.one_record_per_file:
+        if is_batch(self.map) and self.format._one_record_per_file:
             raise SpecError("map: found @batch with Files(), allowed: a function of one file, or @whole_split")
 
     def is_like(self, other: "Source") -> bool:

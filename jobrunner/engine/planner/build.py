@@ -370,7 +370,7 @@ class _StagePlanner:
         """Regrouping needs deterministic tasks, which only files and expressions guarantee."""
         if not self._files_cost_most or len(self._graph.stages) > 1 or self._tasks[stage.name] < 2:
             return False
-        has_only_files = all(isinstance(source.format.underlying, FileInputFormat) for source in stage.sources)
+        has_only_files = all(isinstance(source.format._underlying, FileInputFormat) for source in stage.sources)
         return has_only_files and not any(user_functions(source.map) for source in stage.sources)
 
     def _is_final(self, stage: Stage) -> bool:

@@ -144,7 +144,7 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         work_bytes = opening_bytes(file.url for file in files if file.bytes)
         work_bytes += sum(file.bytes * (_RATIO if compression_of(file.url) else 1) for file in files)
         tasks = work_bytes // _SCAN_BYTES_MIN
-        if workload.calls_python and workload.format.shares_rows:
+        if workload.calls_python and workload.format._shares_rows:
             tasks = max(tasks, size // (_ROW_BYTES * _PYTHON_ROWS_MIN))
         tasks = self._up_to_slots(tasks)
         return tasks if tasks >= max(2, divide_up(size, split_bytes)) else 0
@@ -223,7 +223,7 @@ def plan_splits(listed: Sequence[PlannedInput], request: SplitRequest, probe: Fi
             continue
         own_files = files_among(own)
         spread = 0
-        if not (tasks or workload.format.chooses_splits):
+        if not (tasks or workload.format._chooses_splits):
             spread = request.spread_tasks(own_files, workload, section.split_bytes)
         if spread:
             marked, whole = cutter.mark_spread(own_files, workload, workload.format, spread)
@@ -330,12 +330,12 @@ class _FileCutter:
         self, files: list[InputFile], workload: Workload, format: FileInputFormat, tasks: int
     ) -> tuple[list[InputFile], set[int]]:
         """Return the files of one input with their cuts, and the positions of those that stay whole."""
-        context = replace(read_context(self._section, tasks), has_read_footers=workload.scan is not None)
+        context = replace(read_context(self._section, tasks), _has_read_footers=workload.scan is not None)
         if not tasks:
             files = self._with_ranges_for_slots(files, workload)
-        if format.chooses_splits:
+        if format._chooses_splits:
             return self._with_starts(files, format, context), set()
-        if tasks and not format.one_record_per_file:
+        if tasks and not format._one_record_per_file:
             return self._mark_for_tasks(files, workload, format, context)
         return files, self._probe.whole_files(files, format, context)
 
@@ -347,15 +347,15 @@ class _FileCutter:
             return self.mark(files, workload, format, 0)
         task_bytes = _task_bytes(files, tasks)
         whole_bytes_max = task_bytes // _CUT_SHARE
-        if not format.shares_rows:
+        if not format._shares_rows:
             whole_bytes_max = max(whole_bytes_max, _TINY_FILE_BYTES)
         marked = list(self._with_ranges_for_slots(files, workload))
         # All files that may be cut are examined, but only those far above a normal split cause a warning.
         context = read_context(self._section, 0)
-        context = replace(context, split_bytes=whole_bytes_max, grown=lambda size: self._section.split_bytes)
+        context = replace(context, split_bytes=whole_bytes_max, _grown=lambda size: self._section.split_bytes)
         whole = self._probe.whole_files(marked, format, context)
         whole |= {position for position, file in enumerate(files) if file.bytes <= whole_bytes_max}
-        if not (isinstance(format, LineFormat) and format.may_quote_newlines):
+        if not (isinstance(format, LineFormat) and format._may_quote_newlines):
             return marked, whole
         for position, file in enumerate(files):
             if position not in whole and file.bytes * 10 <= self._section.split_bytes * _SLOP_TENTHS:
@@ -420,7 +420,7 @@ class _FileCutter:
         task would, so a file gets no more ranges than its share of the slots.
         """
         format = workload.format
-        is_plain_lines = isinstance(format, LineFormat) and is_built_in(format) and format.allows_splits
+        is_plain_lines = isinstance(format, LineFormat) and is_built_in(format) and format._allows_splits
         if workload.takes_split or not is_plain_lines:
             return files
         marked = list(files)
@@ -445,7 +445,7 @@ class _FileCutter:
 
 def _shares_groups(workload: Workload, request: SplitRequest, tasks: int) -> bool:
     """Return True if `tasks` should divide Parquet files by rows, although each then decodes some that it skips."""
-    if tasks == 1 or not (workload.calls_python and workload.may_share_records and workload.format.shares_rows):
+    if tasks == 1 or not (workload.calls_python and workload.may_share_records and workload.format._shares_rows):
         return False
     if workload.scan is None:
         return tasks > 0
@@ -476,10 +476,10 @@ def _splits_of(
     per_file: int,
 ) -> Iterable[Split]:
     """Return the splits of one input, whose `files` are given by their index in the plan."""
-    if format.chooses_splits:
+    if format._chooses_splits:
         return _chosen_splits(files)
     if tasks:
-        return _even_splits(files, whole, tasks, section, are_records=format.one_record_per_file, per_file=per_file)
+        return _even_splits(files, whole, tasks, section, are_records=format._one_record_per_file, per_file=per_file)
     return _sized_splits(files, whole, section)
 
 

@@ -27,8 +27,8 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
     workloads = []
     for stage in graph.stages:
         for source in stage.sources:
-            format = source.format.underlying
-            has_unsized_work = format.has_unsized_work or format.one_record_per_file
+            format = source.format._underlying
+            has_unsized_work = format._has_unsized_work or format._one_record_per_file
             # Such a task reads quickly, and a larger split combines more rows, so less data is written and merged.
             combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
             # The programs of Streaming and mrjob expect any split that Hadoop could give them.
@@ -47,7 +47,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
                 takes_split=needs_whole_files and not is_fused(source.map),
                 calls_python=stage.name in feeding_python or _calls_python(source.map),
                 may_share_records=calls_per_record or not needs_whole_files,
-                scan=source.format.scan_work,
+                scan=source.format._scan_work,
             )
             workloads.append(workload)
     return workloads

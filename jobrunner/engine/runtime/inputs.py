@@ -126,7 +126,7 @@ class SplitInput:
             if isinstance(file, InputFile) and not is_local(file.url):
                 yield (
                     self._plan.sources[file.source].format,
-                    ByteRange(file, one.start, one.start + one.length, ReadContext(hints=self._task.scan_hints)),
+                    ByteRange(file, one.start, one.start + one.length, ReadContext(_hints=self._task.scan_hints)),
                 )
 
 

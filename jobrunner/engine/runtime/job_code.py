@@ -179,7 +179,7 @@ def _urls_of(plan: JobPlan) -> list[str]:
 
 def _import_format_libraries(plan: JobPlan) -> None:
     """Import them once, before slots are forked. Raises SpecError if an extra is missing."""
-    formats = [source.format.underlying for source in plan.sources]
+    formats = [source.format._underlying for source in plan.sources]
     formats += [output.format for output in (plan.output, *plan.outputs.values())]
     require_extras(formats, where="on this worker")
     for format in formats:
@@ -221,7 +221,7 @@ def _functions_of(stage: StagePlan, functions: JobFunctions) -> StageFunctions:
 
 def _is_built_in_scan(format: object) -> bool:
     """Return True for the wrapper with which a dataset reads some columns of a built-in format."""
-    underlying = getattr(format, "underlying", format)
+    underlying = getattr(format, "_underlying", format)
     return underlying is not format and is_built_in(underlying)
 
 

@@ -2,7 +2,7 @@
 
     final stage      results ──► PartWriter or RowBuffer ──► staged parts
                      named_output() ──► RowBuffer ─────────► staged parts
-    regrouped stage  all rows ──► RowBuffer ──► parcels in the block file ─► side stage ──► RowBuffer ──► staged parts
+    regrouped stage  all rows ──► RowBuffer ──► batches in the block file ─► side stage ──► RowBuffer ──► staged parts
     other stages     named_output() ──► side partition of the block file ──► side stage ──► RowBuffer ──► staged parts
 
 In each case, the rows of a named output are stored together with the attempt's other results, so they count exactly
@@ -29,7 +29,7 @@ from jobrunner.data.formats.bad_records import KeptRecordFormat
 from jobrunner.data.formats.outputs import BadOutput, PartWriter, writing, writing_rows
 from jobrunner.data.formats.registry import row_output
 from jobrunner.data.formats.values.file_sizes import FileDivision
-from jobrunner.data.formats.values.row_buffer import Parcel, RowBuffer, as_bad_output
+from jobrunner.data.formats.values.row_buffer import RowBuffer, SerializedRows, as_bad_output
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.functions.keys import encode_keys
@@ -54,7 +54,7 @@ _NOTHING = object()
 _NAMED_ROWS = 256  # Rows of a named output that are captured before they are converted.
 _SIDE_KEY = ""  # All rows of a side partition have the same key, so the merge keeps their order.
 
-Chunk: TypeAlias = list[dict[str, Any]] | pa.RecordBatch | Parcel  # The rows in a list are captured.
+Chunk: TypeAlias = list[dict[str, Any]] | pa.RecordBatch | SerializedRows  # The rows in a list are captured.
 
 
 class OutputObserver:
@@ -337,7 +337,7 @@ class FinalOutputs:
         if isinstance(chunk, list):
             self._buffers[name].add_rows(chunk)
         elif isinstance(chunk, tuple):
-            self._buffers[name].add_parcel(chunk)
+            self._buffers[name].add_serialized(chunk)
         else:
             self._buffers[name].add_table(chunk)
 
@@ -394,7 +394,7 @@ class FinalOutputs:
         output = self._row_output(name)
         schema = buffer.file_schema()
         with finishing_in_background() as finish:
-            files = _files_of(buffer, output.format.file_bytes_max())
+            files = _files_of(buffer, output.format._file_bytes_max())
             for number, (directory, suffix, division) in enumerate(files):
                 file = self._create(name, directory, suffix + output.extension)
                 with writing_rows(output, cast("BinaryIO", file), schema) as writer:
@@ -429,8 +429,8 @@ class _RegroupedOutputs(FinalOutputs):
         def next_partition() -> Iterator[pa.RecordBatch]:
             for name, writers in regrouped.items():
                 with _naming(name):
-                    for parcel in next(writers):  # The number makes the digest depend on the order.
-                        yield _side_row(name, parcel, next(numbers))
+                    for serialized in next(writers):  # The number makes the digest depend on the order.
+                        yield _side_row(name, serialized, next(numbers))
 
         path = block_path(self._blocks, attempt, token)
         partitions = (next_partition() for _ in range(stage.tasks))

@@ -82,7 +82,7 @@ def test_commit_step_is_retried_after_kill(
 def test_regrouped_rows_are_recomputed_after_their_worker_is_lost(
     shared: tuple[LocalCluster, Faults, Path], tmp_path: Path
 ) -> None:
-    """Each reducer must store the same parcels again, because other writers have sealed their files."""
+    """Each reducer must store the same batches again, because other writers have sealed their files."""
     cluster, faults, source = shared
     faults.clear()
     make_ready(cluster, workers=2)

@@ -136,7 +136,7 @@ def test_doubtful_merge_changes_nothing(db: Db) -> None:
         ({"id": [1, None], "n": [1, 2]}, {}, "'n': 2.*None for the key 'id'"),
         ({"n": [1]}, {"on": "n"}, "CREATE UNIQUE INDEX"),
         ({"n": [1]}, {}, "on: found 'id'"),
-        ({"id": [1]}, {"on": ()}, "without on"),
+        ({"id": [1]}, {"on": ()}, "needs the key columns"),
         ({"id": [1]}, {"delete_if": "gone"}, "delete_if: found 'gone'"),
         (jr.from_items([{"id": 1, "gone": "no"}]).select("id", "gone"), {"delete_if": "gone"}, "booleans"),
         (jr.from_items([{"id": 1}]), {}, "select"),
@@ -192,7 +192,7 @@ def test_pgvector_columns_are_lists_of_floats(db: Db, kind: str, precision: Any)
     arrays = jr.from_items([{"id": 1, "v": rounded}]).select("id", "v")
     for same in (stored, arrays, {"id": [1], "v": tensors}, {"id": [1], "v": [str(vector)]}):
         assert merge(db, same) == (0, 0, 0)
-    for bad, message in [([1.0], "allowed: 3"), ([1.0, None, 2.0], "cannot hold None")]:
+    for bad, message in [([1.0], "must have 3 numbers"), ([1.0, None, 2.0], "cannot hold None")]:
         with pytest.raises(JobrunnerError, match=message):
             merge(db, {"id": [1], "v": [bad]})
 

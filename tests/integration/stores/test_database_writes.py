@@ -351,7 +351,7 @@ def test_bad_requests_are_refused_before_any_work(db: Db) -> None:
         "mode 'upsert'": lambda: write(db, [{"n": 1}], "upsert"),
         "'x'.* no such column, only n, m": lambda: write_table(db, pa.table({"n": [1], "x": [1]})),
         "lack the field 'n'": lambda: write_table(db, pa.table({"m": [1]})),
-        "'n': found string": lambda: write_table(db, pa.table({"n": ["1"]})),
+        "'n': it is string": lambda: write_table(db, pa.table({"n": ["1"]})),
         "is a view": lambda: rows.write_database(db.url, "v", mode="append", inline=True),
         "does not start with": lambda: rows.write_database(db.url, "_jobrunner_jobs", inline=True),
         "only with write_database": lambda: rows.write_parquet(db.url, inline=True),

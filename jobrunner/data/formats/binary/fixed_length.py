@@ -12,17 +12,8 @@ import msgspec
 
 from jobrunner.data.formats.inputs import ByteRange, RecordReader, SeekingFormat
 from jobrunner.data.formats.lazy_imports import np, pa
-from jobrunner.data.formats.outputs import (
-    BadOutput,
-    ChunkedWriter,
-    OutputFormat,
-    RecordWriter,
-    StoredPart,
-)
-from jobrunner.data.formats.textual.text import (
-    as_binary,
-    as_bytes,
-)
+from jobrunner.data.formats.outputs import BadOutput, ChunkedWriter, OutputFormat, RecordWriter, StoredPart
+from jobrunner.data.formats.textual.text import as_binary, as_bytes
 from jobrunner.data.storage.filesystem import changed
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.ids import RecordPosition
@@ -35,7 +26,15 @@ BLOCK_BYTES = 1 << 22
 
 
 class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
-    """Records of `length` bytes without separators. The first `key` bytes are the key; 0 means no key."""
+    """Binary records of a fixed length, without separators.
+
+    Args:
+        length: The size of a record in bytes, at most 1 MiB.
+        key: The number of leading bytes that are the key. With 0, records are bytes instead of (key, value) pairs.
+
+    Raises:
+        SpecError: If a size is out of range.
+    """
 
     length: int
     key: int = 0
@@ -44,9 +43,9 @@ class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
 
     def __post_init__(self) -> None:
         if type(self.length) is not int or not 1 <= self.length <= 1 << 20:
-            raise SpecError(f"Records: found a length of {self.length!r}, allowed: 1 to {1 << 20} bytes")
+            raise SpecError(f"Records: length= must be 1 to {1 << 20} bytes, not {self.length!r}")
         if type(self.key) is not int or not 0 <= self.key <= self.length:
-            raise SpecError(f"Records: found a key of {self.key!r}, allowed: 0 to {self.length} bytes")
+            raise SpecError(f"Records: key= must be 0 to {self.length} bytes, not {self.key!r}")
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return RecordsReader(stream, byte_range, self)
@@ -75,7 +74,7 @@ class RecordsReader(RecordReader):
         length = self._length
         key = self._key
         for data in self._blocks():
-            records = [data[at : at + length] for at in range(0, len(data), length)]
+            records = [data[start : start + length] for start in range(0, len(data), length)]
             if key:
                 yield [(record[:key], record[key:]) for record in records]
             else:
@@ -100,18 +99,18 @@ class RecordsReader(RecordReader):
         planned = self._range.file
         length = self._length
         if excess := planned.bytes % length:
-            why = f"{planned.bytes} bytes is not a multiple of the record length {length}"
-            raise BadInput(f"{planned.url}: {why}", url=planned.url, offset=planned.bytes - excess)
+            reason = f"{planned.bytes} bytes is not a multiple of the record length {length}"
+            raise BadInput(f"{planned.url}: {reason}", url=planned.url, offset=planned.bytes - excess)
         start = -(-self._range.start // length) * length  # Rounded up to a record boundary.
         end = -(-self._range.end // length) * length
         size = max(1, BLOCK_BYTES // length) * length
         self._stream.seek(start)
-        for at in range(start, end, size):
-            self._offset = at
-            wanted = min(size, end - at)
+        for offset in range(start, end, size):
+            self._offset = offset
+            wanted = min(size, end - offset)
             data = self._stream.read(wanted)
             if len(data) < wanted:
-                raise changed(planned.url, f"ends at {at + len(data)} of {planned.bytes} bytes")
+                raise changed(planned.url, f"ends at {offset + len(data)} of {planned.bytes} bytes")
             yield data
 
 

@@ -33,7 +33,7 @@ def decode_body(body: bytes, headers: Mapping[str, str], *, bytes_max: int) -> t
         missing = f"the HTTP body has {len(body)} of {length} bytes"
     for coding in reversed(codings):
         if coding not in _DECODERS:
-            raise ValueError(f"the HTTP body has the encoding {coding!r:.50}, allowed: {', '.join(_DECODERS)}")
+            raise ValueError(f"the HTTP body has the encoding {coding!r:.50}; jobrunner decodes {', '.join(_DECODERS)}")
         decoded = bytearray()
         try:
             for data in _DECODERS[coding](body, bytes_max + 1):
@@ -52,20 +52,20 @@ def decode_body(body: bytes, headers: Mapping[str, str], *, bytes_max: int) -> t
 
 
 def _chunks(body: bytes, size_max: int) -> Iterator[bytes]:
-    at = 0
-    while header := _CHUNK_HEADER.match(body, at):
+    offset = 0
+    while header := _CHUNK_HEADER.match(body, offset):
         if not (size := int(header[1], 16)):
             return  # Trailer fields may follow.
-        at = header.end() + size
-        yield body[header.end() : at]
-        if body[at : at + 2] in (b"", b"\r"):
+        offset = header.end() + size
+        yield body[header.end() : offset]
+        if body[offset : offset + 2] in (b"", b"\r"):
             raise EOFError
-        if not body.startswith((b"\r\n", b"\n"), at):
+        if not body.startswith((b"\r\n", b"\n"), offset):
             raise ValueError("a chunk is longer than its size")
-        at = body.index(b"\n", at) + 1
-    if _CUT_CHUNK_HEADER.fullmatch(body, at):
+        offset = body.index(b"\n", offset) + 1
+    if _CUT_CHUNK_HEADER.fullmatch(body, offset):
         raise EOFError
-    if at:
+    if offset:
         raise ValueError("a chunk has no size")
     yield body
 

@@ -18,17 +18,14 @@ from typing import Any, BinaryIO
 import msgspec
 
 from jobrunner.data.formats.detection import require_magic
-from jobrunner.data.formats.inputs import (
-    ByteRange,
-    RecordReader,
-    SeekingFormat,
-)
+from jobrunner.data.formats.inputs import ByteRange, RecordReader, SeekingFormat
 from jobrunner.data.formats.lazy_imports import arrow, compression, pa
 from jobrunner.data.formats.markers import find_marker, sync_marker
+from jobrunner.data.formats.options import check_choice
 from jobrunner.data.formats.outputs import BadOutput, OutputFormat, RecordWriter, RowWriter
 from jobrunner.data.formats.tabular.tables import open_pairs
 from jobrunner.data.storage.urls import shown_url
-from jobrunner.support.errors import BadInput, SpecError
+from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -37,7 +34,7 @@ _INT = struct.Struct(">i")
 _ESCAPE = b"\xff\xff\xff\xff"
 _MARK_BYTES = 16
 _RECORDS = 4_096  # Records per list. A compressed block always yields one list, regardless of size.
-_BLOCK_BYTES = 1 << 20  # Of the records in a block that is written, as in Hadoop.
+_BLOCK_BYTES = 1 << 20  # The uncompressed size of a written block, as in Hadoop.
 CODECS = {
     "DefaultCodec": "deflate",
     "DeflateCodec": "deflate",
@@ -54,8 +51,13 @@ _Segments = Iterator[tuple[list[bytes], list[bytes]]]
 class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_only=True, omit_defaults=True):
     """Pairs of Hadoop's Text, numbers, BytesWritable and NullWritable. Output is compressed in blocks, with zlib.
 
-    key_class, value_class: For output, the name of a Writable, such as "IntWritable". By default, the values decide:
-                            Text, BytesWritable, LongWritable, DoubleWritable, BooleanWritable or NullWritable.
+    Args:
+        key_class: For output, the Writable of the keys, such as "IntWritable". By default, the keys decide: Text,
+            BytesWritable, LongWritable, DoubleWritable, BooleanWritable or NullWritable.
+        value_class: The same for the values.
+
+    Raises:
+        SpecError: If a class is not supported.
     """
 
     key_class: str = ""
@@ -67,14 +69,14 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
 
     def __post_init__(self) -> None:
         for option, name in (("key_class", self.key_class), ("value_class", self.value_class)):
-            if name not in ("", *_ENCODERS):
-                raise SpecError(f"SequenceFile: found {option} {name!r}, allowed: {', '.join(_ENCODERS)}")
+            if name != "":
+                check_choice("SequenceFile", option, name, list(_ENCODERS))
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return open_pairs(stream, schema, self._open_blocks)
 
     def _open_blocks(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        """Choose the classes by the column types that all parts share, since Hadoop's readers expect one pair."""
+        """Choose the classes from the schema that all parts share, because Hadoop expects the same in every part."""
         wanted = (self.key_class, self.value_class)
         return _SequenceBlockWriter(stream, list(map(_class_of, schema, wanted)))
 
@@ -158,14 +160,14 @@ class SequenceReader(RecordReader):
 
     def _reader(self, name: str) -> Callable[[bytes], object]:
         if name not in WRITABLES:
-            raise self._bad(f"holds {name}, allowed: {', '.join(WRITABLES)}")
+            raise self._bad(f"it holds {name}, but jobrunner reads only {', '.join(WRITABLES)}")
         return WRITABLES[name]
 
     def _unpacker(self, header: SequenceHeader) -> Callable[[bytes], bytes]:
         if not header.codec:
             return bytes
         if header.codec not in CODECS:
-            raise self._bad(f"is compressed by {header.codec}, allowed: {', '.join(CODECS)}")
+            raise self._bad(f"it is compressed by {header.codec}, but jobrunner reads only {', '.join(CODECS)}")
         kind = CODECS[header.codec]
 
         def unpack(data: bytes) -> bytes:
@@ -228,8 +230,8 @@ class SequenceReader(RecordReader):
             if count:
                 yield _cut(keys, key_lengths, count), _cut(values, value_lengths, count)
 
-    def _bad(self, why: str) -> BadInput:
-        text = f"{shown_url(self.url)}: SequenceFile, from byte {self._segment}: {why}"
+    def _bad(self, reason: str) -> BadInput:
+        text = f"{shown_url(self.url)}: SequenceFile, from byte {self._segment}: {reason}"
         return BadInput(text, url=self.url, offset=self._segment)
 
 
@@ -247,14 +249,14 @@ def _check_mark(file: BinaryIO, header: SequenceHeader) -> None:
 
 def _cut(data: bytes, lengths: bytes, count: int) -> list[bytes]:
     sizes = io.BytesIO(lengths)
-    at = 0
+    offset = 0
     parts = []
     for _ in range(count):
         size = _read_vint(sizes)
-        parts.append(data[at : at + size])
-        at += size
-    if at != len(data):
-        raise ValueError(f"{at} bytes of records in {len(data)}")
+        parts.append(data[offset : offset + size])
+        offset += size
+    if offset != len(data):
+        raise ValueError(f"{offset} bytes of records in {len(data)}")
     return parts
 
 
@@ -341,7 +343,7 @@ def _class_of(column: pa.Field, wanted: str) -> str:
             subject = f"{wanted} cannot"
         fix = "convert it to text or bytes, or write Avro or Parquet"
         if fitting:
-            fix = f"allowed: {', '.join(fitting)}"
+            fix = f"use {' or '.join(fitting)}"
         raise BadOutput(f"SequenceFile: {subject} hold a {column.name} of type {kind}; {fix}")
     return fitting[0]
 
@@ -380,15 +382,15 @@ class _SequenceBlockWriter(RowWriter):
         self._file.write(MAGIC + key + value + flags + codec + metadata_pairs + self._mark)
 
 
-def _encode(column: pa.ChunkedArray, name: str, what: str) -> list[bytes]:
-    """Serialize a column as the Writable `name`. `what` is "key" or "value". Raises BadOutput."""
+def _encode(column: pa.ChunkedArray, name: str, role: str) -> list[bytes]:
+    """Serialize a column as the Writable `name`. `role` is "key" or "value". Raises BadOutput."""
     if column.null_count and name != "NullWritable":
-        raise BadOutput(f"SequenceFile: a {what} is None, which a {name} cannot hold; yield a {what} in every pair")
+        raise BadOutput(f"SequenceFile: a {role} is None, which a {name} cannot hold; yield a {role} in every pair")
     _, encode = _ENCODERS[name]
     try:
         return list(map(encode, column.to_pylist()))
     except (struct.error, OverflowError) as error:
-        raise BadOutput(f"SequenceFile: a {what} does not fit the class {name}: {error}") from error
+        raise BadOutput(f"SequenceFile: a {role} does not fit the class {name}: {error}") from error
 
 
 def _vint(number: int) -> bytes:

@@ -41,7 +41,7 @@ _HEADER_BYTES_MAX = 1 << 24
 _PLAIN_RANGES_MAX = 16  # With n ranges, the headers of an uncompressed file are read about n / 2 times.
 _LIST_RECORDS = 4_096
 _LIST_BYTES = 1 << 21
-_SHOWN_BYTES = 1 << 16  # Of the block of a bad record.
+_SHOWN_BYTES = 1 << 16  # How much of a bad record's block is reported.
 
 
 class Warc(msgspec.Struct, FileInputFormat, frozen=True, kw_only=True):
@@ -58,8 +58,9 @@ class Warc(msgspec.Struct, FileInputFormat, frozen=True, kw_only=True):
         payload       the HTTP body or, without HTTP, the record's whole block, as bytes
         truncated     None, or the reason why the crawler stored only the start of the payload
 
-    types:  The types of the records to read, such as `["response"]`. By default, all.
-    decode: If false, an HTTP body is returned as it is stored: possibly chunked, compressed or incomplete.
+    Args:
+        types: The types of the records to read, such as `["response"]`. By default, all.
+        decode: If false, an HTTP body is returned as it is stored: possibly chunked, compressed or incomplete.
     """
 
     types: tuple[str, ...] = ()
@@ -69,11 +70,11 @@ class Warc(msgspec.Struct, FileInputFormat, frozen=True, kw_only=True):
     has_large_blocks = True
     description = "WARC files"
     preload = ("warcio.statusandheaders",)
-    required_extra = Extra("warc", ("warcio",))
+    _required_extra = Extra("warc", ("warcio",))
 
     def __post_init__(self) -> None:
         if not isinstance(self.types, tuple | list) or not all(kind in _TYPES for kind in self.types):
-            raise SpecError(f"Warc: found types {self.types!r}, allowed: a list of {', '.join(_TYPES)}")
+            raise SpecError(f"Warc: types= must be a list of {', '.join(_TYPES)}, not {self.types!r}")
 
     def validate(self, file: InputFile, head: bytes) -> None:
         if head.startswith(b"\x5d\x2a\x4d\x18"):
@@ -102,8 +103,8 @@ class WarcReader(RecordReader):
         self._url = byte_range.file.url
         self._context = byte_range.context
         self._parser = StatusAndHeadersParser([], verify=False)
-        self._offset = 0  # Of the current record.
-        self._offsets: list[int] = []  # Of the records in the last list.
+        self._offset = 0  # Where the current record starts.
+        self._offsets: list[int] = []  # Where the records of the last list start.
 
     def position(self, record: int) -> RecordPosition:
         return RecordPosition(self._url, self._offsets[record])
@@ -211,7 +212,7 @@ class WarcReader(RecordReader):
         """Read the headers and the block, or None for a block that is not wanted. Raises EOFError, ValueError."""
         header = bytearray(text.readline(_HEADER_BYTES_MAX))
         if not header.startswith(MAGIC):
-            raise ValueError(f"found {bytes(header[:40])!r} instead of a record")
+            raise ValueError(f"there is {bytes(header[:40])!r} instead of a record")
         while (line := text.readline(_HEADER_BYTES_MAX - len(header))) not in _LINE_ENDS:
             if not line:
                 raise EOFError("the headers of a record do not end")
@@ -288,8 +289,8 @@ class WarcReader(RecordReader):
             if fields.get("content-length", "").strip("0") or "transfer-encoding" in fields:
                 record["truncated"] = record["truncated"] or "unspecified"
 
-    def _bad(self, why: str) -> BadInput:
-        message = f"{shown_url(self._url)}: WARC, from byte {self._offset}: {why}"
+    def _bad(self, reason: str) -> BadInput:
+        message = f"{shown_url(self._url)}: WARC, from byte {self._offset}: {reason}"
         return BadInput(message, url=self._url, offset=self._offset)
 
 

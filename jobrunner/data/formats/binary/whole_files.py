@@ -68,10 +68,12 @@ class File:
     def open(self, mode: str = "rb", **options: Any) -> IO[Any]:
         """Return a buffered, seekable stream, to be used in a `with` statement.
 
-        With mode "r", it is a text stream, and `options` are `encoding` (default: UTF-8), `errors` and `newline`.
+        Args:
+            mode: "rb" for bytes, or "r" for text. Any other mode raises ValueError.
+            **options: For text, `encoding` (by default UTF-8), `errors` and `newline`, as in the built-in `open`.
         """
         if mode not in ("r", "rt") and (mode != "rb" or options):
-            raise ValueError(f"{self!r}.open(): found mode {mode!r}, allowed: 'rb' without options, or 'r'")
+            raise ValueError(f"{self!r}.open(): mode must be 'r', or 'rb' without options, not {mode!r}")
         with _storage_errors(self._planned):
             check_read(self._planned)
             raw = _CheckedFile(open_input(self._planned), self._planned, self.path)
@@ -168,20 +170,20 @@ class _CheckedFile(io.RawIOBase):
 class Files(msgspec.Struct, FileInputFormat, frozen=True):
     """One record per file, as a `File`. The content may be anything: empty, binary, or compressed."""
 
-    one_record_per_file = True
+    _one_record_per_file = True
     has_large_blocks = True
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         return set(range(len(files)))
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return self.range_reader(byte_range)
+        return self._range_reader(byte_range)
 
-    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
-        if stream.size <= PIECE_BYTES:  # Of a larger file, the function may read only a header.
+    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+        if stream.size <= PIECE_BYTES:  # The function may read only the header of a larger file.
             stream.expect_start()
 
-    def range_reader(self, byte_range: ByteRange) -> RecordReader:
+    def _range_reader(self, byte_range: ByteRange) -> RecordReader:
         return _WholeFileReader(File(byte_range.file))
 
 

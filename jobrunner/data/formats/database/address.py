@@ -17,7 +17,7 @@ Kind = Literal["postgresql", "sqlite"]
 
 EXTRAS: dict[Kind, Extra] = {"postgresql": Extra("postgresql", ("psycopg",)), "sqlite": Extra("sqlite", ("sqlite3",))}
 
-_ALLOWED = "postgresql://USER@HOST:PORT/DATABASE, sqlite:///relative/path or sqlite:////absolute/path"
+_URL_FORMS = "postgresql://USER@HOST:PORT/DATABASE, sqlite:///relative/path or sqlite:////absolute/path"
 # SQLAlchemy's URLs also name a driver, as in postgresql+psycopg2://.
 _URL = re.compile(r"(?P<scheme>postgres(?:ql)?|sqlite)(?:\+\w+)?://(?P<rest>[^\0]*)", re.IGNORECASE)
 # The second form is a password with a slash that was not escaped. The lookahead tells it from a port.
@@ -49,13 +49,13 @@ def is_database_url(text: str) -> bool:
 def parse_address(text: object) -> DatabaseAddress:
     """Parse a URL. Raises SpecError, whose message never repeats text that may hold a password."""
     if not isinstance(text, str):
-        raise SpecError(f"database: found a value of type {type(text).__name__}, allowed: {_ALLOWED}")
+        raise SpecError(f"database: the URL must be a string, not {type(text).__name__}; use {_URL_FORMS}")
     match = _URL.fullmatch(text)
     if match is None:
-        found = "text that is not a URL"
+        problem = "the given text is not a URL"
         if scheme := re.match(r"[\w+:]+://", text):
-            found = f"a URL that starts with {scheme[0]}"
-        raise SpecError(f"database: found {found}, allowed: {_ALLOWED}")
+            problem = f"a URL that starts with {scheme[0]} is not supported"
+        raise SpecError(f"database: {problem}; use {_URL_FORMS}")
     rest = match["rest"]
     if _USER_PASSWORD.match(rest) or _SECRET_PARAMETER.search(unquote(rest)):
         raise SpecError(
@@ -71,8 +71,8 @@ def _sqlite_address(rest: str) -> DatabaseAddress:
     """As in SQLAlchemy and pyiceberg, the path follows the third slash."""
     host, _, path = rest.partition("/")
     if host or path in ("", ":memory:") or re.search(r"\?\w+=", path):
-        allowed = "a file without options, as sqlite:///relative/path or sqlite:////absolute/path"
-        raise SpecError(f"database: found {shown_url(f'sqlite://{rest}')}, allowed: {allowed}")
+        fix = "use sqlite:///relative/path or sqlite:////absolute/path"
+        raise SpecError(f"database: {shown_url(f'sqlite://{rest}')} is not a file without options; {fix}")
     path = os.path.realpath(os.path.expanduser(path))
     return DatabaseAddress("sqlite", f"sqlite:///{path}", path)
 
@@ -87,7 +87,7 @@ def quoted(name: str) -> str:
 
 
 class TableName(msgspec.Struct, frozen=True):
-    """The exact name of a table. With an empty `schema`, the database looks for it."""
+    """The exact name of a table. With an empty `schema`, the database uses its search path."""
 
     schema: str
     name: str
@@ -124,12 +124,12 @@ def parse_table(text: object, kind: Kind) -> TableName:
     if isinstance(text, str) and "\0" not in text and not is_database_url(text):
         match = _TABLE.fullmatch(text)
     if match is None:
-        allowed = "NAME or SCHEMA.NAME, with double quotes around a part that has a dot"
-        raise SpecError(f"table: found {shown_url(repr(text))}, allowed: {allowed}")
+        expected = "NAME or SCHEMA.NAME, with double quotes around a part that has a dot"
+        raise SpecError(f"the table must be {expected}, not {shown_url(repr(text))}")
     table = TableName(schema=_unquoted(match["schema"] or ""), name=_unquoted(match["name"]))
     longest = max(len(part.encode(errors="replace")) for part in (table.schema, table.name))
     if kind == "postgresql" and longest > _POSTGRESQL_NAME_BYTES_MAX:
-        raise SpecError(f"table: found {text!r}, allowed: names of at most {_POSTGRESQL_NAME_BYTES_MAX} bytes")
+        raise SpecError(f"the table name {text!r} is too long: a name has at most {_POSTGRESQL_NAME_BYTES_MAX} bytes")
     return table
 
 

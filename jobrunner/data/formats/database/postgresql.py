@@ -15,12 +15,12 @@ _CONNECT_TIMEOUT_S = 30
 
 def connect(address: DatabaseAddress) -> Connection:
     """Return a connection in autocommit mode, whose text is UTF-8. Raises psycopg's errors."""
-    own_timeout = conninfo_to_dict(address.url).get("connect_timeout") or os.environ.get("PGCONNECT_TIMEOUT")
+    user_timeout = conninfo_to_dict(address.url).get("connect_timeout") or os.environ.get("PGCONNECT_TIMEOUT")
     return psycopg.connect(
         address.url,
         autocommit=True,
         prepare_threshold=None,  # A pool such as PgBouncer may give each transaction another session.
         client_encoding="UTF8",
-        connect_timeout=own_timeout or _CONNECT_TIMEOUT_S,
+        connect_timeout=user_timeout or _CONNECT_TIMEOUT_S,
         fallback_application_name="jobrunner",
     )

@@ -41,7 +41,7 @@ _LONG_INTERVAL = "holds an interval that is too long for Arrow; read it with a q
 
 
 class Cells(NamedTuple):
-    """Values in a buffer, in the order in which it has them. A length of -1 stands for NULL."""
+    """The positions of values in a buffer, in ascending order. A length of -1 stands for NULL."""
 
     data: Bytes
     starts: Integers
@@ -85,7 +85,7 @@ def _cells_at(data: Bytes, positions: Integers) -> Cells:
 
 
 def decode(cells: Cells, kind: pa.DataType) -> pa.Array:
-    """Convert values to a candidate of their type. Decimals must have been sent as text. Raises InexactValueError."""
+    """Convert values to the Arrow type `kind`. Decimals must have been sent as text. Raises InexactValueError."""
     if pa.types.is_list(kind):
         return _lists(cells, kind)
     if kind in (pa.string(), pa.binary()):
@@ -135,12 +135,12 @@ def _bytes(cells: Cells) -> pa.Array:
 def _decimals(numbers: pa.Array, kind: pa.DataType) -> pa.Array:
     try:
         return text_types.parse_texts(numbers, kind)
-    except text_types.TextParseError as misfit:
+    except text_types.TextParseError as error:
         fix = "column::numeric(precision, scale)"
-        if misfit.text[-1].isalpha():
-            fix = f"NULLIF(column, '{misfit.text}')"
+        if error.text[-1].isalpha():
+            fix = f"NULLIF(column, '{error.text}')"
         raise InexactValueError(
-            f"holds {misfit.text:.100}, which does not fit {kind}; read it with a query that has {fix}, "
+            f"holds {error.text:.100}, which does not fit {kind}; read it with a query that has {fix}, "
             "column::float8 or column::text"
         ) from None
 

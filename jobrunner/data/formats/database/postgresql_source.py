@@ -27,7 +27,7 @@ from jobrunner.data.formats.database.source import (
 )
 
 _VECTORS = ("vector", "halfvec")  # From pgvector.
-# The candidates of each type, by its name in pg_type.
+# The candidate Arrow types for each name in pg_type.
 _TYPES = {
     "bool": [pa.bool_()],
     "int2": [pa.int16()],
@@ -73,7 +73,7 @@ _FIND_TYPE = """
 
 @contextmanager
 def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[DatabaseSource]:
-    """The transaction never commits, which also undoes the few writes that READ ONLY allows."""
+    """Open a source. Its transaction never commits, which also undoes the few writes that READ ONLY allows."""
     with closing(connect(address)) as connection:
         connection.execute(_BEGIN)
         yield _PostgresqlSource(relation, connection)
@@ -101,14 +101,14 @@ class _PostgresqlSource(DatabaseSource):
     def _find_type_name(self, oid: int, modifier: int) -> str:
         """Return a name such as int4, numeric(10,2) or text[]. A domain has the name of its base type."""
         (row,) = self._connection.execute(_FIND_TYPE, [oid]).fetchall()
-        name, schema, sort, category, item, base, base_modifier = row
-        if sort == "d":
+        name, schema, type_class, category, item, base, base_modifier = row
+        if type_class == "d":
             return self._type_name(base, base_modifier)
-        if sort == "e":
+        if type_class == "e":
             return "enum"
         if category == "A":
             return f"{self._type_name(item, modifier)}[]"
-        is_known_extension = sort == "b" and name in ("citext", *_VECTORS)
+        is_known_extension = type_class == "b" and name in ("citext", *_VECTORS)
         if schema != "pg_catalog" and not is_known_extension:
             return f"{schema}.{name}"
         if name == "numeric" and modifier >= 0:
@@ -180,7 +180,7 @@ class _PostgresqlSource(DatabaseSource):
     def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
         subject = column.sql
         if column.kind in (pa.string(), pa.uuid()):
-            # A collation may order text in any way, and may find different texts equal, but never equal ones different.
+            # Only equality is safe: a collation may sort in any order, but identical texts are always equal.
             if symbol not in ("=", "IN"):
                 return None
             subject = _sent(column)

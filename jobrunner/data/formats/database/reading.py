@@ -35,15 +35,15 @@ def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[Databa
     if not hasattr(pa, "json_"):
         raise SpecError(f"the format Database needs a newer pyarrow: {install_command(address.kind)}")
     if address.kind == "postgresql":
-        from jobrunner.data.formats.database.postgresql_source import open_source as open_own
+        from jobrunner.data.formats.database.postgresql_source import open_source as connect
     else:
-        from jobrunner.data.formats.database.sqlite_source import open_source as open_own
+        from jobrunner.data.formats.database.sqlite_source import open_source as connect
 
     action = f"read {relation.name}"
     if relation.is_query:
         action += ", which must be one SELECT,"
     with database_errors(address, action):
-        with open_own(address, relation) as source:
+        with connect(address, relation) as source:
             yield source
 
 
@@ -65,11 +65,13 @@ def plan_splits(
     schema = bytes(schema_of(columns).serialize())
     declared = [column.declared for column in columns]
     splits = []
-    for number, own in enumerate(ranges, 1):
+    for number, range_condition in enumerate(ranges, 1):
         name = source.relation.name
         if len(ranges) > 1:
             name += f", range {number} of {len(ranges)}"
-        read = _SplitQuery(source.relation, schema=schema, declared=declared, condition=f"({own}) AND ({condition})")
+        read = _SplitQuery(
+            source.relation, schema=schema, declared=declared, condition=f"({range_condition}) AND ({condition})"
+        )
         splits.append(InputSplit(name, msgspec.msgpack.encode(read)))
     return splits
 
@@ -78,7 +80,9 @@ def read_split(address: DatabaseAddress, split: InputSplit) -> Iterator[pa.Recor
     """Yield the rows of a split as they are now. Raises BadInput, or StorageFailed if another try may succeed."""
     read = msgspec.msgpack.decode(split.data, type=_SplitQuery)
     schema = pa.ipc.read_schema(pa.py_buffer(read.schema))
-    columns = [SourceColumn(field.name, own, field.type) for field, own in zip(schema, read.declared, strict=True)]
+    columns = [
+        SourceColumn(field.name, declared, field.type) for field, declared in zip(schema, read.declared, strict=True)
+    ]
     try:
         with open_source(address, read.relation) as source:
             yield from source.batches(columns, f"WHERE {read.condition}")

@@ -1,4 +1,4 @@
-"""The rows of a table or query: what PostgreSQL and SQLite must each provide, and how rows are read with that.
+"""The interface that PostgreSQL and SQLite implement for reading, and the logic that they share.
 
 A declared type does not always determine the Arrow type. It then has several *candidates*, of which the first that fits
 a sample of the rows wins. Every later value is checked too, so a value is either exact or an error.
@@ -23,7 +23,7 @@ BATCH_ROWS = 1 << 16
 ALWAYS = "1 = 1"
 
 _ROUNDING = Context(prec=100, rounding=ROUND_FLOOR)
-# Cuts with few digits stay in order when a database converts them to floats, and never underflow.
+# Range boundaries with few digits stay in order when a database converts them to floats, and never underflow.
 _FRACTION_DIGITS = 12
 _FRACTION_UNIT = Decimal("1e-9")
 
@@ -42,7 +42,7 @@ class SourceColumn(NamedTuple):
 
     @property
     def sql(self) -> str:
-        return f"source.{quoted(self.name)}"  # SQLite would take an unknown name alone for a string.
+        return f"source.{quoted(self.name)}"  # SQLite would read an unknown, unqualified name as a string.
 
 
 class FetchedRows(NamedTuple):
@@ -56,7 +56,7 @@ class ColumnRange(NamedTuple):
     """The finite values of a column as numbers from `low` to `high`.
 
     subject:  The SQL expression that ranges compare.
-    constant: Returns the SQL for the value at a number. It must keep their order.
+    constant: Returns the SQL for the value at a number. It must preserve the order of the numbers.
     is_whole: True if `constant` takes only integers.
     """
 
@@ -94,11 +94,11 @@ class DatabaseSource:
         return self.fetch(columns, f"LIMIT {SAMPLE_ROWS}")
 
     def axis(self, column: SourceColumn) -> ColumnRange | None:
-        """Return None if the column has no finite value. Its type is one of numbers, dates or times."""
+        """Return the range of a column of numbers, dates or times, or None if it has no finite value."""
         raise NotImplementedError
 
     def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
-        """Return a condition that holds at least wherever a dataset finds the comparison true, or None.
+        """Return an SQL condition that keeps at least the rows that the dataset's comparison keeps, or None.
 
         `symbol` is a comparison operator of SQL with one value, or IN with any number. No value is None.
         """
@@ -117,18 +117,18 @@ class DatabaseSource:
                 raise SpecError(f"input: {self.name} has several columns named {name!r}; rename them with AS")
         types = dict(declared)
         columns = [self._unsampled(name, types[name]) for name in wanted or names]
-        undecided = [one for one in columns if not one.problem and len(self.candidates(one.declared)) > 1]
+        undecided = [column for column in columns if not column.problem and len(self.candidates(column.declared)) > 1]
         decided = self._decided(undecided)
         return [decided.get(column.name, column) for column in columns]
 
     def _unsampled(self, name: str, declared: str) -> SourceColumn:
         try:
             return SourceColumn(name, declared, self.candidates(declared)[0])
-        except InexactValueError as misfit:
-            return SourceColumn(name, declared, pa.null(), problem=str(misfit))
+        except InexactValueError as error:
+            return SourceColumn(name, declared, pa.null(), problem=str(error))
 
     def _decided(self, columns: Sequence[SourceColumn]) -> dict[str, SourceColumn]:
-        """Give each column its first candidate that fits the sample, or else the problem with the first of all."""
+        """Give each column the first candidate type that fits the sample, or else its preferred type's problem."""
         if not columns:
             return {}
         remaining = {column.name: list(self.candidates(column.declared)) for column in columns}
@@ -138,10 +138,10 @@ class DatabaseSource:
                 for kind in remaining[column.name].copy():
                     try:
                         convert(kind)
-                    except InexactValueError as misfit:
+                    except InexactValueError as error:
                         remaining[column.name].remove(kind)
                         if kind == column.kind:
-                            problems[column.name] = str(misfit)
+                            problems[column.name] = str(error)
         decided = {}
         for column in columns:
             if kinds := remaining[column.name]:
@@ -173,8 +173,8 @@ class DatabaseSource:
         """
         (column,) = self.columns([name])
         if not _has_axis(column.kind):
-            found = f"{name!r} of type {column.declared or column.kind}"
-            raise SpecError(f"partition_on: found {found}, allowed: a column of numbers, dates, timestamps or times")
+            problem = f"{name!r} has the type {column.declared or column.kind}"
+            raise SpecError(f"partition_on= must be a column of numbers, dates, timestamps or times, but {problem}")
         axis = None
         if count > 1:
             axis = self.axis(column)
@@ -196,8 +196,8 @@ class DatabaseSource:
                 for column, convert in zip(columns, fetched.columns, strict=True):
                     try:
                         arrays.append(convert(column.kind))
-                    except InexactValueError as misfit:
-                        raise BadInput(self.describe(column, str(misfit)), url=self.name, offset=0) from None
+                    except InexactValueError as error:
+                        raise BadInput(self.describe(column, str(error)), url=self.name, offset=0) from None
                 yield batch_of(arrays, fetched.rows, schema)
 
 

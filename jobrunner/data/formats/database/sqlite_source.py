@@ -1,7 +1,7 @@
 """Reading from SQLite: its types, and its SQL for ranges and filters.
 
-SQLite stores an integer, a float, text or bytes in any column, whatever type that declares. So the declared type is
-only the first candidate, and the types of those four classes follow.
+SQLite can store an integer, a float, text or bytes in any column, whatever its declared type. So the declared type is
+only the first candidate, and the types of those four storage classes follow.
 """
 
 import re
@@ -57,7 +57,7 @@ _AFFINITIES = (
     ("REAL|FLOA|DOUB", pa.float64()),
 )
 _DECIMAL = re.compile(r"(DECIMAL|NUMERIC)[A-Z_ ]*\(\s*(?P<precision>\d+)\s*(,\s*(?P<scale>\d+)\s*)?\)")
-_RENAMED = re.compile(r"(?P<name>.*):\d+", re.DOTALL)  # How a view tells columns of one name apart.
+_RENAMED = re.compile(r"(?P<name>.*):\d+", re.DOTALL)  # A view adds such a suffix to duplicate column names.
 _INTEGERS = range(-(1 << 63), 1 << 63)
 _VALUE_BYTES = 32  # What Python needs for a value, besides its text or bytes.
 _NUMBER = "CAST({} AS NUMERIC)"  # SQLite would compare a bare number with a TEXT column as text.
@@ -77,12 +77,12 @@ class _SqliteSource(DatabaseSource):
         self._connection = connection
 
     def declared_types(self) -> list[tuple[str, str]]:
-        """The driver hides the declared types of a query, but a view shows them. A temporary one changes no file."""
+        """Read the types from a temporary view, because the driver hides the declared types of a query."""
         self._connection.execute(f"CREATE TEMP VIEW IF NOT EXISTS jobrunner_source AS SELECT * FROM {self.sql}")
-        found = self._connection.execute("SELECT name, type FROM pragma_table_info('jobrunner_source')").fetchall()
-        names = {name for name, _ in found}
+        columns = self._connection.execute("SELECT name, type FROM pragma_table_info('jobrunner_source')").fetchall()
+        names = {name for name, _ in columns}
         declared = []
-        for name, kind in found:
+        for name, kind in columns:
             renamed = _RENAMED.fullmatch(name)
             if renamed and renamed["name"] in names and self.relation.is_query:
                 name = renamed["name"]
@@ -125,7 +125,7 @@ class _SqliteSource(DatabaseSource):
         kind = column.kind
         subject = column.sql
         is_time = pa.types.is_temporal(kind)
-        if not is_time and _affinity(column.declared) == [pa.string()]:  # Its least text is not its least number.
+        if not is_time and _affinity(column.declared) == [pa.string()]:  # Text does not sort numerically.
             subject = f"CAST({subject} AS REAL)"
         number = "{}"
         constant = _NUMBER
@@ -146,7 +146,7 @@ class _SqliteSource(DatabaseSource):
         return ColumnRange(subject, low=Decimal(low), high=Decimal(high), constant=constant.format, is_whole=is_whole)
 
     def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
-        # A collation may order text in any way, and may find different texts equal, but never equal ones different.
+        # Only equality is safe: a collation may sort in any order, but identical texts are always equal.
         if column.kind == pa.string() and symbol not in ("=", "IN"):
             return None
         constants = [_constant(column, value) for value in values]
@@ -177,7 +177,7 @@ def _constant(column: SourceColumn, value: object) -> str | None:
 
 
 def _affinity(declared: str) -> list[pa.DataType]:
-    """Return the type to which SQLite converts the values that it can, if there is one."""
+    """Return the type of a column's affinity as a list, which is empty for the affinity NUMERIC."""
     return [kind for pattern, kind in _AFFINITIES if re.search(pattern, declared)][:1]
 
 
@@ -206,7 +206,7 @@ def _is_null(fetched: FetchedRows, column: int) -> bool:
 
 
 def _convert(values: Sequence[object], kind: pa.DataType) -> pa.Array:
-    """Raises InexactValueError."""
+    """Convert values to a column. Raises InexactValueError, which names the first value that does not fit."""
     try:
         return _exact_column(values, kind)
     except _ERRORS:
@@ -217,7 +217,7 @@ def _convert(values: Sequence[object], kind: pa.DataType) -> pa.Array:
 
 
 def _exact_column(values: Sequence[object], kind: pa.DataType) -> pa.Array:
-    """Raises one of _ERRORS."""
+    """Convert values to a column without changing any. Raises one of _ERRORS."""
     classes = set(map(type, values)) - {type(None)}
     if not classes:
         return pa.nulls(len(values), kind)

@@ -5,6 +5,7 @@
     publisher    commit/lakehouse/ ─► TableSnapshot.commit()
 
     formats.py          the public classes Delta and Iceberg
+    output.py           the formats with which tasks write, which a plan stores instead of those classes
     table.py            the interface to a table, and the values that plans store
     delta_log.py        the implementation on deltalake
     iceberg_catalog.py  the implementation on pyiceberg, with the other iceberg_*.py and catalog_requests.py
@@ -13,5 +14,5 @@
     merging.py          the ranges of keys with which a merge rules out files
     schemas.py          the Arrow types that tables can store, and field ids
 
-Only `formats.py` and `table.py` may be imported without pyarrow and the libraries.
+Only `formats.py`, `output.py` and `table.py` may be imported without pyarrow and the libraries.
 """

@@ -31,20 +31,20 @@ def send_once(request: Callable[[], T]) -> T:
 
     Each kind of catalog has its own client library, so only a thread can limit the wait for all of them.
     """
-    answer: Future[T] = Future()
+    response: Future[T] = Future()
 
     def send() -> None:
         try:
-            answer.set_result(request())
+            response.set_result(request())
         except BaseException as error:
-            answer.set_exception(error)
+            response.set_exception(error)
 
     thread = threading.Thread(target=send, name="catalog", daemon=True)
     thread.start()
     thread.join(TIMEOUT_S)
-    if not answer.done():
+    if not response.done():
         raise TimeoutError(f"the catalog did not answer within {TIMEOUT_S:g} s")
-    return answer.result()
+    return response.result()
 
 
 def send_with_retries(catalog: str, request: Callable[[], T]) -> T:

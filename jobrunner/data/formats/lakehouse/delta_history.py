@@ -34,7 +34,7 @@ class _LogAction(msgspec.Struct, rename="camel"):
     commit_info: _CommitInfo | None = None
 
 
-_Files = set[tuple[str, _DeletionVector | None]]  # Those that a commit adds or removes.
+_Files = set[tuple[str, _DeletionVector | None]]  # The files that a commit adds or removes.
 _action_decoder = msgspec.json.Decoder(_LogAction)
 
 
@@ -56,7 +56,7 @@ def read_history(log: str, start: TablePosition, end: int, url_of: Callable[[str
     for entry, files, is_restore in map_urls(lambda version: _summarize(log, version, url_of), versions, urls=[log]):
         if not is_restore:
             commits.append((entry, files))
-        while is_restore and files:  # It cancels out the commits that it undoes.
+        while is_restore and files:  # A restore cancels out the commits that it undoes.
             if not commits:
                 raise BrokenHistoryError(f"was rolled back by {entry.name}")
             _, undone = commits.pop()

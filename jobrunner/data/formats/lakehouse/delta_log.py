@@ -76,7 +76,7 @@ LOG = "_delta_log"
 
 _EPOCH = date(1970, 1, 1)
 _MARKS: dict[JobOutcome, int] = {JobOutcome.ABORTED: 0, JobOutcome.COMMITTED: 1}
-_JOB = "jobrunner.job"  # Both are in the commit's info, for the table's history.
+_JOB = "jobrunner.job"  # This key and the next are in the commit's info, for the table's history.
 _OUTCOME = "jobrunner.outcome"
 _PREPARED = "jobrunner.prepared."  # With a job id, it names the version that has prepared the job's new columns.
 _ABSOLUTE = re.compile(r"[a-z][a-z0-9+.-]*:/")
@@ -111,7 +111,7 @@ _COLUMN_RULES = {
     b"delta.identity.start": "an identity value",
     b"__CHAR_VARCHAR_TYPE_STRING": "a maximum length",
 }
-# A late request could write a version again whose entry was deleted, and its sender would take that for a commit.
+# If old log entries were deleted, a delayed request could recreate one, and would appear to have committed.
 _KEEP_LOG = PostCommitHookProperties(cleanup_expired_logs=False)
 _UNESCAPED = "/=+,@()!$&';:"  # The punctuation that deltalake leaves as it is in the paths of the log.
 # deltalake reports the answer of a store only in the text of its errors.
@@ -187,7 +187,7 @@ class _DeltaSnapshot(TableSnapshot):
         self._partition = table.metadata().partition_columns
 
     def _request(self, action: Callable[[DeltaTable], T]) -> T:
-        """Call a method that reaches the store. Every try is made on this very version, with current credentials."""
+        """Call a method that accesses the store. Every try uses this snapshot's version and current credentials."""
 
         def request(options: dict[str, str]) -> T:
             if options != self._options or self._table.version() != self.version:
@@ -331,10 +331,10 @@ class _DeltaSnapshot(TableSnapshot):
             for key in _COLUMN_RULES.keys() & (field.metadata or {}).keys():
                 self._refuse(f"has {_COLUMN_RULES[key]} in column {path}")
         if mode in REMOVING and self._is_enabled("delta.appendOnly"):
-            raise SpecError(f"mode: found {mode}, allowed: append, because {self._address} has delta.appendOnly")
+            raise SpecError(f'{self._address} has delta.appendOnly, so mode= must be "append", not "{mode}"')
         if mode == "merge" and self._is_enabled("delta.enableChangeDataFeed"):
             raise SpecError(
-                f"mode: found merge, but {self._address} has delta.enableChangeDataFeed, and its feed would show all "
+                f"cannot merge: {self._address} has delta.enableChangeDataFeed, and its feed would show all "
                 "rows of a rewritten file as changed: disable the feed, or merge with another engine"
             )
         if mode == "overwrite":
@@ -364,13 +364,13 @@ class _DeltaSnapshot(TableSnapshot):
         mark = self._transaction_version(job)
         if mark is None:
             return None
-        _sync_log(self.location, self.version)  # Its writer may have died before it could.
+        _sync_log(self.location, self.version)  # The writer of the commit may have died before syncing it.
         return JobOutcome.COMMITTED if mark else JobOutcome.ABORTED
 
     def version_of(self, name: str) -> int | None:
         version = self._transaction_version(VERSION_PREFIX + name)
         if version is not None:
-            _sync_log(self.location, self.version)  # Its writer may have died before it could.
+            _sync_log(self.location, self.version)  # The writer of the commit may have died before syncing it.
         return version
 
     def version_committed_by(self, job: JobId) -> int | None:
@@ -382,7 +382,7 @@ class _DeltaSnapshot(TableSnapshot):
     def has_undone(self, job: JobId, base: int) -> bool:
         if self.version <= base + 1:
             return False
-        version = self.version  # The one whose rows the table has, going back through its history.
+        version = self.version  # The version that the current rows derive from, following restores backwards.
         for entry in self._request(lambda table: table.history(self.version - base)):
             if entry.get(_JOB) == job:
                 return int(entry["version"]) > version

@@ -41,7 +41,7 @@ def encode_statistics(footer: pq.FileMetaData) -> str:
         if not all(chunk is not None and chunk.has_null_count for chunk in chunks):
             continue
         _put(stats, ("nullCount", *path), sum(chunk.null_count for chunk in chunks))
-        if pa.types.is_floating(kind) and path[0] in with_nan:  # Spark sorts NaN last, and others nowhere.
+        if pa.types.is_floating(kind) and path[0] in with_nan:  # Engines disagree on the order of NaN.
             continue
         chunks = [chunk for chunk in chunks if chunk.num_values]
         if chunks and all(chunk.has_min_max for chunk in chunks):  # Parquet omits the bounds of very long strings.

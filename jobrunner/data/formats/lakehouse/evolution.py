@@ -31,7 +31,7 @@ def fitted_schema(target: LakehouseTarget, rows: pa.Schema) -> pa.Schema:
     """Return the schema to which rows are converted. New fields have no ids yet, and may have the type null."""
     given = with_stored_types(rows, target.address.kind)
     if target.schema_mode == "merge":
-        nullable = [rebuild(field, lambda one: one.with_nullable(True)) for field in given]
+        nullable = [rebuild(field, lambda inner: inner.with_nullable(True)) for field in given]
         return _extended(_found_schema(target), pa.schema(nullable))
     if target.layout is None:
         return given
@@ -45,12 +45,12 @@ def _found_schema(target: LakehouseTarget) -> pa.Schema:
     return target.layout.schema
 
 
-def _extended(known: pa.Schema, found: pa.Schema) -> pa.Schema:
-    return pa.schema(list(extended(pa.struct(list(known)), pa.struct(list(found)))))
+def _extended(known: pa.Schema, other: pa.Schema) -> pa.Schema:
+    return pa.schema(list(extended(pa.struct(list(known)), pa.struct(list(other)))))
 
 
 def _replacement(target: LakehouseTarget, new: pa.Field, old: pa.Field | None) -> pa.Field:
-    """Return a column of a schema that replaces the table's. One that keeps its type keeps its field ids."""
+    """Return a column for a schema that replaces the table's. A column that keeps its type keeps its field ids."""
     if old is None:
         return new
     assert target.layout is not None

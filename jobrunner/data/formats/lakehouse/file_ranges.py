@@ -1,6 +1,6 @@
 """The range of a column in a data file, from what a Delta log or an Iceberg manifest records.
 
-Writers round and truncate what they record, so each range is widened until it holds whatever they may have seen.
+Writers round and truncate their statistics, so each range is widened until it contains all possible values.
 """
 
 import re
@@ -62,8 +62,8 @@ def _name_in_statistics(actions: pa.Table, field: pa.Field) -> str | None:
         return None
     physical = (field.metadata or {}).get(_PHYSICAL_NAME)
     for recorded in actions.schema.field("min").type:
-        own_physical = (recorded.metadata or {}).get(_PHYSICAL_NAME)
-        if own_physical == physical and (physical is not None or recorded.name == field.name):
+        recorded_physical = (recorded.metadata or {}).get(_PHYSICAL_NAME)
+        if recorded_physical == physical and (physical is not None or recorded.name == field.name):
             return str(recorded.name)
     return None
 
@@ -99,7 +99,7 @@ def _widened(bound: Any, kind: pa.DataType, *, sign: int) -> Bound:
 
 
 def _outside_legacy_times(bound: int | None, *, per_day: int, sign: int) -> int | None:
-    """Distrust early times, which may be in another calendar than the values that are read."""
+    """Widen a bound before 1900, which may be in a different calendar from the values that are read."""
     first = ZONE_RULES_START_US // DAY_US * per_day
     if bound is None or bound >= first:
         return bound

@@ -6,14 +6,15 @@ import logging
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, cast, get_args
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast, get_args
 
 import msgspec
 from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
+from jobrunner.data.formats.lakehouse.output import DeltaOutput, IcebergOutput, LakehouseOutput
 from jobrunner.data.formats.lakehouse.table import (
+    EXTRAS,
     Kind,
     LakehouseTable,
     LakehouseTarget,
@@ -24,30 +25,28 @@ from jobrunner.data.formats.lakehouse.table import (
     TableSnapshot,
     table_errors,
 )
-from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.lazy_imports import lakehouse_scan, pa
 from jobrunner.data.formats.merge_rule import MergeRule
+from jobrunner.data.formats.options import check_choice, normalize_column_names
 from jobrunner.data.formats.outputs import RowWriter
+from jobrunner.data.formats.registry import load_format
 from jobrunner.data.formats.tabular.tables import TableFormat
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.planning_cache import shared_result
 from jobrunner.data.storage.urls import canonical_url, refuse_password, shown_url
 from jobrunner.support.errors import SpecError
-from jobrunner.support.extras import Extra
 from jobrunner.support.spec.error_policy import ErrorPolicy, error_policy
-from jobrunner.support.spec.plan_values import BadRecordPolicy
+from jobrunner.support.spec.plan_values import BadRecordPolicy, OutputPlan
 
 if TYPE_CHECKING:
     from jobrunner.data.formats.lakehouse.scan import SnapshotScan
-    from jobrunner.data.formats.values.known_columns import KnownColumns
 
 logger = logging.getLogger(__name__)
 
 ADDRESS_FILE = "_jobrunner/table/address.json"  # In the directory of a table that a job has committed to.
 
-_MERGED_FILE_BYTES = 64 << 20  # A task writes all its files together, and later merges would rewrite them as one.
 _TINY_FILE_BYTES = 4 << 20
 _SPARE_FILES_MAX = 100  # A read suggests a compaction that would save more tiny files than this.
-_EXTRAS: dict[Kind, Extra] = {"delta": Extra("delta", ("deltalake",)), "iceberg": Extra("iceberg", ("pyiceberg",))}
 _IDENTIFIER = re.compile(r"[\w-]+(\.[\w-]+)+")
 _TRANSFORM = re.compile(
     r"(?P<name>year|month|day|hour)s?\(\s*(?P<column>.+?)\s*\)|"
@@ -58,7 +57,7 @@ _SECRET = re.compile(r"secret|passw|credential|token|key|auth|signature", re.IGN
 
 
 class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
-    """Base class of `Delta` and `Iceberg`."""
+    """Base class of `Delta` and `Iceberg`. It holds the user's options; tasks write with a `LakehouseOutput`."""
 
     mode: Mode = "error"
     on: Sequence[str] = ()
@@ -67,47 +66,36 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     schema_mode: SchemaMode | None = None
     on_error: BadRecordPolicy = "fail"
     columns: tuple[str, ...] = ()
-    _target: str = ""  # Set by the submitter: the `LakehouseTarget` as JSON.
-    _checked: tuple[str, ...] | None = ()  # The columns that checks read, or None for all. See `KnownColumns`.
 
     kind: ClassVar[Kind]
+    _version_option: ClassVar[str]  # The name of the field that pins a version.
+    _output_class: ClassVar[type[LakehouseOutput]]
     extension = ".parquet"
     preload = ("pyarrow.parquet",)
 
     def __post_init__(self) -> None:
         name = type(self).__name__
         if type(self).__module__ != __name__:
-            raise SpecError(
-                f"{name}: found a subclass of {self.kind.title()}, allowed: {self.kind.title()}(...) itself"
-            )
-        if self.mode not in get_args(Mode):
-            raise SpecError(f"{name}: found mode {self.mode!r}, allowed: {', '.join(get_args(Mode))}")
+            raise SpecError(f"{name} is a subclass of {self.kind.title()}; use {self.kind.title()}(...) itself")
+        check_choice(name, "mode", self.mode, get_args(Mode))
         self._check_schema_mode()
-        self.row_policy()
-        for option in ("partition_by", "columns", "on"):
-            value = getattr(self, option)
-            names = (value,)
-            if isinstance(value, Iterable) and not isinstance(value, str):
-                names = tuple(value)
-            if not all(isinstance(one, str) and one for one in names) or len(set(names)) < len(names):
-                raise SpecError(f"{name}: found {option} {value!r}, allowed: a list of distinct column names")
-            force_setattr(self, option, names)
+        self._row_policy()
+        normalize_column_names(self, "partition_by", "columns", "on")
         self._check_merge_options()
         try:
             TableFormat(schema=self.schema, partition_by=() if self.derives_partitions else self.partition_by)
         except SpecError as error:
             raise SpecError(error.message.replace(TableFormat.__name__, name)) from None
         if self.pinned is not None and (type(self.pinned) is not int or self.pinned < 0):
-            raise SpecError(f"{name}: found version {self.pinned!r}, allowed: an integer, at least 0")
+            raise SpecError(f"{name}: {self._version_option}= must be an integer of at least 0, not {self.pinned!r}")
 
     def _check_schema_mode(self) -> None:
         name = type(self).__name__
-        if self.schema_mode not in (None, *get_args(SchemaMode)):
-            raise SpecError(f"{name}: found schema_mode {self.schema_mode!r}, allowed: merge, overwrite or None")
+        check_choice(name, "schema_mode", self.schema_mode, (*get_args(SchemaMode), None))
         if self.schema_mode == "overwrite" and self.mode != "overwrite":
             raise SpecError(
-                f"{name}: found schema_mode overwrite with mode {self.mode}, allowed: mode overwrite, because the old "
-                "rows would not fit; schema_mode merge adds columns in any mode"
+                f'{name}: schema_mode="overwrite" needs mode="overwrite", not "{self.mode}", because the old rows '
+                'would not fit; schema_mode="merge" adds columns in any mode'
             )
 
     def _check_merge_options(self) -> None:
@@ -115,15 +103,13 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         mode = "merge" if self.mode == "overwrite" and self.on else self.mode
         MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check(name, mode=mode)
         if self.delete_if and self.delete_if in [field.column for field in self.partition_fields()]:
-            raise SpecError(
-                f"{name}: found delete_if {self.delete_if!r} in partition_by, but that column is not stored"
-            )
+            raise SpecError(f"{name}: cannot partition by {self.delete_if!r}: the delete_if column is not stored")
 
-    def row_policy(self) -> ErrorPolicy | None:
+    def _row_policy(self) -> ErrorPolicy | None:
         policy = error_policy(self.on_error, retries=0)
         return policy and msgspec.structs.replace(policy, name=f"write_{self.kind}")
 
-    def merge_rule(self) -> MergeRule | None:
+    def _merge_rule(self) -> MergeRule | None:
         if not self.on:
             return None
         return MergeRule(tuple(self.on), self.sequence_by, self.delete_if)
@@ -131,117 +117,72 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     @property
     def pinned(self) -> int | None:
         """The version to read, or None for the latest."""
-        raise NotImplementedError
+        return cast(int | None, getattr(self, self._version_option))
 
     def address(self, url: str) -> TableAddress:
         """Return the address of the table that the user calls `url`. Raises SpecError."""
         raise NotImplementedError
 
     def partition_fields(self) -> tuple[PartitionField, ...]:
+        """Return `partition_by`, parsed into columns and their transforms."""
         return tuple(map(PartitionField, self.partition_by))
 
     # --- input ---
 
-    def input_addresses(self, urls: Sequence[str]) -> list[TableAddress]:
-        """Return the tables to read. Like a file, each is read only once. Raises SpecError."""
-        if (
-            self.mode != "error"
-            or self.schema_mode
-            or self.partition_by
-            or self.schema is not None
-            or self.row_policy()
-        ):
-            name = type(self).__name__
-            options = "mode, on_error, schema_mode, partition_by or schema"
-            raise SpecError(f"input_format: found {name} with {options}, which are only for output")
-        named = list(map(self.address, urls))
-        return [one for at, one in enumerate(named) if one not in named[:at]]
-
-    def open_scan(self, address: TableAddress, context: ReadContext) -> tuple[TableSnapshot, SnapshotScan]:
-        """Return the version of a table that the job reads, and its files or only the new ones. Raises SpecError."""
-        with table_errors("read", address):
-            snapshot = load_snapshot(address, self.pinned)
-            if context.table_scans:
-                scan = cast("SnapshotScan", context.table_scans[snapshot.location])
-            else:
-                scan = snapshot.scan()
-                if self.pinned is None:
-                    _suggest_compaction(address, snapshot, scan)
-        return snapshot, scan.select(self.columns)
-
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
-        from jobrunner.data.formats.lakehouse.scan import plan_splits
-
-        addresses = self.input_addresses(urls)
+        addresses = input_addresses(self, urls)
         for address in addresses:
-            snapshot, scan = self.open_scan(address, context)
+            snapshot, scan = scan_table(self, address, context)
             tasks = -(-context.tasks // len(addresses))
-            yield from plan_splits(scan, f"version {snapshot.version}", context, tasks)
+            yield from lakehouse_scan.plan_splits(scan, f"version {snapshot.version}", context, tasks)
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[pa.RecordBatch]:
-        from jobrunner.data.formats.lakehouse.scan import read_split
-
-        return read_split(split.data, context.hints)
+        return lakehouse_scan.read_split(split.data, context._hints)
 
     # --- output ---
 
-    @property
-    def target(self) -> LakehouseTarget:
-        """The table to write. Until the submitter has looked at it, as in `run_inline`, it is assumed to be new."""
-        if not self._target:
-            return LakehouseTarget(TableAddress(self.kind, ""), self.mode, self.partition_fields())
-        return _decode_target(self._target)
-
-    def bound_to(self, target: LakehouseTarget) -> Self:
-        """Return the format with which tasks write to a table."""
-        encoded = msgspec.json.encode(target).decode()
-        return type(self)(mode=self.mode, on=self.on, _target=encoded, _checked=self._checked)
+    def _new_table_output(self) -> LakehouseOutput:
+        """Return the output for a run that never looks at the table, such as `run_inline`."""
+        return output_for(self, LakehouseTarget(TableAddress(self.kind, ""), self.mode, self.partition_fields()))
 
     def check_output_options(self) -> None:
         if self.pinned is not None or self.columns:
-            if self.columns:
-                option = "columns"
-            elif self.kind == "delta":
-                option = "version"
-            else:
-                option = "snapshot"
-            raise SpecError(f"output_format: found {type(self).__name__}({option}=...), which is only for input")
+            option = "columns" if self.columns else self._version_option
+            raise SpecError(f"output_format: {type(self).__name__}({option}=...) is only for input")
 
     def rows_required(self) -> str:
-        return f"{type(self).__name__} writes only rows"
-
-    def row_schema(self) -> pa.Schema | None:
-        rows = self.target.rows
-        if rows is None:
-            return TableFormat.row_schema(self)
-        return rows
-
-    def known_columns(self) -> KnownColumns | None:
-        from jobrunner.data.formats.values.known_columns import KnownColumns
-
-        target = self.target
-        layout = target.layout
-        if target.rows is None:
-            if layout is None or target.schema_mode != "merge":
-                return None
-            return KnownColumns(layout.schema, is_open=True, checked=self._checked)
-        if layout is not None and layout.table_id and target.schema_mode is None:
-            return KnownColumns(target.rows, is_open=False, checked=self._checked)
-        fix = "schema= must have all new fields, and none can be added to the values of a map"
-        return KnownColumns(target.rows, is_open=False, fix=fix, checked=self._checked)
+        return self._new_table_output().rows_required()
 
     def partitioning(self) -> Sequence[str]:
-        return [field.column for field in self.target.partition]
-
-    def file_bytes_max(self) -> int | None:
-        if self.target.merge is None:
-            return None
-        return _MERGED_FILE_BYTES
+        return self._new_table_output().partitioning()
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        from jobrunner.data.formats.lakehouse.writer import DataFileWriter
+        return self._new_table_output().open_rows(stream, schema)
 
-        return DataFileWriter(stream, schema, self.target)
+
+def input_addresses(format: LakehouseFormat, urls: Sequence[str]) -> list[TableAddress]:
+    """Return the distinct tables that a run's `input` names. Raises SpecError."""
+    has_layout = format.schema_mode or format.partition_by or format.schema is not None
+    if has_layout or format.mode != "error" or format._row_policy():
+        options = "mode, on_error, schema_mode, partition_by and schema"
+        raise SpecError(f"input_format: the options {options} of {type(format).__name__} are only for output")
+    addresses = list(map(format.address, urls))
+    return [address for index, address in enumerate(addresses) if address not in addresses[:index]]
+
+
+def scan_table(
+    format: LakehouseFormat, address: TableAddress, context: ReadContext
+) -> tuple[TableSnapshot, SnapshotScan]:
+    """Return the version of a table that the job reads, and its files or only the new ones. Raises SpecError."""
+    with table_errors("read", address):
+        snapshot = load_snapshot(address, format.pinned)
+        if context._table_scans:
+            scan = cast("SnapshotScan", context._table_scans[snapshot.location])
+        else:
+            scan = snapshot.scan()
+            if format.pinned is None:
+                _suggest_compaction(address, snapshot, scan)
+    return snapshot, scan.select(format.columns)
 
 
 def _suggest_compaction(address: TableAddress, snapshot: TableSnapshot, scan: SnapshotScan) -> None:
@@ -254,40 +195,46 @@ def _suggest_compaction(address: TableAddress, snapshot: TableSnapshot, scan: Sn
                 logger.warning("%s has %d small files: run `jobrunner compact` or jr.compact", address, len(tiny))
 
 
-@lru_cache(maxsize=4)
-def _decode_target(text: str) -> LakehouseTarget:
-    return msgspec.json.decode(text, type=LakehouseTarget)
+def output_for(format: LakehouseFormat, target: LakehouseTarget) -> LakehouseOutput:
+    return format._output_class(target, format._hints.checked_columns)
+
+
+def planned_output(plan: OutputPlan) -> LakehouseOutput:
+    format: LakehouseFormat | LakehouseOutput = load_format(plan.format)
+    return format._new_table_output() if isinstance(format, LakehouseFormat) else format
 
 
 class Delta(LakehouseFormat, frozen=True, kw_only=True):
     """A Delta Lake table, named by its path or URL. It needs the extra `delta`.
 
-    On input, a record is a row of `version`, by default the version that is current at submission. Only `columns` are
-    read, if given.
+    On input, a record is a row as a dict. On output, the job's rows are committed in one transaction.
 
-    On output, the job's rows are added in one transaction. `mode` applies if the table exists: "error", "append",
-    "overwrite", "overwrite_partitions", which replaces only the partitions that the job has rows for, or "merge". A new
-    table is partitioned by the columns `partition_by`, and has the pyarrow `schema` or else the types of the rows.
+    Args:
+        version: For input, the version to read. By default, the version that is current at submission.
+        columns: For input, the columns to read. By default, all.
+        mode: For output to a table that exists: "error", "append", "overwrite", "overwrite_partitions", which replaces
+            only the partitions that the job has rows for, or "merge", which needs a dataset.
+        on: The key columns of a merge. A row replaces all rows with its key, or else is inserted. A key with None
+            fails the job. With the mode "overwrite", the rows are merged into an empty table.
+        sequence_by: A column that orders the rows of one key. The greatest value wins, and a new row wins a tie with
+            the table. A tie between different new rows fails the job, as does any repeated key without this option.
+        delete_if: A boolean column, which is not stored. A winning row in which it is true deletes its key.
+        schema: The schema of a new table. By default, the types of the rows.
+        partition_by: The partition columns of a new table.
+        schema_mode: By default, rows must fit the table. "merge" adds new columns and struct fields as nullable,
+            except those that have only None. "overwrite" replaces the schema, and needs the mode "overwrite".
+        on_error: What to do with a dataset's row that does not fit the types or has no key: "fail", "skip" or "keep".
 
-    "merge" is for datasets. A row replaces all rows of the table that have its values in the columns `on`, or else is
-    inserted. The job fails if a key has a None or occurs twice, unless `sequence_by` names a column whose greatest
-    value wins. A new row wins a tie against the table, and a tie between different new rows fails the job. A winning
-    row deletes instead if its boolean column `delete_if` is true, which is not stored. With these options,
-    "overwrite" gives what a merge into an empty table would.
-
-    Rows must fit the columns of an existing table, unless `schema_mode` is set. "merge" adds their other columns and
-    struct fields as nullable, except those that have only None. "overwrite" replaces the schema, and needs that mode.
-    With `on_error` "skip" or "keep", a dataset's row that does not fit their types, or has no key, is a bad record.
+    Raises:
+        SpecError: If an option is invalid.
     """
 
     version: int | None = None
 
     kind = "delta"
-    required_extra = _EXTRAS["delta"]
-
-    @property
-    def pinned(self) -> int | None:
-        return self.version
+    _required_extra = EXTRAS["delta"]
+    _version_option = "version"
+    _output_class = DeltaOutput
 
     def address(self, url: str) -> TableAddress:
         refuse_password(url, "table")
@@ -297,20 +244,25 @@ class Delta(LakehouseFormat, frozen=True, kw_only=True):
 class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
     """An Iceberg table, named by an identifier such as "shop.sales". It needs the extra `iceberg`.
 
-    `catalog` is the name of a catalog in pyiceberg's configuration, a catalog's URI, a dict of its properties, or a
-    directory such as "./lake" for a SQLite catalog and its tables. It must not contain credentials. By default it is
-    pyiceberg's default catalog if one is configured, and otherwise the directory "./warehouse".
+    It takes the options of `Delta` other than `version`, and these:
 
-    On input, a record is a row of the snapshot with the id `snapshot`, by default the one that is current at
-    submission. The other options are those of `Delta`. `partition_by` also takes transforms, such as "day(time)" and
-    "bucket(16, user)".
+    Args:
+        catalog: A name in pyiceberg's configuration, a catalog's URI, a dict of its properties, or a directory such as
+            "./lake" for a SQLite catalog and its tables. By default, pyiceberg's default catalog or "./warehouse".
+        snapshot: For input, the id of the snapshot to read. By default, the snapshot that is current at submission.
+        partition_by: The partitioning of a new table: columns, or transforms such as "day(time)" and "bucket(16, id)".
+
+    Raises:
+        SpecError: If an option is invalid, or if `catalog` contains credentials.
     """
 
     catalog: Any = None
     snapshot: int | None = None
 
     kind = "iceberg"
-    required_extra = _EXTRAS["iceberg"]
+    _required_extra = EXTRAS["iceberg"]
+    _version_option = "snapshot"
+    _output_class = IcebergOutput
     keeps_partition_columns = derives_partitions = True
 
     def __post_init__(self) -> None:
@@ -318,22 +270,18 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
         force_setattr(self, "catalog", _checked_catalog(self.catalog))
         for text in self.partition_by:
             if _CALL.fullmatch(text) and not _TRANSFORM.fullmatch(text):
-                allowed = "a column c, year(c), month(c), day(c), hour(c), bucket(N, c) or truncate(N, c)"
-                raise SpecError(f"Iceberg: found partition_by {text!r}, allowed: {allowed}")
-
-    @property
-    def pinned(self) -> int | None:
-        return self.snapshot
+                expected = "a column c, year(c), month(c), day(c), hour(c), bucket(N, c) or truncate(N, c)"
+                raise SpecError(f"Iceberg: an item of partition_by= must be {expected}, not {text!r}")
 
     def address(self, url: str) -> TableAddress:
-        """A table that a job has written is also found by the URL of its directory, as in `JobResult.output`."""
+        """Return the address for an identifier, or for the directory of a table that a job has written."""
         if not is_identifier(url):
-            found = None
+            stored = None
             if "/" in url:
-                found = stored_address(canonical_url(url))
-            if found is None or found.kind != "iceberg":
-                raise SpecError(f"Iceberg: found the table {shown_url(url)!r}, allowed: namespace.table, as shop.sales")
-            return found
+                stored = stored_address(canonical_url(url))
+            if stored is None or stored.kind != "iceberg":
+                raise SpecError(f"an Iceberg table is named namespace.table, as in shop.sales, not {shown_url(url)!r}")
+            return stored
         require_library("iceberg")
         from jobrunner.data.formats.lakehouse.iceberg_catalog import catalog_properties
         from jobrunner.data.formats.lakehouse.iceberg_trust import trust
@@ -350,15 +298,8 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
 
         return tuple(map(parse, self.partition_by))
 
-    def partitioning(self) -> Sequence[str]:
-        """Return distinct, valid names for the directories. Readers of Iceberg ignore them."""
-        names = [re.sub(r"\W", "_", field.name).lstrip("_") or "p" for field in self.target.partition]
-        return [f"{name}-{at}" if names.count(name) > 1 else name for at, name in enumerate(names)]
-
     def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        from jobrunner.data.formats.lakehouse.writer import partition_values
-
-        return partition_values(batch, self.target.partition)
+        return self._new_table_output().derive_partitions(batch)
 
 
 def _checked_catalog(catalog: Any) -> str | dict[str, str] | None:
@@ -373,9 +314,9 @@ def _checked_catalog(catalog: Any) -> str | dict[str, str] | None:
         properties = {"uri": catalog}
     else:
         properties = catalog
-    if not (isinstance(properties, Mapping) and all(type(one) is str for pair in properties.items() for one in pair)):
-        found = type(catalog).__name__
-        raise SpecError(f"catalog: found a {found}, allowed: a name, a URI, a directory or a dict of strings")
+    if not (isinstance(properties, Mapping) and all(type(text) is str for pair in properties.items() for text in pair)):
+        kind = type(catalog).__name__
+        raise SpecError(f"catalog= must be a name, a URI, a directory or a dict of strings, not this {kind}")
     for name, value in properties.items():
         if _SECRET.search(name) or shown_url(value) != value:
             raise SpecError(
@@ -411,7 +352,7 @@ def stored_address(url: str) -> TableAddress | None:
 
 
 def trusted_address(address: TableAddress, record_url: str) -> TableAddress:
-    """Return what is safe to use of an address from a file that others may have written. Raises SpecError."""
+    """Remove the unsafe properties from an address that other users may have written. Raises SpecError."""
     if address.kind != "iceberg":
         return address
     require_library("iceberg")
@@ -421,7 +362,7 @@ def trusted_address(address: TableAddress, record_url: str) -> TableAddress:
 
 
 def require_library(kind: Kind, *, where: str = "") -> None:
-    _EXTRAS[kind].require(f"the format {kind.title()}", where=where)
+    EXTRAS[kind].require(f"the format {kind.title()}", where=where)
 
 
 def open_table(address: TableAddress) -> LakehouseTable:

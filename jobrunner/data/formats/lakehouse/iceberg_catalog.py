@@ -23,12 +23,7 @@ import pyarrow.parquet as pq
 from msgspec.structs import replace
 from pyiceberg import manifest
 from pyiceberg.catalog import Catalog, load_catalog
-from pyiceberg.exceptions import (
-    NamespaceAlreadyExistsError,
-    NoSuchNamespaceError,
-    NoSuchTableError,
-    ValidationError,
-)
+from pyiceberg.exceptions import NamespaceAlreadyExistsError, NoSuchNamespaceError, NoSuchTableError, ValidationError
 from pyiceberg.io import pyarrow as arrow_io
 from pyiceberg.partitioning import PartitionField as IcebergPartitionField
 from pyiceberg.partitioning import PartitionSpec
@@ -134,10 +129,10 @@ def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str
         values = {key: str(configured[key]) for key in _COPIED if key in configured}
         properties = {"name": catalog} | {key: value for key, value in values.items() if shown_url(value) == value}
     else:
-        names = "".join(f"{one}, " for one in config.get_known_catalogs())
+        names = "".join(f"{known}, " for known in config.get_known_catalogs())
         raise SpecError(
-            f"catalog: found {catalog!r}, allowed: {names}a name in .pyiceberg.yaml, a URI, or a directory such as "
-            f"./{catalog}"
+            f"the catalog {catalog!r} is not configured; use {names}a name in .pyiceberg.yaml, a URI, or a directory "
+            f"such as ./{catalog}"
         )
     return _with_absolute_paths(properties)
 
@@ -147,7 +142,7 @@ def _with_absolute_paths(properties: dict[str, str]) -> dict[str, str]:
         scheme, _, rest = uri.partition(":///")
         path, mark, query = rest.partition("?")
         if path in ("", ":memory:"):
-            raise SpecError(f"catalog: found {uri}, allowed: a SQLite catalog in a file, which workers can open")
+            raise SpecError(f"a SQLite catalog must be in a file that workers can open, not at {uri}")
         path = os.path.realpath(path)
         properties = {"warehouse": os.path.dirname(path), **properties}
         properties |= {"type": "sql", "uri": f"{scheme}:///{path}{mark}{query}"}
@@ -168,7 +163,7 @@ class IcebergCatalog(LakehouseTable):
 
     @property
     def _catalog(self) -> Catalog:
-        """The catalog. With Python 3.11's `cached_property`, one request without an answer would block all others."""
+        """The catalog. Python 3.11's `cached_property` has a global lock, which a hung request would hold forever."""
         if self._connected is None:
             self._connected = self._connect()
         return self._connected
@@ -176,10 +171,10 @@ class IcebergCatalog(LakehouseTable):
     def _connect(self) -> Catalog:
         properties = dict(self.address.catalog)
         name = properties.pop("name")
-        own_config = trusted_config().get_catalog_config(name) or {}
-        configured = own_config.get("uri")
+        host_config = trusted_config().get_catalog_config(name) or {}
+        configured = host_config.get("uri")
         if configured and not self.address.catalog_file and properties.get("uri", configured) != configured:
-            raise SpecError(  # pyiceberg would send the credentials of one to the other.
+            raise SpecError(  # pyiceberg would send the configured credentials to the other URI.
                 f"the catalog {name} is at {shown_url(str(configured))} in this host's pyiceberg configuration, not at "
                 f"{properties['uri']}: use another name"
             )
@@ -233,16 +228,14 @@ class IcebergCatalog(LakehouseTable):
         if self.address.catalog.get("type") != "sql" or "warehouse" not in self.address.catalog:
             raise SpecError(f"the catalog has no namespace {namespace} for {self.address}: create it first")
         if "." in namespace:  # pyiceberg would create the namespace, but not a table in it.
-            raise SpecError(
-                f"Iceberg: found the table {self.address.name!r}, allowed in a SQL catalog: namespace.table"
-            )
+            raise SpecError(f"a table in a SQL catalog must be named namespace.table, not {self.address.name!r}")
         warehouse = url_of(self.address.catalog["warehouse"]).rstrip("/")
         return canonical_url(f"{warehouse}/{namespace}/{name}")
 
     def check_new(self, layout: TableLayout) -> None:
         names = [field.name for field in layout.partition]
         if repeated := [field for field in layout.partition if names.count(field.name) > 1]:
-            raise SpecError(f"partition_by: found {' and '.join(map(str, repeated))}, allowed: one of them")
+            raise SpecError(f"partition_by= can have only one of {' and '.join(map(str, repeated))}")
         new_table_metadata(*_definition(layout), UNSORTED_SORT_ORDER, "unused")
 
     def create(self, mark: JobMark, layout: TableLayout, location: str, change: TableChange) -> int:
@@ -354,8 +347,8 @@ class _IcebergSnapshot(TableSnapshot):
         else:
             self._snapshot = table.snapshot_by_id(version)
         if version is not None and self._snapshot is None:
-            latest = ", ".join(str(one.snapshot_id) for one in table.snapshots()[-5:]) or "none"
-            raise SpecError(f"snapshot: found {version}, allowed: a snapshot of {self._address} (the latest: {latest})")
+            latest = ", ".join(str(snapshot.snapshot_id) for snapshot in table.snapshots()[-5:]) or "none"
+            raise SpecError(f"{self._address} has no snapshot {version} (the latest: {latest})")
         self.version = self._snapshot.snapshot_id if self._snapshot else -1
         self.location = canonical_url(url_of(table.location()))
         self.table_id = str(table.metadata.table_uuid)
@@ -395,7 +388,7 @@ class _IcebergSnapshot(TableSnapshot):
                     "remove its dangling delete files"
                 )
             index.add_delete_file(entry, _partition_key(file))
-        # A file may still hold a vector that a later one has superseded, with more rows.
+        # A file may still hold a superseded vector. The current vector deletes more rows, so it sorts last.
         vectors = chain.from_iterable(map_urls(_read_vectors, sorted(puffins), urls=[self.location]))
         return index, {path: packed for _, path, packed in sorted(vectors)}
 
@@ -468,7 +461,7 @@ class _IcebergSnapshot(TableSnapshot):
             bytes=file.file_size_in_bytes,
             records=file.record_count,
             defaults=constants,
-            position_deletes=tuple(sorted(url_of(one.file_path) for one in deletes)),
+            position_deletes=tuple(sorted(url_of(delete_file.file_path) for delete_file in deletes)),
             listed_as=file.file_path if deletes else "",
         )
 
@@ -482,17 +475,17 @@ class _IcebergSnapshot(TableSnapshot):
     def layout(self, mode: Mode) -> TableLayout:
         table = self._table
         check_no_plugin(self._address, table.properties)
-        if table.format_version != 2:  # Version 1 has no sequence numbers, so a rollback would readmit a zombie.
+        if table.format_version != 2:  # Without sequence numbers, a delayed commit could succeed after a rollback.
             raise SpecError(f"{self._address} has format version {table.format_version}; jobrunner writes only 2")
         _check_data_path(self._address, table.metadata)
         columns = {field.field_id: field.name for field in table.schema().fields}
         partition = []
         for field in table.spec().fields:
             if field.source_id not in columns or isinstance(field.transform, UnknownTransform):
-                what = "an unknown transform"
+                source = "an unknown transform"
                 if field.source_id not in columns:
-                    what = "a nested or dropped column"
-                raise SpecError(f"{self._address} is partitioned by {what} ({field.name}); jobrunner cannot write it")
+                    source = "a nested or dropped column"
+                raise SpecError(f"{self._address} is partitioned by {source} ({field.name}); jobrunner cannot write it")
             partition.append(PartitionField(columns[field.source_id], str(field.transform)))
         if mode in REMOVING and len(table.specs()) > 1:
             self._check_earlier_partitionings(mode)
@@ -568,7 +561,7 @@ class _IcebergSnapshot(TableSnapshot):
 
     def is_placeholder(self) -> bool:
         summary = self._snapshot.summary if self._snapshot else None
-        is_first = self._table.metadata.next_sequence_number() == 2  # After an expiry, any snapshot may be alone.
+        is_first = self._table.metadata.next_sequence_number() == 2  # Counting snapshots would miss expired ones.
         return is_first and summary is not None and summary[_OUTCOME] == JobOutcome.ABORTED
 
     def commit(self, mark: JobMark, change: TableChange) -> int:
@@ -643,8 +636,8 @@ def _schema_updates(metadata: TableMetadata, fields: pa.Schema) -> update.Update
         members = {int(field_id(field) or 0): children(field.type) for _, field in walk(list(fields))}
         members[TABLE_ROOT_ID] = list(fields)
         added = {}
-        for parent, own in members.items():
-            numbers = [int(field_id(field) or 0) for field in own if field_id(field) not in documented]
+        for parent, member_fields in members.items():
+            numbers = [int(field_id(field) or 0) for field in member_fields if field_id(field) not in documented]
             added[parent] = list(map(schema.find_field, numbers))
         extended = update_mapping(mapping, updates={}, adds=added).model_dump_json()
         updates.append(update.SetPropertiesUpdate(updates={TableProperties.DEFAULT_NAME_MAPPING: extended}))
@@ -680,13 +673,13 @@ def _unbounded_columns(footer: pq.FileMetaData) -> Iterator[str]:
     yield from float_leaves(footer.schema, json.loads((footer.metadata or {}).get(NAN_COLUMNS, "[]")))
     for group in map(footer.row_group, range(footer.num_row_groups)):
         for column in map(group.column, range(group.num_columns)):
-            found = column.statistics
-            if found is not None and found.num_values and not found.has_min_max:
+            statistics = column.statistics
+            if statistics is not None and statistics.num_values and not statistics.has_min_max:
                 yield column.path_in_schema
 
 
 def _partition_key(file: manifest.DataFile) -> Record:
-    """Return a file's partition in a form that equals itself. See findings/iceberg_deletes_in_nan_partitions.sh."""
+    """Return a file's partition with NaN made comparable. See findings/iceberg_deletes_in_nan_partitions.sh."""
     values = (file.partition[number] for number in range(len(file.partition)))
     return Record(*("NaN" if isinstance(value, float) and math.isnan(value) else value for value in values))
 

@@ -47,7 +47,7 @@ def _snapshots_after(table: Table, start: int) -> list[Snapshot]:
 
 
 def _parent_of(table: Table, snapshot: Snapshot) -> int | None:
-    """pyiceberg erases the id of an expired parent from the table's metadata, but the manifest list still has it."""
+    """Return the parent's id. pyiceberg erases an expired parent from the metadata, but not from the manifest list."""
     if snapshot.parent_snapshot_id is not None:
         return snapshot.parent_snapshot_id
     with AvroFile[ManifestFile](table.io.new_input(snapshot.manifest_list)) as file:

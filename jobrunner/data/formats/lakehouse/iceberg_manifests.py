@@ -42,7 +42,7 @@ def is_rewritable(metadata: TableMetadata, spec_id: int) -> bool:
 
 
 class IcebergSnapshotWriter:
-    """A writer of the successor of the current snapshot. The names of its files contain the transaction's id."""
+    """A writer of the table's next snapshot. The names of its files contain the transaction's id."""
 
     def __init__(
         self, metadata: TableMetadata, transaction: UUID, *, added: Sequence[manifest.DataFile], removed: ListedFiles
@@ -81,9 +81,9 @@ class IcebergSnapshotWriter:
         )
 
     def _inherited_manifests(self) -> list[ManifestFile]:
-        """Return the parent's manifests, after merging those that list removed files, and small ones if many."""
+        """Return the parent's manifests. Rewrite those that list removed files, and merge many small manifests."""
         old = self._parent.manifests(self._io) if self._parent else []
-        live = [one for one in old if one.has_added_files() or one.has_existing_files()]
+        live = [listed for listed in old if listed.has_added_files() or listed.has_existing_files()]
         settings = self._metadata.properties
         merges = property_as_bool(settings, TableProperties.MANIFEST_MERGE_ENABLED, True)
         count_min = max(2, int(settings.get(TableProperties.MANIFEST_MIN_MERGE_COUNT, _MERGED_COUNT_MIN)))
@@ -92,19 +92,21 @@ class IcebergSnapshotWriter:
         replaced = set(self._changed)
         new = []
         for spec_id in self._metadata.specs():
-            own = [one for one in live if one.partition_spec_id == spec_id and one.content == ManifestContent.DATA]
-            small = [one for one in own if one.manifest_length < bytes_max // 2]
+            in_spec = [
+                file for file in live if file.partition_spec_id == spec_id and file.content == ManifestContent.DATA
+            ]
+            small = [file for file in in_spec if file.manifest_length < bytes_max // 2]
             if merges and len(small) >= count_min and is_rewritable(self._metadata, spec_id):
                 replaced.update(small)
-            for group in packer.pack([one for one in own if one in replaced], lambda one: one.manifest_length):
+            for group in packer.pack([file for file in in_spec if file in replaced], lambda file: file.manifest_length):
                 new.append(self._write_manifest(spec_id, old=group))
-        return new + [one for one in live if one not in replaced]
+        return new + [listed for listed in live if listed not in replaced]
 
     def _write_manifest(
         self, spec_id: int, *, added: Iterable[manifest.DataFile] = (), old: Sequence[ManifestFile] = ()
     ) -> ManifestFile:
         path = self._locations.new_metadata_location(f"{self._transaction}-m{next(self._numbers)}.avro")
-        fetched = list(map_urls(lambda one: one.fetch_manifest_entry(self._io), old, urls=[url_of(path)]))
+        fetched = list(map_urls(lambda listed: listed.fetch_manifest_entry(self._io), old, urls=[url_of(path)]))
         version = self._metadata.format_version
         spec = self._metadata.specs()[spec_id]
         output = self._io.new_output(path)

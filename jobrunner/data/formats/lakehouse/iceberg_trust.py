@@ -35,10 +35,10 @@ def trust(properties: dict[str, str]) -> dict[str, str]:
 
 
 def trusted_config() -> Config:
-    """Return pyiceberg's configuration. Raises SpecError if it is a stranger's file in the working directory."""
+    """Return pyiceberg's configuration. Raises SpecError if it is another user's file in the working directory."""
     homes = filter(None, (os.environ.get(PYICEBERG_HOME), os.path.expanduser("~")))
-    has_own = any(os.path.isfile(os.path.join(home, PYICEBERG_YML)) for home in homes)
-    if not has_own and (reason := other_writers(os.path.abspath(PYICEBERG_YML))):
+    has_home_config = any(os.path.isfile(os.path.join(home, PYICEBERG_YML)) for home in homes)
+    if not has_home_config and (reason := other_writers(os.path.abspath(PYICEBERG_YML))):
         raise SpecError(f"catalog: {reason}, and pyiceberg would obey it: work in another directory")
     return Config()
 

@@ -2,9 +2,9 @@
 
     submitter ──TableFiles──► tasks ──Footprint──► publisher
 
-Both describe keys by intervals, one list for each key column. A file can hold one of the new keys only if its own
-interval overlaps one of theirs in every column. That spares tasks most files, and tells the publisher whether the files
-of another writer matter.
+Both messages describe keys by intervals, with one list for each key column. A file can hold a new key only if its
+interval overlaps an interval of the new keys in every column. Tasks can thus skip most files, and the publisher can
+tell whether the files of another writer conflict.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from jobrunner.data.formats.lakehouse.scan import SnapshotScan, make_scan
 from jobrunner.data.formats.lakehouse.table import Interval, KeyRanges, TableSnapshot
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, has_bounds
 
-INTERVALS_MAX = 1_024  # Of one column.
+INTERVALS_MAX = 1_024  # Per column.
 _BOUND_BYTES_MAX = 128
 _ABOVE_ALL = b"\xff" * (_BOUND_BYTES_MAX + 1)
 
@@ -45,7 +45,7 @@ NO_FILES = TableFiles(make_scan([], []), {})
 
 
 def has_intervals(kind: pa.DataType) -> bool:
-    """Floats have none, because NaN is a key that statistics ignore."""
+    """Return True if statistics can rule out keys of this type. Floats do not qualify: statistics ignore NaN."""
     return has_bounds(kind) and not pa.types.is_floating(kind)
 
 
@@ -57,7 +57,7 @@ def ordered_bytes(bound: int | bytes) -> bytes:
 
 
 def table_files(snapshot: TableSnapshot, on: Sequence[str]) -> TableFiles:
-    """Raises SpecError, and the library's errors."""
+    """Return a snapshot's files with their intervals of the key columns. Raises SpecError and the library's errors."""
     scan = snapshot.scan()
     intervals = {}
     for field in scan.stored_schema:
@@ -86,9 +86,9 @@ def _overlaps(interval: Interval, others: Sequence[Interval]) -> bool:
     return first < len(others) and others[first][0] <= high
 
 
-def united(one: KeyRanges | None, other: KeyRanges, *, intervals_max: int = INTERVALS_MAX) -> KeyRanges:
+def united(ranges: KeyRanges | None, other: KeyRanges, *, intervals_max: int = INTERVALS_MAX) -> KeyRanges:
     """Return ranges that hold the keys of both, which have the same columns."""
-    earlier = one or {}
+    earlier = ranges or {}
     return {name: _covering([*earlier.get(name, ()), *other[name]], intervals_max) for name in other}
 
 

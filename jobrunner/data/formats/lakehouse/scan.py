@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from msgspec.structs import replace
 
@@ -58,7 +59,7 @@ class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
     defaults: dict[str, Any] = {}  # Iceberg's partition values, which apply only if the file lacks the column.
     position_deletes: tuple[str, ...] = ()  # Iceberg: the URLs of files that list deleted rows.
     listed_as: str = ""  # The path by which those files refer to this one.
-    groups: tuple[int, ...] | None = None  # If a filter rules out some row groups, the others. `bytes` is their size.
+    groups: tuple[int, ...] | None = None  # The row groups that remain after a filter. `bytes` is then their size.
     whole_bytes: int = 0  # With `groups`, the size of the file.
 
     @property
@@ -66,9 +67,9 @@ class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
         return InputFile(self.url, self.whole_bytes or self.bytes, -1)
 
     def may_share_partition(self, other: ScanFile) -> bool:
-        theirs = other.defaults | other.constants
+        values = other.defaults | other.constants
         return all(
-            repr(theirs.get(name, value)) == repr(value) for name, value in (self.defaults | self.constants).items()
+            repr(values.get(name, value)) == repr(value) for name, value in (self.defaults | self.constants).items()
         )
 
 
@@ -92,7 +93,7 @@ class SnapshotScan(msgspec.Struct, frozen=True):
         """Return a scan of some columns, or of all if `columns` is empty. Raises SpecError."""
         schema = self.stored_schema
         if missing := [name for name in columns if name not in schema.names]:
-            raise SpecError(f"columns: found {missing[0]!r}, allowed: {', '.join(schema.names)}")
+            raise SpecError(f"the table has no column {missing[0]!r}; its columns are {', '.join(schema.names)}")
         if not columns:
             return self
         variants = tuple(name for name in self.variants if name in columns)
@@ -185,10 +186,10 @@ def plan_splits(
         split_bytes = context.split_bytes_for(total_bytes)
 
     def split(files: list[ScanFile], shard: int = 0, shards: int = 1) -> InputSplit:
-        own = _ScanSplit(
+        content = _ScanSplit(
             SnapshotScan(scan.encoded_schema, files), shard=shard, shards=shards, cuts_groups=cuts_groups and tasks > 0
         )
-        data = msgspec.msgpack.encode(own)
+        data = msgspec.msgpack.encode(content)
         if len(files) > 1:
             more = f" and {len(files) - 1} more"
         elif shards > 1:
@@ -329,8 +330,8 @@ def _own_rows(source: pq.ParquetFile, file: ScanFile, split: _ScanSplit) -> dict
         end = starts[len(groups) * (split.shard + 1) // split.shards]
     own_rows = {}
     for group, start in zip(groups, starts, strict=False):
-        if own := range(max(0, first - start), min(counts[group], end - start)):
-            own_rows[group] = own
+        if rows := range(max(0, first - start), min(counts[group], end - start)):
+            own_rows[group] = rows
     return own_rows
 
 
@@ -353,12 +354,10 @@ def _deleted_rows(file: ScanFile) -> npt.NDArray[np.int64]:
         return np.flatnonzero(np.unpackbits(bitmap))
     positions = [np.empty(0, np.int64)]
     for url in file.position_deletes:
-        import pyarrow.compute as pc
-
         with _open(url) as stream:
             for batch in pq.ParquetFile(stream).iter_batches(columns=["file_path", "pos"], use_threads=False):
-                is_own = pc.equal(batch["file_path"], text_scalar(file.listed_as))
-                positions.append(numbers_of(batch["pos"].filter(is_own)))
+                is_this_file = pc.equal(batch["file_path"], text_scalar(file.listed_as))
+                positions.append(numbers_of(batch["pos"].filter(is_this_file)))
     return np.sort(np.concatenate(positions))
 
 
@@ -375,7 +374,7 @@ def without_rows(batch: pa.RecordBatch, deleted: npt.NDArray[np.int64], first_ro
 
 
 def _plain(field: pa.Field) -> pa.Field:
-    return rebuild(field, lambda one: pa.field(one.name, one.type))
+    return rebuild(field, lambda inner: pa.field(inner.name, inner.type))
 
 
 def _default(field: pa.Field) -> object:
@@ -394,7 +393,7 @@ def _constant(value: Any, kind: pa.DataType, rows: int) -> pa.Array:
 
 def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
     """Return the index of a table's field among the fields of a file, or None if it was added after the file."""
-    ids = [field_id(one) for one in stored]
+    ids = [field_id(candidate) for candidate in stored]
     names = json.loads(field.metadata[_NAMES])
     if field_id(field) and any(ids):
         if field_id(field) in ids:
@@ -403,8 +402,8 @@ def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
     if names is None:
         raise ValueError("it has no field ids, and the table does not map its column names")
     for spell in (str, str.lower):
-        for number, one in enumerate(stored):
-            if spell(one.name) in map(spell, names):
+        for number, candidate in enumerate(stored):
+            if spell(candidate.name) in map(spell, names):
                 return number
     return None
 

@@ -100,7 +100,7 @@ def _stored_type(given: pa.DataType, format: str) -> pa.DataType:
 def numbered(fields: Sequence[pa.Field], numbers: Iterator[int]) -> list[pa.Field]:
     """Assign the missing field ids as Iceberg does for a new table: first to all siblings, then to their children."""
     siblings = [field.with_metadata({FIELD_ID: field_id(field) or str(next(numbers))}) for field in fields]
-    return [one.with_type(with_children(one.type, numbered(children(one.type), numbers))) for one in siblings]
+    return [field.with_type(with_children(field.type, numbered(children(field.type), numbers))) for field in siblings]
 
 
 def unstorable(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
@@ -141,22 +141,22 @@ def _is_storable(given: pa.DataType, format: str) -> bool:
 
 def mismatch(written: Sequence[pa.Field], table: Sequence[pa.Field], prefix: str = "") -> str:
     """Return why files with the fields `written` do not belong in a table, or "". They may lack nullable fields."""
-    own = {field.name: field for field in written}
+    written_by_name = {field.name: field for field in written}
     known = {field.name for field in table}
-    if extra := [name for name in own if name not in known]:
+    if extra := [name for name in written_by_name if name not in known]:
         return f"it has no column {prefix + extra[0]!r}"
     for field in table:
         path = prefix + field.name
-        ours = own.get(field.name)
-        if not field.nullable and (ours is None or ours.nullable):
+        stored = written_by_name.get(field.name)
+        if not field.nullable and (stored is None or stored.nullable):
             return f"its column {path!r} must not be null"
-        if ours is None:
+        if stored is None:
             continue
         is_leaf = not field.type.num_fields
-        if ours.type.id != field.type.id or (is_leaf and ours.type != field.type):
-            return f"its column {path!r} has the type {field.type}, not {ours.type}"
-        if field_id(ours) != field_id(field):
+        if stored.type.id != field.type.id or (is_leaf and stored.type != field.type):
+            return f"its column {path!r} has the type {field.type}, not {stored.type}"
+        if field_id(stored) != field_id(field):
             return f"its column {path!r} has another field id"
-        if inner := mismatch(children(ours.type), children(field.type), f"{path}."):
+        if inner := mismatch(children(stored.type), children(field.type), f"{path}."):
             return inner
     return ""

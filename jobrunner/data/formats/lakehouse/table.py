@@ -14,6 +14,7 @@ from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.support.extras import Extra
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import TablePosition
 
@@ -26,8 +27,9 @@ if TYPE_CHECKING:
 Kind = Literal["delta", "iceberg"]
 Mode = Literal["error", "append", "overwrite", "overwrite_partitions", "merge"]
 SchemaMode = Literal["merge", "overwrite"]
+EXTRAS: dict[Kind, Extra] = {"delta": Extra("delta", ("deltalake",)), "iceberg": Extra("iceberg", ("pyiceberg",))}
 VERSION_PREFIX = "jobrunner."  # Separates the names in `TableChange.versions` from those of other applications.
-Interval = tuple[bytes, bytes]  # Of the values of a key column, including both ends. See `merging.ordered_bytes`.
+Interval = tuple[bytes, bytes]  # An inclusive range of values of a key column. See `merging.ordered_bytes`.
 # By key column, disjoint intervals in ascending order. A column that is left out may have any value.
 KeyRanges = dict[str, list[Interval]]
 OVERWRITING = ("overwrite", "overwrite_partitions")
@@ -42,7 +44,7 @@ class JobOutcome(StrEnum):
 class TransactionState(StrEnum):
     """The state of a transaction after an error."""
 
-    OPEN = "open"  # It has no definite answer, and may take effect at any time.
+    OPEN = "open"  # Its outcome is unknown, and it may still take effect at any time.
     REJECTED = "rejected"  # A server has refused it, but a gateway may still deliver a copy of its request.
     ENDED = "ended"  # It can no longer take effect.
 
@@ -95,7 +97,7 @@ class TableLayout(msgspec.Struct, frozen=True):
     partition: tuple[PartitionField, ...]
     table_id: str = ""  # Empty if the table does not exist yet.
     last_field_id: int = 0  # The highest that an Iceberg table has ever used.
-    kept_columns: tuple[str, ...] = ()  # The table's metadata refers to them, so no other schema may lack them.
+    kept_columns: tuple[str, ...] = ()  # The table's metadata refers to these columns, so they cannot be dropped.
 
     @property
     def schema(self) -> pa.Schema:
@@ -107,7 +109,7 @@ class Footprint(msgspec.Struct, frozen=True):
 
     keys: KeyRanges | None = None  # None if there are no new rows.
     replaced: list[str] = []  # The URLs of the files whose remaining rows were written again.
-    kept: list[str] = []  # Those of the other files that hold one of the keys.
+    kept: list[str] = []  # The URLs of the other files that hold one of the keys.
 
 
 class LakehouseTarget(msgspec.Struct, frozen=True):
@@ -167,7 +169,7 @@ class JobMark(msgspec.Struct, frozen=True):
 
     job: JobId
     outcome: JobOutcome
-    transaction: UUID  # Drawn anew for each try.
+    transaction: UUID  # Each try has a new id.
 
 
 class HistoryEntry(msgspec.Struct, frozen=True):
@@ -246,7 +248,7 @@ class TableSnapshot(ABC):
 
     @abstractmethod
     def has_undone(self, job: JobId, base: int) -> bool:
-        """Return True if the history shows a return to before the commit that a job made on the version `base`."""
+        """Return True if the table was rolled back past the commit that the job made on top of version `base`."""
 
     @abstractmethod
     def is_placeholder(self) -> bool:
@@ -262,7 +264,7 @@ class TableSnapshot(ABC):
 
     @abstractmethod
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
-        """Delete the metadata files of those transactions of a job that this version proves will never be applied."""
+        """Delete the metadata files of a job's transactions, if this version proves that they can never apply."""
 
 
 class LakehouseTable(ABC):

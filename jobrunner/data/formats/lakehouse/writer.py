@@ -68,7 +68,7 @@ def plan_layout(target: LakehouseTarget, *, declared: pa.Schema | None, derived:
         state = "does not exist, and partition_by is empty"
         if target.layout:
             state = "has no partitions"
-        raise SpecError(f"mode: found overwrite_partitions, but {target.address} {state}; allowed: overwrite")
+        raise SpecError(f'cannot use mode="overwrite_partitions", because {target.address} {state}; use "overwrite"')
     rows = declared or derived
     if rows is None:
         return target
@@ -88,9 +88,9 @@ def plan_layout(target: LakehouseTarget, *, declared: pa.Schema | None, derived:
 def _check_partitioning(target: LakehouseTarget, layout: TableLayout) -> None:
     address = target.address
     if target.partition not in ((), layout.partition):
-        found = ", ".join(map(str, target.partition))
-        own = ", ".join(map(str, layout.partition)) or "none"
-        raise SpecError(f"partition_by: found {found}, allowed: the partitioning of {address}, which is {own}")
+        requested = ", ".join(map(str, target.partition))
+        existing = ", ".join(map(str, layout.partition)) or "none"
+        raise SpecError(f"partition_by= must match the partitioning of {address}, which is {existing}, not {requested}")
     if reason := _unpartitionable(layout.schema, layout.partition):
         raise SpecError(f"{address} cannot be written by jobrunner: {reason}")
     if address.kind == "delta":
@@ -99,7 +99,7 @@ def _check_partitioning(target: LakehouseTarget, layout: TableLayout) -> None:
 
 def _check_declared(target: LakehouseTarget, declared: pa.Schema, layout: TableLayout) -> None:
     stored = with_stored_types(declared, target.address.kind)
-    table = [rebuild(field, lambda one: one.remove_metadata()) for field in layout.schema]
+    table = [rebuild(field, lambda inner: inner.remove_metadata()) for field in layout.schema]
     if reason := mismatch(list(stored), table):
         if reason.startswith("it has no column") and target.schema_mode is None:
             reason += f"; {NEW_COLUMN_FIX}"
@@ -131,7 +131,7 @@ def _unpartitionable(schema: pa.Schema, partition: Sequence[PartitionField]) -> 
         kind = schema.field(field.column).type
         sources = _SOURCES[field.transform.partition("[")[0]]
         if not any(getattr(pa.types, f"is_{source}")(kind) for source in (*sources, "null")):
-            return f"partitioning by {field} needs {' or '.join(_SHOWN[one] for one in sources)}, but found {kind}"
+            return f"partitioning by {field} needs {' or '.join(_SHOWN[source] for source in sources)}, not {kind}"
     return ""
 
 
@@ -148,7 +148,8 @@ class DataFileWriter(ParquetRowWriter):
         self._stored = None
         if target.layout is None or target.schema_mode:
             names = set(schema.names)  # Delta's files lack the partition columns.
-            schema = self._stored = pa.schema([one for one in evolved_schema(target, schema) if one.name in names])
+            evolved = evolved_schema(target, schema)
+            schema = self._stored = pa.schema([field for field in evolved if field.name in names])
             is_known = target.layout is not None and not mismatch(list(schema), list(target.layout.schema))
             if not is_known and (reason := unstorable(schema, target.address.kind, is_final=False)):
                 raise BadOutput(reason)
@@ -165,7 +166,7 @@ class DataFileWriter(ParquetRowWriter):
         super().write_batch(batch)
 
     def note_nan(self, batch: pa.RecordBatch) -> None:
-        """Columns that are noted by the first write get no bounds in the footer, by which Spark would skip NaN."""
+        """Record the columns with NaN. Those known at the first write get no bounds, or Spark would skip NaN rows."""
         self._with_nan.update(name for name in batch.schema.names if _has_nan(batch.column(name)))
 
     def close(self) -> None:
@@ -191,7 +192,7 @@ def _conformed(batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
     column = batch.column(field.name)
     given = batch.schema.field(field.name)
     if len(list(walk([given]))) > len(list(walk([field]))):  # The table omits struct fields that have only None.
-        (typed,) = typed_fields([rebuild(given, lambda one: one.with_nullable(True))])
+        (typed,) = typed_fields([rebuild(given, lambda inner: inner.with_nullable(True))])
         column = column.cast(typed.type)
     with as_bad_output():
         return conform(column, field.type, field.name)
@@ -201,7 +202,7 @@ def partition_values(batch: pa.RecordBatch, partition: Sequence[PartitionField])
     """Return the values of Iceberg's partition fields for each row. Raises BadOutput."""
     arrays = []
     for field in partition:
-        if field.column not in batch.schema.names:  # So far. The publisher rejects a column that never appears.
+        if field.column not in batch.schema.names:  # It may appear later. If it never does, the publisher fails.
             arrays.append(pa.nulls(len(batch)))
             continue
         source = with_stored_types(pa.schema([batch.schema.field(field.column)]), "iceberg")
@@ -269,9 +270,9 @@ def inspect_file(location: str, path: str, kind: Kind, layout: TableLayout, *, s
     schema = layout.schema
     try:
         with io.BufferedReader(open_input(url)) as stream:  # type: ignore[type-var]
-            found = stream.seek(0, io.SEEK_END)
+            actual_size = stream.seek(0, io.SEEK_END)
             footer = None
-            if found == size:
+            if actual_size == size:
                 footer = pq.read_metadata(stream)
     except (FileNotFoundError, pa.ArrowInvalid) as error:
         raise CorruptData(f"{shown_url(url)} is missing or damaged; was the table vacuumed?", url=url) from error

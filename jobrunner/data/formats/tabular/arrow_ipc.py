@@ -14,13 +14,7 @@ from typing import Any, BinaryIO, Literal
 from jobrunner.data.formats.detection import require_magic
 from jobrunner.data.formats.inputs import ByteRange
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
-from jobrunner.data.formats.outputs import (
-    ReadBatches,
-    RecordWriter,
-    RowWriter,
-    StoredPart,
-    refuse_input_options,
-)
+from jobrunner.data.formats.outputs import ReadBatches, RecordWriter, RowWriter, StoredPart, refuse_input_options
 from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, has_variant
 from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs, read_pairs, read_table_rows
 from jobrunner.support.errors import SpecError
@@ -36,15 +30,22 @@ _BLOCK = struct.Struct("<qi4xq")  # A batch's offset, and the sizes of its metad
 class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=True):
     """Arrow IPC files, also known as Feather. On input, they are split at record batches, and streams are read too.
 
-    `columns` and `nanoseconds` are for input, and `schema` and `partition_by` for output, as in `Parquet`.
+    Args:
+        columns: For input, the columns to read. By default, all.
+        nanoseconds: For input, "drop" truncates times to microseconds. With "fail", finer times cannot reach Python.
+        schema: For output, the schema that all rows must fit. By default, it is inferred from the rows.
+        partition_by: For output, the fields whose values name the directories of the parts, as in `day=2026-12-20/`.
+
+    Raises:
+        SpecError: If an option is invalid.
     """
 
     columns: tuple[str, ...] = ()
     nanoseconds: Literal["fail", "drop"] = "fail"
 
     extension = ".arrow"
-    magic = _FILE_MAGIC
-    seam = b"\0ARROW1ARROW1\0\0"
+    _magic = _FILE_MAGIC
+    _seam = b"\0ARROW1ARROW1\0\0"
     description = "Arrow IPC files and streams"
 
     def validate(self, file: InputFile, head: bytes) -> None:
@@ -53,7 +54,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
         return not head.startswith(_STREAM_MAGIC)
 
-    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
+    def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return ArrowReader(stream, byte_range, self, wanted)
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
@@ -79,8 +80,8 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
         refuse_input_options(self, "schema")
         schema = self.row_schema()
         if schema is not None and "dictionary<" in str(schema.types):
-            allowed = "its value type, because an Arrow file cannot change a dictionary between batches"
-            raise SpecError(f"Arrow: found a schema with a dictionary type, allowed: {allowed}")
+            reason = "an Arrow file cannot change a dictionary between batches"
+            raise SpecError(f"Arrow: schema= cannot have a dictionary type, because {reason}; use its value type")
 
     def reading_hint(self, parts: str) -> str:
         if self.partition_by:
@@ -105,7 +106,7 @@ class ArrowStream(Arrow, frozen=True):
 
 
 class ArrowRowWriter(RowWriter):
-    keeps_categories = True  # For `to_pandas`. A file of the user's has no dictionaries.
+    keeps_categories = True  # `to_pandas` needs them. Only ArrowStream writes dictionaries.
 
     def __init__(self, writer: pa.ipc.RecordBatchStreamWriter | pa.ipc.RecordBatchFileWriter) -> None:
         self._writer = writer
@@ -140,11 +141,11 @@ class ArrowReader(ColumnarReader):
         names = schema.names
         if is_file and not self._range.start:
             self._check_single(self._described_bytes())
-        columns = self._options.select(self.file, names, undecoded, self._wanted)
+        columns = self._options._columns_to_read(self.file, names, undecoded, self._wanted)
         included = columns
         if columns == []:  # Only the number of rows is needed.
             included = names[:1]
-        source = self._open(is_file, [at for at, name in enumerate(names) if name in (included or ())])
+        source = self._open(is_file, [index for index, name in enumerate(names) if name in (included or ())])
         if not self._range.start:  # The footer does not tell the sizes of the batches that other tasks read.
             self._rows_before = 0
         batches = self._file_batches(source) if is_file else source

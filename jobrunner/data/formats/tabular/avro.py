@@ -18,10 +18,11 @@ from contextlib import contextmanager
 from datetime import UTC, date, datetime, timedelta
 from functools import cached_property
 from typing import Any, BinaryIO, Literal, cast
+from uuid import UUID
 
 from jobrunner.data.formats.detection import require_magic
 from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
-from jobrunner.data.formats.lazy_imports import compression, pa, value_types
+from jobrunner.data.formats.lazy_imports import avro_types, compression, fastavro, pa, value_types
 from jobrunner.data.formats.markers import find_marker
 from jobrunner.data.formats.outputs import (
     BadOutput,
@@ -57,10 +58,14 @@ Converters = dict[tuple[str, str], Callable[[Any], Any] | None]  # By type and l
 class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     """Avro files, which are split at blocks. Needs the extra `avro`.
 
-    columns:     The fields to read. By default, all.
-    nanoseconds: A timestamp that is more precise than Python's microseconds is a bad record, unless this is "drop".
+    Args:
+        columns: For input, the fields to read. By default, all.
+        nanoseconds: For input, a timestamp that is finer than a microsecond is a bad record, unless this is "drop".
+        schema: For output, the `pyarrow.Schema` that all rows must fit. By default, it is inferred from the rows.
+        partition_by: For output, the fields whose values name the directories of the parts, as in `day=2026-12-20/`.
 
-    Those options are for input. Output has `schema`, which is a `pyarrow.Schema`, and `partition_by`, as in `Parquet`.
+    Raises:
+        SpecError: If an option is invalid.
     """
 
     columns: tuple[str, ...] = ()
@@ -69,22 +74,20 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     extension = ".avro"
     description = "Avro files"
     preload = ("fastavro",)
-    measured_bytes_max = 1 << 19  # Decoding is slow.
-    required_extra = _EXTRA
+    _measured_bytes_max = 1 << 19  # Decoding is slow.
+    _required_extra = _EXTRA
 
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, MAGIC, what="an Avro file")
 
-    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
+    def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return AvroReader(stream, byte_range, self, wanted)
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
-        from jobrunner.data.formats.tabular.avro_types import NoArrowType
-
         try:
             return super().table_schema(files, context)
         except BadInput as error:
-            if isinstance(error.__cause__, NoArrowType):  # Python values can hold such records.
+            if isinstance(error.__cause__, avro_types.NoArrowType):  # Python values can hold such records.
                 return None
             raise
 
@@ -145,55 +148,47 @@ class AvroReader(ColumnarReader):
         return self._declared_batches()
 
     def _declared_batches(self) -> Iterator[pa.RecordBatch]:
-        from jobrunner.data.formats.tabular.avro_types import batch_of_records
-
         schema, _ = self._stored_columns()
         self._stream.seek(0)
         for records in self:
             try:
-                batch = batch_of_records(records, schema)
+                batch = avro_types.batch_of_records(records, schema)
             except ValueError as error:
                 raise self._bad(str(error)) from error
             yield batch
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
         """Return only the columns to read, because the others may have no Arrow type."""
-        from jobrunner.data.formats.tabular.avro_types import NoArrowType, arrow_schema
-
         names = self._options.columns or None
         if self._wanted is not None:
             names = self._wanted.names
         with self._data_errors():
             declared = json.loads(self._read_metadata(self._stream)["avro.schema"])
             try:
-                return arrow_schema(declared, names), _undecoded(declared["fields"])
-            except NoArrowType as error:
+                return avro_types.arrow_schema(declared, names), _undecoded(declared["fields"])
+            except avro_types.NoArrowType as error:
                 raise self._bad(str(error)) from error
 
     @contextmanager
     def _data_errors(self) -> Iterator[None]:
-        from fastavro.schema import SchemaParseException
-
         try:
             yield
-        except (*_CORRUPT, SchemaParseException, OSError) as error:
+        except (*_CORRUPT, fastavro.schema.SchemaParseException, OSError) as error:
             if isinstance(error, OSError) and error.errno is not None:
                 raise  # A real I/O error. For corrupt data, Arrow's codecs raise OSError without an errno.
             raise self._bad(f"corrupt or truncated: {str(error) or 'unexpected end of file'}") from error
 
     def _read_metadata(self, file: BinaryIO) -> dict[str, bytes]:
-        from fastavro import schemaless_reader
-
         if file.read(len(MAGIC)) != MAGIC:
             raise self._bad("not an Avro file")
-        return cast(dict[str, bytes], schemaless_reader(file, {"type": "map", "values": "bytes"}))
+        return cast(dict[str, bytes], fastavro.schemaless_reader(file, {"type": "map", "values": "bytes"}))
 
     def _blocks(self, file: BinaryIO) -> Iterator[list[Any]]:
         metadata = self._read_metadata(file)
         marker = _read_bytes(file, _MARKER_BYTES)
         codec = metadata.get("avro.codec", b"null").decode()
         if codec not in _CODECS:
-            raise self._bad(f"is compressed by {codec}, allowed: {', '.join(_CODECS)}")
+            raise self._bad(f"it is compressed by {codec}, but jobrunner reads only {', '.join(_CODECS)}")
         decoder = _AvroBlockDecoder(metadata, self._range, self._options, self._wanted)
         end = self._range.end
         first = find_marker(file, marker, start=max(self._range.start, file.tell() - _MARKER_BYTES), end=end)
@@ -227,8 +222,8 @@ class AvroReader(ColumnarReader):
             return zlib.decompress(data, -zlib.MAX_WBITS)
         return data
 
-    def _bad(self, why: str) -> BadInput:
-        return super()._bad(f"Avro, from byte {self._offset}: {why}")
+    def _bad(self, reason: str) -> BadInput:
+        return super()._bad(f"Avro, from byte {self._offset}: {reason}")
 
 
 class _AvroBlockDecoder:
@@ -237,8 +232,6 @@ class _AvroBlockDecoder:
     def __init__(
         self, metadata: dict[str, bytes], byte_range: ByteRange, options: Avro, wanted: pa.Schema | None
     ) -> None:
-        import fastavro
-
         for kind in ("int", "long", "fixed"):
             fastavro.read.LOGICAL_READERS[f"{kind}-{_CONVERTED}"] = _convert
         self._url = byte_range.file.url
@@ -247,7 +240,9 @@ class _AvroBlockDecoder:
         fields = []
         if isinstance(self._schema, dict):
             fields = self._schema.get("fields", [])
-        self._columns = options.select(byte_range.file, [field["name"] for field in fields], _undecoded(fields), wanted)
+        self._columns = options._columns_to_read(
+            byte_range.file, [field["name"] for field in fields], _undecoded(fields), wanted
+        )
         converters = _converters(metadata, options)
         schema: Any = _rewritten(self._schema, converters)
         for number, field in enumerate(fields):
@@ -268,22 +263,18 @@ class _AvroBlockDecoder:
         return [{name: record[name] for name in self._columns} for record in records]
 
     def _decode(self, data: bytes, count: int) -> list[Any]:
-        from fastavro import schemaless_reader
-
         source = io.BytesIO(_encode_long(count) + data + _encode_long(0))
-        block: Any = schemaless_reader(source, self._block_schema, handle_unicode_errors=self._context.errors)
+        block: Any = fastavro.schemaless_reader(source, self._block_schema, handle_unicode_errors=self._context.errors)
         records: list[Any] = block["records"]
         if len(records) != count or source.read(1):
             raise ValueError(f"a block does not consist of {count} records")
         return records
 
     def _decode_each(self, data: bytes, count: int, offset: int) -> Iterator[Any]:
-        from fastavro import schemaless_reader
-
         source = io.BytesIO(data)
         for _ in range(count):
             start = source.tell()
-            stored = schemaless_reader(source, self._plain_schema, handle_unicode_errors="backslashreplace")
+            stored = fastavro.schemaless_reader(source, self._plain_schema, handle_unicode_errors="backslashreplace")
             try:
                 yield from self._decode(data[start : source.tell()], 1)
             except (ValueError, OverflowError) as error:
@@ -293,9 +284,7 @@ class _AvroBlockDecoder:
 
     @cached_property
     def _plain_schema(self) -> Any:
-        from fastavro import parse_schema
-
-        return parse_schema(_rewritten(self._schema, None))
+        return fastavro.parse_schema(_rewritten(self._schema, None))
 
 
 def _undecoded(fields: list[dict[str, Any]]) -> dict[str, str]:
@@ -308,8 +297,8 @@ def _has_variant(schema: Any, known: set[str]) -> bool:
     if isinstance(schema, str):
         return schema.rpartition(".")[2] in known
     if isinstance(schema, list):
-        found = [_has_variant(one, known) for one in schema]  # All of them, since each may define a name.
-        return any(found)
+        results = [_has_variant(branch, known) for branch in schema]  # Visit all, since each may define a name.
+        return any(results)
     if not isinstance(schema, dict):  # fastavro rejects it.
         return False
     inner = [schema[key] for key in ("type", "items", "values") if key in schema]
@@ -341,7 +330,7 @@ def _rewritten(schema: Any, converters: Converters | None, *, named: Converters 
         result[key] = _rewritten(schema[key], converters, named=named)
     if "fields" in schema:
         result["fields"] = [
-            {"name": one["name"], "type": _rewritten(one["type"], converters)} for one in schema["fields"]
+            {"name": field["name"], "type": _rewritten(field["type"], converters)} for field in schema["fields"]
         ]
     logical = logical_type(schema)
     if converters is None or (str(schema["type"]), logical) in converters:
@@ -353,11 +342,10 @@ def _rewritten(schema: Any, converters: Converters | None, *, named: Converters 
 
 def _converters(metadata: dict[str, bytes], options: Avro) -> Converters:
     """Return the conversions of the logical types that fastavro lacks or gets wrong. They raise ValueError."""
-    from uuid import UUID
 
     def from_nanoseconds(epoch: datetime, nanoseconds: int) -> datetime:
         if nanoseconds % 1_000 and options.nanoseconds != "drop":
-            raise ValueError(f"a timestamp has sub-microsecond precision; {options.time_help()}")
+            raise ValueError(f"a timestamp has sub-microsecond precision; {options._time_help()}")
         return epoch + timedelta(microseconds=nanoseconds // 1_000)
 
     converters: Converters = {
@@ -397,9 +385,7 @@ def _read_bytes(file: BinaryIO, size: int) -> bytes:
 
 
 def _read_long(file: BinaryIO) -> int:
-    from fastavro import schemaless_reader
-
-    return cast(int, schemaless_reader(file, "long"))
+    return cast(int, fastavro.schemaless_reader(file, "long"))
 
 
 def _encode_long(value: int) -> bytes:

@@ -81,14 +81,14 @@ class _ArrowTypeMapper:
             self._collect([field["type"] for field in declared.get("fields", ())])
 
     def arrow_type(self, declared: Any, enclosing: tuple[int, ...]) -> pa.DataType:
-        """`enclosing` has the ids of the records that contain this type."""
+        """Return the Arrow type of an Avro type. `enclosing` has the ids of the records that contain it."""
         if isinstance(declared, list):
             branches = {self.arrow_type(branch, enclosing) for branch in declared} - {pa.null()}
             return _only(branches or {pa.null()}, "Arrow has no type for a union of several types")
         if isinstance(declared, str):
             if declared in _PRIMITIVES:
                 return _PRIMITIVES[declared]
-            candidates = {self.arrow_type(one, enclosing) for one in self._named[_short_name(declared)]}
+            candidates = {self.arrow_type(definition, enclosing) for definition in self._named[_short_name(declared)]}
             return _only(candidates, f"several namespaces have a type {_short_name(declared)}")
         return self._complex_type(declared, enclosing)
 

@@ -12,7 +12,7 @@ from itertools import count
 from typing import Any, BinaryIO
 
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
-from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.lazy_imports import fastavro, pa
 from jobrunner.data.formats.markers import sync_marker
 from jobrunner.data.formats.outputs import CHUNK_PAIRS, BadOutput, RowWriter
 from jobrunner.support.error_text import DURATION_FIX
@@ -53,11 +53,9 @@ class AvroRowWriter(RowWriter):
         self._open([]).flush()
 
     def _open(self, first_rows: list[dict[str, Any]]) -> Any:
-        from fastavro.write import Writer
-
         if self._writer is None:
             marker = sync_marker(repr(first_rows).encode())
-            self._writer = Writer(self._stream, self._schema, "deflate", sync_marker=marker)
+            self._writer = fastavro.write.Writer(self._stream, self._schema, "deflate", sync_marker=marker)
         return self._writer
 
 
@@ -77,10 +75,12 @@ class _AvroTypeMapper:
         converted = []
         converters = dict[str, Any]()
         for field in fields:
-            below = f"{path}.{field.name}" if path else field.name
+            field_path = f"{path}.{field.name}" if path else field.name
             if not _NAME.fullmatch(field.name):
-                raise BadOutput(f"field {below!r}: Avro names have only ASCII letters, _ and, after the first, digits")
-            kind, convert = self._field(field, below)
+                raise BadOutput(
+                    f"field {field_path!r}: Avro names have only ASCII letters, _ and, after the first, digits"
+                )
+            kind, convert = self._field(field, field_path)
             described: dict[str, object] = {"name": field.name, "type": kind}
             if field.nullable:
                 described["default"] = None

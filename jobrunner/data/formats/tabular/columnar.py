@@ -27,6 +27,7 @@ from jobrunner.data.formats.inputs import (
 )
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
 from jobrunner.data.formats.markers import find_marker
+from jobrunner.data.formats.options import check_choice
 from jobrunner.data.storage.blobs import is_blob_name
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.partition_columns import file_column_types, file_columns
@@ -49,42 +50,41 @@ class ColumnFormat(SeekingFormat):
     __slots__ = ()
     has_large_blocks: ClassVar[bool] = True
     head_bytes: ClassVar[int] = HEAD_BYTES
-    magic: ClassVar[bytes] = b""  # Among the last bytes of a complete file.
-    seam: ClassVar[bytes] = b""  # For a format with a footer, the bytes where one file ends and another starts.
-    measured_bytes_max: ClassVar[int] = 16 << 20  # `table_size` reads no more than this.
+    _magic: ClassVar[bytes] = b""  # A complete file has these bytes near its end.
+    _seam: ClassVar[bytes] = b""  # For a format with a footer, the bytes where one file ends and another starts.
+    _measured_bytes_max: ClassVar[int] = 16 << 20  # `table_size` reads no more than this.
     columns: tuple[str, ...]
     nanoseconds: str
 
     def __post_init__(self) -> None:
         name = type(self).__name__
-        if self.nanoseconds not in ("fail", "drop"):
-            raise SpecError(f"{name}: found nanoseconds {self.nanoseconds!r}, allowed: fail or drop")
+        check_choice(name, "nanoseconds", self.nanoseconds, ("fail", "drop"))
         if not isinstance(self.columns, tuple | list) or not all(isinstance(column, str) for column in self.columns):
-            raise SpecError(f"{name}: found columns {self.columns!r}, allowed: a list of names")
+            raise SpecError(f"{name}: columns= must be a list of names, not {self.columns!r}")
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return self.read_columns(stream, byte_range, None)
+        return self._read_columns(stream, byte_range, None)
 
-    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
-        """Like `read`, but if `wanted` is given, for those of its columns that the file has."""
+    def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
+        """Like `read`. If `wanted` is given, read only the columns in it that the file has."""
         raise NotImplementedError
 
-    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
-        super().request_ahead(stream, byte_range)
+    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
+        super()._request_ahead(stream, byte_range)
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         from jobrunner.data.formats.tabular.widening import united_schema
 
         def schema_of(file: InputFile) -> tuple[str, pa.Schema]:
             with io.BufferedReader(cast(io.RawIOBase, open_input(file))) as stream:
-                reader = self.read_columns(stream, ByteRange(file, 0, file.bytes, context), None)
+                reader = self._read_columns(stream, ByteRange(file, 0, file.bytes, context), None)
                 return file.url, reader.schema()
 
         return united_schema(map_files(schema_of, [file for file in files if file.bytes]))
 
     def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
         """Read small files, since their metadata does not tell how much they are compressed."""
-        if sum(file.bytes for file in files) > self.measured_bytes_max:
+        if sum(file.bytes for file in files) > self._measured_bytes_max:
             return None
         format = self.with_columns(schema)
         unpartitioned = msgspec.structs.replace(context, partitioned=False)
@@ -102,7 +102,7 @@ class ColumnFormat(SeekingFormat):
         without_selection = msgspec.structs.replace(cast(Any, self), columns=())
         return _ColumnSubset(without_selection, bytes(schema.serialize()))
 
-    def selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
+    def _selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
         """Return those of a file's columns that the options select, as they are read. Raises BadInput."""
         fields = [field for field in stored if not self.columns or field.name in self.columns]
         self._check_decodable(file, [field.name for field in fields], undecoded)
@@ -119,27 +119,27 @@ class ColumnFormat(SeekingFormat):
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         if getattr(self, "schema", None) is not None:
-            raise SpecError(f"input_format: found {type(self).__name__}(schema=...), which is only for output")
+            raise SpecError(f"input_format: {type(self).__name__}(schema=...) is only for output")
         whole = super().check_files(files, context)
         joined = [
             f"{file.url} holds several files" for file in files if is_blob_name(file.url) and self._has_seam(file)
         ]
         refuse_files(joined, "one file in a pipe, because only the last footer would be read; pass the files by name")
-        allowed = f"complete {self.description}"
+        expected = f"complete {self.description}"
         if self.columns:
-            allowed += " with the requested columns"
-        refuse_files(list(self._footer_problems(files, context)), allowed)
+            expected += " with the requested columns"
+        refuse_files(list(self._footer_problems(files, context)), expected)
         return whole
 
     def _footer_problems(self, files: Sequence[InputFile], context: ReadContext) -> Iterator[str]:
-        """Parse the footers of local files that look truncated, and the first one if it must have `columns`."""
+        """Yield the problems of local files that look truncated, and of the first file if `columns` is set."""
         for number, file in enumerate(sample_of([file for file in files if file.bytes])):
             must_parse = bool(self.columns) and not number
-            if must_parse or (self.magic and is_local(file.url)):
+            if must_parse or (self._magic and is_local(file.url)):
                 try:
                     with open_input(file) as stream:
                         stream.seek(max(0, file.bytes - _TAIL_BYTES))
-                        if must_parse or self.magic not in stream.read(_TAIL_BYTES):
+                        if must_parse or self._magic not in stream.read(_TAIL_BYTES):
                             stream.seek(0)
                             list(self.read(stream, ByteRange(file, file.bytes, file.bytes, context)))
                 except BadInput as error:
@@ -151,17 +151,17 @@ class ColumnFormat(SeekingFormat):
         """Return True for the result of `cat *.parquet`, which looks like a valid file with fewer rows."""
         with open_input(file) as stream:
             end = 0
-            if self.seam:
-                end = file.bytes - len(self.seam) - 1
-            return find_marker(stream, self.seam, start=0, end=end) is not None
+            if self._seam:
+                end = file.bytes - len(self._seam) - 1
+            return find_marker(stream, self._seam, start=0, end=end) is not None
 
-    def select(
+    def _columns_to_read(
         self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str], wanted: pa.Schema | None
     ) -> list[str] | None:
         """Return which of a file's columns to read, or None for all. Raises BadInput for a missing column.
 
-        `undecoded` has the columns that must not be read, and the type in each of which only the encoding is known.
-        For `wanted`, see `read_columns`.
+        `undecoded` maps each column that jobrunner cannot decode to the name of its unsupported type.
+        For `wanted`, see `_read_columns`.
         """
         if wanted is not None:
             present = [name for name in wanted.names if name in names]
@@ -181,7 +181,7 @@ class ColumnFormat(SeekingFormat):
                 reason = describe_undecoded(name, type_name=type_name, format_name=type(self).__name__)
                 raise BadInput(f"{shown_url(file.url)}: {reason}", url=file.url, offset=0)
 
-    def time_help(self) -> str:
+    def _time_help(self) -> str:
         """Return the advice for a time that Python cannot represent."""
         name = type(self).__name__
         return f"{name}(nanoseconds='drop') truncates such times, {name}(columns=...) omits columns"
@@ -194,14 +194,14 @@ class _ColumnSubset(msgspec.Struct, SeekingFormat, frozen=True):
     encoded_schema: bytes
 
     @property
-    def underlying(self) -> InputFormat:
+    def _underlying(self) -> InputFormat:
         return self.format
 
-    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
-        self.format.request_ahead(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))
+    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+        self.format._request_ahead(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return self.format.read_columns(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))
+        return self.format._read_columns(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))
 
 
 class ColumnarReader(RecordReader):
@@ -242,9 +242,9 @@ class ColumnarReader(RecordReader):
         raise NotImplementedError
 
     def schema(self) -> pa.Schema:
-        """Return the `selected_schema` of the file. Raises BadInput."""
+        """Return the `_selected_schema` of the file. Raises BadInput."""
         with self._data_errors():
-            return self._options.selected_schema(self.file, *self._stored_columns())
+            return self._options._selected_schema(self.file, *self._stored_columns())
 
     def _stored_columns(self) -> tuple[pa.Schema, Mapping[str, str]]:
         """Return all columns of the file as `_read` gives them, and those that are undecoded."""
@@ -257,7 +257,7 @@ class ColumnarReader(RecordReader):
         Only the reader of the first byte range needs to call this.
         """
         end = self.file.bytes - described_bytes
-        if find_marker(self._stream, self._options.seam, start=0, end=end) is not None:
+        if find_marker(self._stream, self._options._seam, start=0, end=end) is not None:
             raise self._bad("holds several concatenated files, of which only one would be read; pass the originals")
 
     def _batches(self, rows: int) -> Iterator[pa.RecordBatch]:
@@ -282,10 +282,12 @@ class ColumnarReader(RecordReader):
         except RowConversionError as error:
             name = type(self._options).__name__
             if error.fields["is_duplicate"]:
-                help = f"rename one, omit both with {name}(columns=...), or read them by position in a @batch function"
+                advice = (
+                    f"rename one, omit both with {name}(columns=...), or read them by position in a @batch function"
+                )
             else:
-                help = self._options.time_help()
-            raise self._bad(f"{error}; {help}") from error
+                advice = self._options._time_help()
+            raise self._bad(f"{error}; {advice}") from error
 
     def _dropped(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """Truncate times to microseconds if `nanoseconds="drop"` is set."""
@@ -294,11 +296,11 @@ class ColumnarReader(RecordReader):
         columns = [column.cast(arrow.in_microseconds(column.type), safe=False) for column in batch.columns]
         return pa.RecordBatch.from_arrays(columns, names=batch.schema.names)
 
-    def _invalid(self, why: object) -> BadInput:
-        return self._bad(f"invalid {type(self._options).__name__} data at byte {self._offset}: {why}")
+    def _invalid(self, reason: object) -> BadInput:
+        return self._bad(f"invalid {type(self._options).__name__} data at byte {self._offset}: {reason}")
 
-    def _bad(self, why: str) -> BadInput:
-        return BadInput(f"{shown_url(self.url)}: {why}", url=self.url, offset=self._offset)
+    def _bad(self, reason: str) -> BadInput:
+        return BadInput(f"{shown_url(self.url)}: {reason}", url=self.url, offset=self._offset)
 
 
 def describe_undecoded(column: str, *, type_name: str, format_name: str) -> str:
@@ -315,7 +317,7 @@ def has_variant(field: pa.Field) -> bool:
     is_annotated = field.name == "metadata" and metadata.get(b"variant") == b"true"
     if extension.endswith(b"parquet.variant") or is_annotated:
         return True
-    return any(has_variant(field.type.field(at)) for at in range(field.type.num_fields))
+    return any(has_variant(field.type.field(index)) for index in range(field.type.num_fields))
 
 
 def stored_numbers(array: pa.Array, dtype: type) -> arrow.Integers:

@@ -21,6 +21,7 @@ import msgspec
 from jobrunner.data.formats.detection import require_magic
 from jobrunner.data.formats.inputs import ByteRange
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
+from jobrunner.data.formats.options import check_choice
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, stored_numbers, with_numbers
 from jobrunner.data.formats.tabular.orc_footer import OrcFooter, OrcType, OrcTypeKind
@@ -38,34 +39,37 @@ _UNCERTAIN_HELP = "Orc(uncertain_times='read') reads what is stored, Orc(columns
 class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     """Input only: ORC files, which are split at stripes. Needs the extra `orc`.
 
-    columns:         The columns to read. By default, all.
-    nanoseconds:     Timestamps are read as microseconds. A more precise one fails the job, unless this is "drop".
-    uncertain_times: A timestamp that the file does not determine fails the job, unless this is "read". It may then be
-                     wrong by a second (around the start of 1970), or by the offset of its zone (before 1900).
+    Args:
+        columns: The columns to read. By default, all.
+        nanoseconds: A timestamp that is finer than a microsecond fails the job, unless this is "drop".
+        uncertain_times: An ambiguous timestamp fails the job, unless this is "read". It may then be wrong by a second
+            (around the start of 1970), or by the offset of its zone (before 1900).
+
+    Raises:
+        SpecError: If an option is invalid.
     """
 
     columns: tuple[str, ...] = ()
     nanoseconds: Literal["fail", "drop"] = "fail"
     uncertain_times: Literal["fail", "read"] = "fail"
 
-    magic = b"ORC"
-    seam = b"\x82\xf4\x03\x03ORC"  # The last field of the postscript. Only its length may follow.
+    _magic = b"ORC"
+    _seam = b"\x82\xf4\x03\x03ORC"  # The last field of the postscript. Only its length may follow.
     description = "ORC files"
     preload = ("pyarrow.orc", "pyorc")
-    required_extra = Extra("orc", ("pyorc",))
+    _required_extra = Extra("orc", ("pyorc",))
 
     def __post_init__(self) -> None:
         ColumnFormat.__post_init__(self)
-        if self.uncertain_times not in ("fail", "read"):
-            raise SpecError(f"Orc: found uncertain_times {self.uncertain_times!r}, allowed: fail or read")
+        check_choice("Orc", "uncertain_times", self.uncertain_times, ("fail", "read"))
 
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, b"ORC", what="an ORC file")
 
-    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
+    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
         stream.keep_tail(stream.size if stream.size <= PIECE_BYTES else SMALL_BYTES)
 
-    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
+    def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return OrcReader(stream, byte_range, self, wanted)
 
 
@@ -106,10 +110,10 @@ class OrcReader(ColumnarReader):
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
         footer, source = self._open()
         names = source.schema.names
-        selected = self._options.select(self.file, names, _undecoded(names, footer), self._wanted)
+        selected = self._options._columns_to_read(self.file, names, _undecoded(names, footer), self._wanted)
         columns = dict(enumerate(footer.columns))
         if selected is not None:
-            columns = {at: columns[at] for at in map(names.index, selected)}
+            columns = {index: columns[index] for index in map(names.index, selected)}
         rows_before = 0
         for number, stripe in enumerate(footer.stripes):
             self._rows_before = rows_before
@@ -126,28 +130,30 @@ class OrcReader(ColumnarReader):
     ) -> Iterator[pa.RecordBatch]:
         """Yield the batches of a stripe. `columns` has the types of the wanted columns, by their index in the file."""
         schema = source.schema
-        by_pyorc = {at for at, kind in columns.items() if values.needs_pyorc(kind)}
+        by_pyorc = {index for index, kind in columns.items() if values.needs_pyorc(kind)}
         by_pyarrow = sorted(columns.keys() - by_pyorc)
         readers = {
-            at: _PyorcColumn(file=self._stream, stripe=number, column=at, kind=schema.field(at).type, values=values)
-            for at in by_pyorc
+            index: _PyorcColumn(
+                file=self._stream, stripe=number, column=index, kind=schema.field(index).type, values=values
+            )
+            for index in by_pyorc
         }
-        names = [schema.field(at).name for at in by_pyarrow]
+        names = [schema.field(index).name for index in by_pyarrow]
         selection = None if len(names) == len(schema) else names
         for batch in source.iter_batches(rows, [number], selection):
             if batch.schema.names != names:
                 raise self._bad(f"the column names {', '.join(names)} are ambiguous: rename those that have a dot")
             stored = dict(zip(by_pyarrow, batch.columns, strict=True))
             restored = []
-            for at, kind in columns.items():
+            for index, kind in columns.items():
                 try:
-                    if at in readers:
-                        stored[at] = readers[at].read(len(batch))
-                    restored.append(values.restore(stored[at], kind))
+                    if index in readers:
+                        stored[index] = readers[index].read(len(batch))
+                    restored.append(values.restore(stored[index], kind))
                 except _UnreadableValueError as error:
-                    raise self._bad(f"column {schema.field(at).name}: {error}") from error
+                    raise self._bad(f"column {schema.field(index).name}: {error}") from error
             if columns:
-                yield pa.RecordBatch.from_arrays(restored, [schema.field(at).name for at in columns])
+                yield pa.RecordBatch.from_arrays(restored, [schema.field(index).name for index in columns])
             else:
                 yield batch  # It still has the number of rows.
 
@@ -301,16 +307,18 @@ class _StripeDecoder:
                 f"has timestamps, but the file does not record their time zone; {_UNCERTAIN_HELP}"
             )
         if has_zone and self._is_local and self._footer.is_java and numbers.min() < ZONE_RULES_START_US:
-            why = f"has a timestamp before 1900, when Java's rules for {self._zone} differ from everyone else's"
-            raise _UnreadableValueError(f"{why}; {_UNCERTAIN_HELP}")
+            reason = f"has a timestamp before 1900, when Java's rules for {self._zone} differ from everyone else's"
+            raise _UnreadableValueError(f"{reason}; {_UNCERTAIN_HELP}")
         epoch = 0
         if self._is_local and not is_instant:
             offset = datetime.fromtimestamp(0, self._writer_zone()).utcoffset() or timedelta()
             epoch = offset // timedelta(microseconds=1)
         # Writers round the seconds towards zero, so they store 0.5 s before the epoch like 0.5 s after it.
         if ((numbers >= epoch + 1_000) & (numbers < epoch + 1_000_000)).any():
-            why = "has a timestamp in the last second of 1969 or the first of 1970 (UTC), which ORC cannot tell apart"
-            raise _UnreadableValueError(f"{why}; {_UNCERTAIN_HELP}")
+            reason = (
+                "has a timestamp in the last second of 1969 or the first of 1970 (UTC), which ORC cannot tell apart"
+            )
+            raise _UnreadableValueError(f"{reason}; {_UNCERTAIN_HELP}")
 
     def _writer_zone(self) -> ZoneInfo:
         try:
@@ -320,7 +328,7 @@ class _StripeDecoder:
 
     def _drop_nanoseconds(self) -> None:
         if self._options.nanoseconds != "drop":
-            raise _UnreadableValueError(f"has timestamps with sub-microsecond precision; {self._options.time_help()}")
+            raise _UnreadableValueError(f"has timestamps with sub-microsecond precision; {self._options._time_help()}")
 
 
 def _without_bounds(kind: OrcType) -> OrcType:

@@ -92,8 +92,8 @@ class OrcFooter:
         if footer.get(10):
             raise NotImplementedError("encrypted columns are not supported")  # Readers would return masked values.
         self.stripes = [
-            Stripe(one.get(1), one.get(1) + one.get(2) + one.get(3), one.get(4), rows=one.get(5))
-            for one in footer.each(3)
+            Stripe(entry.get(1), entry.get(1) + entry.get(2) + entry.get(3), entry.get(4), rows=entry.get(5))
+            for entry in footer.each(3)
         ]
         data_end = max((stripe.footer_offset + stripe.footer_bytes for stripe in self.stripes), default=len(b"ORC"))
         self.described_bytes = data_end + postscript.get(5) + footer_bytes + postscript_bytes + 1
@@ -125,11 +125,11 @@ class OrcFooter:
         if not self._codec:
             return _ProtobufMessage(data)
         chunks = []
-        at = 0
-        while at < len(data):
-            length, is_stored = divmod(int.from_bytes(data[at : at + 3], "little"), 2)
-            chunk = data[at + 3 : at + 3 + length]
-            at += 3 + length
+        position = 0
+        while position < len(data):
+            length, is_stored = divmod(int.from_bytes(data[position : position + 3], "little"), 2)
+            chunk = data[position + 3 : position + 3 + length]
+            position += 3 + length
             try:
                 if not is_stored:
                     chunk = _CODECS[self._codec](chunk, self._block_bytes)
@@ -142,11 +142,11 @@ class OrcFooter:
 def _type(number: int, types: "list[_ProtobufMessage]", statistics: "list[_ProtobufMessage]") -> OrcType:
     message = types[number]
     children: list[int] = []
-    for some in message.fields[2]:
-        if type(some) is int:
-            children.append(some)
+    for subtypes in message.fields[2]:
+        if type(subtypes) is int:
+            children.append(subtypes)
         else:  # A packed list.
-            children += _varints(some)
+            children += _varints(subtypes)
     if any(child <= number for child in children):
         raise ValueError("a type contains itself")
     bounds = None
@@ -162,9 +162,9 @@ def _type(number: int, types: "list[_ProtobufMessage]", statistics: "list[_Proto
 def _bounds(statistics: "_ProtobufMessage") -> tuple[int, int] | None:
     bounds = None
     for field, low, high in ((2, 1, 2), (9, 3, 4)):  # Integers, timestamps.
-        for found in statistics.each(field):
-            if low in found.fields and high in found.fields:
-                bounds = _signed(found.get(low)), _signed(found.get(high))
+        for summary in statistics.each(field):
+            if low in summary.fields and high in summary.fields:
+                bounds = _signed(summary.get(low)), _signed(summary.get(high))
     return bounds
 
 
@@ -173,22 +173,22 @@ class _ProtobufMessage:
 
     def __init__(self, data: bytes) -> None:
         self.fields: defaultdict[int, list[Any]] = defaultdict(list)
-        at = 0
-        while at < len(data):
-            tag, at = _varint(data, at)
+        offset = 0
+        while offset < len(data):
+            tag, offset = _varint(data, offset)
             number, wire_type = divmod(tag, 8)
             if wire_type == 0:
-                value, at = _varint(data, at)
+                value, offset = _varint(data, offset)
                 self.fields[number].append(value)
                 continue
             if wire_type == 2:
-                size, at = _varint(data, at)
+                size, offset = _varint(data, offset)
             else:
                 size = _FIXED_BYTES.get(wire_type, len(data))  # An unknown wire type fails below.
-            if at + size > len(data):
+            if offset + size > len(data):
                 raise ValueError("the footer is missing or corrupt")
-            self.fields[number].append(data[at : at + size])
-            at += size
+            self.fields[number].append(data[offset : offset + size])
+            offset += size
 
     def get(self, number: int, default: Any = 0) -> Any:
         return self.fields.get(number, [default])[-1]
@@ -197,21 +197,21 @@ class _ProtobufMessage:
         return list(map(_ProtobufMessage, self.fields.get(number, ())))
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
+def _varint(data: bytes, offset: int) -> tuple[int, int]:
     """Return the integer at an offset, and the offset after it."""
     value = 0
     shift = 0
-    while data[at] & 0x80:
-        value |= (data[at] & 0x7F) << shift
+    while data[offset] & 0x80:
+        value |= (data[offset] & 0x7F) << shift
         shift += 7
-        at += 1
-    return value | data[at] << shift, at + 1
+        offset += 1
+    return value | data[offset] << shift, offset + 1
 
 
 def _varints(data: bytes) -> Iterator[int]:
-    at = 0
-    while at < len(data):
-        value, at = _varint(data, at)
+    offset = 0
+    while offset < len(data):
+        value, offset = _varint(data, offset)
         yield value
 
 

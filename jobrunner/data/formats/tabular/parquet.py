@@ -18,14 +18,8 @@ import msgspec
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.detection import require_magic
 from jobrunner.data.formats.inputs import ByteRange, ReadContext, record_share
-from jobrunner.data.formats.lazy_imports import (
-    arrow,
-    arrow_types,
-    conversion,
-    pa,
-    pq,
-    value_texts,
-)
+from jobrunner.data.formats.lazy_imports import arrow, arrow_types, conversion, pa, pq, value_texts
+from jobrunner.data.formats.options import check_choice
 from jobrunner.data.formats.outputs import (
     BadOutput,
     ReadBatches,
@@ -53,24 +47,25 @@ Compression = Literal["snappy", "zstd", "gzip", "lz4", "brotli", "none"]
 
 _FILE_BYTES_MIN = 1 << 16
 _SAMPLE_ROWS = 4_096
-_DISTINCT_SHARE = 7 / 8  # Of the sample. A column with more distinct values gets no dictionary.
+_DISTINCT_SHARE = 7 / 8  # A column gets no dictionary if a larger share of its sample is distinct.
 
 
 class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
-    """Parquet files. On input, only `columns` are read, if given, and files are split at row groups.
+    """Parquet files, which are split at row groups.
 
-    `types` has a pyarrow type or its alias for some columns of the input. Text is parsed as in Csv, integers may become
-    text, and any other value must fit its type.
+    Args:
+        columns: For input, the columns to read. By default, all.
+        nanoseconds: For input, "drop" truncates times to microseconds. With "fail", a finer time fails the job if it
+            must become a Python value.
+        compression: For output, "snappy", "zstd", "gzip", "lz4", "brotli" or "none".
+        max_file_bytes: For output, the size in bytes at which a task starts its next file. A single row may exceed it.
+        types: For input, a pyarrow type or its alias for some columns. Text is parsed as in `Csv`, integers may become
+            text, and any other value must fit its type.
+        partition_by: For output, the fields whose values name the directories of the parts, as in `day=2026-12-20/`.
+        schema: For output, the schema that all rows must fit. By default, it is inferred from the rows.
 
-    Python times have microsecond precision, so per-record functions fail on nanosecond values. With
-    `nanoseconds="drop"`, all functions receive microseconds.
-
-    Output is compressed with `compression`: "snappy", "zstd", "gzip", "lz4", "brotli" or "none". The other options for
-    output need a job that yields rows:
-
-    - `schema`: a `pyarrow.Schema`. A row that does not fit fails the job. By default it is inferred from all rows.
-    - `partition_by`: the fields whose values name the directories of the parts, as in `day=2026-12-20/`.
-    - `max_file_bytes`: the size in bytes at which a task starts its next file. A single larger row exceeds it.
+    Raises:
+        SpecError: If an option is invalid.
     """
 
     columns: tuple[str, ...] = ()
@@ -78,52 +73,49 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
     compression: Compression = "snappy"
     max_file_bytes: int | None = None
     types: dict[str, Any] = msgspec.field(default_factory=dict)
-    _path_column: str | None = None
 
     extension = ".parquet"
-    magic = b"PAR1"
-    seam = b"\0PAR1PAR1\x15"  # With the end of the footer's length, and the start of a page header.
+    _magic = b"PAR1"
+    _seam = b"\0PAR1PAR1\x15"  # With the end of the footer's length, and the start of a page header.
     description = "Parquet files"
     preload = ("pyarrow.parquet",)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.check_column_options()
-        if self.compression not in get_args(Compression):
-            allowed = ", ".join(get_args(Compression))
-            raise SpecError(f"Parquet: found compression {self.compression!r}, allowed: {allowed}")
+        self._check_column_options()
+        check_choice("Parquet", "compression", self.compression, get_args(Compression))
         limit = self.max_file_bytes
         if limit is not None and (type(limit) is not int or limit < _FILE_BYTES_MIN):
-            raise SpecError(f"Parquet: found max_file_bytes {limit!r}, allowed: an integer, at least {_FILE_BYTES_MIN}")
+            raise SpecError(f"Parquet: max_file_bytes= must be an integer of at least {_FILE_BYTES_MIN}, not {limit!r}")
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         if self.compression != "snappy" or self.max_file_bytes:
-            raise SpecError("input_format: found Parquet with compression or max_file_bytes, which are only for output")
+            raise SpecError("input_format: the options compression and max_file_bytes of Parquet are only for output")
         return super().check_files(files, context)
 
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # The reader names encryption as the problem.
 
-    def selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
+    def _selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
         declared = {name: value_texts.named_type(kind) for name, kind in self.types.items()}
-        selected = super().selected_schema(file, stored, undecoded)
+        selected = super()._selected_schema(file, stored, undecoded)
         return pa.schema([field.with_type(declared.get(field.name, field.type)) for field in selected])
 
     @property
-    def shares_rows(self) -> bool:
+    def _shares_rows(self) -> bool:
         return type(self) is Parquet  # A subclass may have its own reader.
 
-    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
+    def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return ParquetReader(stream, byte_range, self, wanted)
 
-    def request_ahead(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
+    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
         with borrowed_buffer(stream) as buffered:
             ParquetReader(buffered, byte_range, self, wanted).open_groups()
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return ParquetRowWriter(stream, schema, self.compression)
 
-    def file_bytes_max(self) -> int | None:
+    def _file_bytes_max(self) -> int | None:
         return self.max_file_bytes
 
     def batch_reader(self) -> ReadBatches:
@@ -171,7 +163,7 @@ class ParquetRowWriter(RowWriter):
         self._stream = stream
         self._schema = schema
         self._compression = compression
-        self._statistics: list[str] | bool = True  # The paths of the columns that get them, or True for all.
+        self._statistics: list[str] | bool = True  # The paths of the columns that get statistics, or True for all.
         self._writer: pq.ParquetWriter | None = None
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
@@ -279,37 +271,37 @@ class ParquetReader(ColumnarReader):
         return types.schema, types.undecoded
 
     def open_groups(self) -> tuple[pq.ParquetFile, ParquetTypes, RowGroupReader, Sequence[int]]:
-        """Read the footer, and announce what will be read after it. The last result has the row groups to read."""
+        """Read the footer and prefetch the data. The last result has the numbers of the row groups to read."""
         source = open_parquet(self._stream)
         metadata = source.metadata
         types = types_of(source)
-        columns = self._options.select(self.file, types.schema.names, types.undecoded, self._wanted)
-        groups = RowGroupReader(self._stream, source, columns, self._range.context.hints.encoded)
+        columns = self._options._columns_to_read(self.file, types.schema.names, types.undecoded, self._wanted)
+        groups = RowGroupReader(self._stream, source, columns, self._range.context._hints.encoded)
         head_bytes = 0
         if not self._range.start:  # For `_check_single`.
             head_bytes = self.file.bytes - _described_bytes(metadata)
-        own = self._own_groups(source)
-        groups.expect(own, head_bytes=head_bytes and head_bytes + len(self._options.seam))
-        return source, types, groups, own
+        group_numbers = self._own_groups(source)
+        groups.expect(group_numbers, head_bytes=head_bytes and head_bytes + len(self._options._seam))
+        return source, types, groups, group_numbers
 
     def _own_groups(self, source: pq.ParquetFile) -> Sequence[int]:
         groups = map(source.metadata.row_group, range(source.num_row_groups))
-        own = [number for number, group in enumerate(groups) if self._is_own(first_byte(group))]
+        numbers = [number for number, group in enumerate(groups) if self._is_own(first_byte(group))]
         declared = getattr(self._options, "types", {})
-        if key_ranges := [keys for keys in self._range.context.hints.key_ranges if keys.column not in declared]:
+        if key_ranges := [keys for keys in self._range.context._hints.key_ranges if keys.column not in declared]:
             from jobrunner.data.formats.tabular.parquet_footers import groups_within  # It imports pyarrow.
 
-            return groups_within(source, own, key_ranges)
-        return own
+            return groups_within(source, numbers, key_ranges)
+        return numbers
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
-        source, types, groups, own = self.open_groups()
+        source, types, groups, group_numbers = self.open_groups()
         if not self._range.start:
             self._check_single(_described_bytes(source.metadata))
         calendar = ParquetCalendar(source)
         counts = (source.metadata.row_group(number).num_rows for number in range(source.num_row_groups))
         rows_before = [0, *accumulate(counts)]
-        for number in own:
+        for number in group_numbers:
             self._offset = first_byte(source.metadata.row_group(number))
             self._rows_before = rows_before[number]
             self._check_int96(self._stream, source, number, groups.leaves)
@@ -339,8 +331,8 @@ class ParquetReader(ColumnarReader):
         first, end = record_share(self._range, sum(group.num_rows for group in wanted))
         shares = {}
         for group in wanted:
-            if own := range(max(0, first), min(group.num_rows, end)):
-                shares[first_byte(group)] = own
+            if rows := range(max(0, first), min(group.num_rows, end)):
+                shares[first_byte(group)] = rows
             first -= group.num_rows
             end -= group.num_rows
         return shares
@@ -348,10 +340,10 @@ class ParquetReader(ColumnarReader):
     def _own_rows(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         if self._shares is None:
             return batches
-        own = self._shares[self._offset]
+        rows = self._shares[self._offset]
         assert self._rows_before is not None
-        self._rows_before += own.start
-        return rows_between(batches, own)
+        self._rows_before += rows.start
+        return rows_between(batches, rows)
 
     def _check_int96(self, file: BinaryIO, source: pq.ParquetFile, number: int, leaves: Sequence[int]) -> None:
         """Raise BadInput if a row group has INT96 timestamps with sub-microsecond precision."""
@@ -362,8 +354,8 @@ class ParquetReader(ColumnarReader):
             exact = pq.ParquetFile(file).read_row_group(number, [name], use_threads=False)
             coarse = source.read_row_group(number, [name], use_threads=False)
             if (_numbers(exact) != _numbers(coarse) * 1_000).any():  # Both overflow in the same way.
-                help = self._options.time_help()
-                raise self._bad(f"column {name}: INT96 timestamps with sub-microsecond precision; {help}")
+                advice = self._options._time_help()
+                raise self._bad(f"column {name}: INT96 timestamps with sub-microsecond precision; {advice}")
 
 
 def _numbers(table: pa.Table) -> arrow.Integers:

@@ -19,7 +19,7 @@ _TICKS_PER_DAY = {"ms": DAY_US // 1_000, "us": DAY_US, "ns": DAY_US * 1_000}
 
 
 class UncertainTime(ValueError):
-    """The file does not determine a timestamp."""
+    """A timestamp is ambiguous, because it depends on the writer's time zone rules."""
 
 
 class ParquetCalendar:
@@ -42,7 +42,7 @@ class ParquetCalendar:
         """Convert a batch with any of the file's columns. Raises UncertainTime."""
         if not (self._paths and batch.num_columns):
             return batch
-        columns = [self._restore(batch.column(at), (name,)) for at, name in enumerate(batch.schema.names)]
+        columns = [self._restore(batch.column(index), (name,)) for index, name in enumerate(batch.schema.names)]
         # If the footer's metadata reached another file, its readers would convert the values again.
         return pa.RecordBatch.from_arrays(columns, schema=batch.schema.remove_metadata())
 
@@ -51,7 +51,7 @@ class ParquetCalendar:
         if path not in self._paths or array.null_count == len(array):
             return array
         if pa.types.is_struct(kind):
-            children = [self._restore(array.field(at), (*path, field.name)) for at, field in enumerate(kind)]
+            children = [self._restore(array.field(index), (*path, field.name)) for index, field in enumerate(kind)]
             mask = array.is_null() if array.null_count else None  # pyarrow 17 aborts if a map's entries have a mask.
             return pa.StructArray.from_arrays(children, fields=list(kind), mask=mask)
         if array.offset:

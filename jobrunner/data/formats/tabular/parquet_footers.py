@@ -37,7 +37,7 @@ from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.spec.plan_values import InputFile
 
-_KEPT_BYTES_MAX = 16 << 20  # As stored. Further footers are read again when they are needed.
+_KEPT_BYTES_MAX = 16 << 20  # The stored size of the cached footers. Other footers are read again when needed.
 _UNIT_DIGITS = {"milliseconds": 3, "microseconds": 6, "nanoseconds": 9}
 # Earlier versions, and perhaps other programs, compared bytes and unsigned integers as signed, or let NaN spoil their
 # comparisons. See PARQUET-686, PARQUET-1222 and PARQUET-1655.
@@ -74,11 +74,11 @@ class Footer:
 
     @cached_property
     def paths(self) -> list[tuple[str, ...]]:
-        """The path of each of Parquet's columns, which starts with the name of Arrow's."""
+        """The path of each leaf column, which starts with the name of its top-level column."""
         return list(leaf_paths(list(self.source.schema_arrow)))
 
     def leaves(self, names: Collection[str]) -> list[int]:
-        """Return the indices of Parquet's columns that store these columns."""
+        """Return the indices of the leaf columns that store these columns."""
         return [index for index, path in enumerate(self.paths) if path[0] in names]
 
     def memory_bytes(self, groups: Sequence[int], names: Collection[str]) -> int:
@@ -113,7 +113,7 @@ class Footer:
 
 
 def groups_within(source: pq.ParquetFile, numbers: Sequence[int], key_ranges: Sequence[KeyRange]) -> Sequence[int]:
-    """Return those of some row groups that may have a row within all ranges."""
+    """Return the row groups among `numbers` that may have a row within all key ranges."""
     for key_range in key_ranges:
         paths = list(leaf_paths(list(source.schema_arrow)))
         groups = list(map(source.metadata.row_group, numbers))
@@ -213,14 +213,14 @@ class Footers:
         self._kept: dict[InputFile, Footer] = {}
 
     def load(self, files: Sequence[InputFile]) -> None:
-        """Make these the files, which must include those of any earlier call."""
+        """Read the footers of `files`, which must include the files of any earlier call."""
         self._columns.clear()  # Their order is that of the schema.
         kept_bytes = 0
         previous = None
         for file, footer in zip(files, self.of(files), strict=True):
             types = types_of(footer.source)
             if types is not previous:
-                schema = self._format.selected_schema(file, types.schema, types.undecoded)
+                schema = self._format._selected_schema(file, types.schema, types.undecoded)
                 previous = types
             self._columns[file] = schema
             self.groups[file] = footer.metadata.num_row_groups
@@ -229,7 +229,7 @@ class Footers:
                 self._kept[file] = footer
 
     def united_schema(self) -> pa.Schema:
-        """Raises SpecError if the types of a column conflict."""
+        """Return one schema for all files. Raises SpecError if the types of a column conflict."""
         return united_schema((file.url, schema) for file, schema in self._columns.items())
 
     def has_column(self, file: InputFile, name: str) -> bool:

@@ -1,8 +1,8 @@
 """The types that the footer of a Parquet file declares, but that pyarrow returns as they are stored.
 
-Spark records its own schema in the footer. Only that tells a day-time interval from a number, and an instant from a
-wall-clock time if it is stored as INT96. With it, a value is the same as from Spark's ORC and Avro files.
-Likewise, only the entry of pandas tells fastparquet's durations from times of day.
+Spark records its own schema in the footer. Only that schema distinguishes a day-time interval from a number, and an
+INT96 instant from a wall-clock time. Using it gives the same values as reading Spark's ORC and Avro files.
+Likewise, only the pandas metadata distinguishes fastparquet's durations from times of day.
 """
 
 from __future__ import annotations

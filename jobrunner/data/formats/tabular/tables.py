@@ -13,13 +13,7 @@ from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import pa, row_values, value_types
-from jobrunner.data.formats.outputs import (
-    PartitionedFormat,
-    ReadBatches,
-    RecordWriter,
-    RowWriter,
-    StoredPart,
-)
+from jobrunner.data.formats.outputs import PartitionedFormat, ReadBatches, RecordWriter, RowWriter, StoredPart
 from jobrunner.data.formats.schemas import declared_schema, is_described_schema, load_schema
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field
 from jobrunner.support.errors import SpecError
@@ -36,18 +30,17 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
         super().__post_init__()
         if self.schema is None or is_described_schema(self.schema):
             return
-        word = type(self).__name__
-        force_setattr(self, "schema", declared_schema(word, self.schema))
+        format_name = type(self).__name__
+        force_setattr(self, "schema", declared_schema(format_name, self.schema))
         names = self.schema.names
         if not set(names) > set(self.partition_by):
-            allowed = "different names, which include those of partition_by and at least one more"
-            raise SpecError(f"{word}: found a schema with the fields {names}, allowed: {allowed}")
+            raise SpecError(f"{format_name}: schema= must have the partition_by fields and at least one more: {names}")
         if reason := describe_hidden_field(self.partition_by, names):
-            raise SpecError(f"{word}: {reason}")
+            raise SpecError(f"{format_name}: {reason}")
         for field in map(self.schema.field, self.partition_by):
             if str(row_values.row_type(field.type)) not in PARTITION_TYPES:
-                found = f"partition_by {field.name!r} of type {field.type}"
-                raise SpecError(f"{word}: found {found}, allowed: text, integers and dates (date32)")
+                problem = f"cannot partition by {field.name!r} of type {field.type}"
+                raise SpecError(f"{format_name}: {problem}; use text, integers or dates (date32)")
 
     def row_schema(self) -> pa.Schema | None:
         return load_schema(self.schema)

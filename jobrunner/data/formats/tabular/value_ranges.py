@@ -27,7 +27,7 @@ _FLOAT_TYPES = {pa.float32(): np.float32, pa.float64(): np.float64}
 
 
 class ValueRange(msgspec.Struct, frozen=True, gc=False):
-    """No value other than NaN is below `low` or above `high`. A bound of None is unknown."""
+    """The statistics of a column. All values except NaN are between `low` and `high`. A bound of None is unknown."""
 
     low: Bound = None
     high: Bound = None

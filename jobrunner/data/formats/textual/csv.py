@@ -17,12 +17,7 @@ from typing import Any, BinaryIO
 import msgspec
 
 from jobrunner.data.formats.detection import ENDLESS
-from jobrunner.data.formats.inputs import (
-    ByteRange,
-    ReadContext,
-    RecordReader,
-    TableSize,
-)
+from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader, TableSize
 from jobrunner.data.formats.lazy_imports import arrow, pa, pa_csv, pc, row_values, value_types
 from jobrunner.data.formats.outputs import (
     BadOutput,
@@ -36,10 +31,7 @@ from jobrunner.data.formats.outputs import (
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.csv_reader import CsvBatchReader, CsvReader
 from jobrunner.data.formats.textual.csv_schema import check_columns, infer_schema, refuse_inference
-from jobrunner.data.formats.textual.lines import (
-    LineFormat,
-    split_lines,
-)
+from jobrunner.data.formats.textual.lines import LineFormat, split_lines
 from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.data.formats.textual.text import (
     NotingWriter,
@@ -62,24 +54,26 @@ _DATASET_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "d
 class Csv(CsvOptions, frozen=True):
     """Delimited rows. A quoted field may contain delimiters, newlines and doubled quotes.
 
-    Output supports `delimiter`, `header` and the keyword-only `partition_by`, which is as for Parquet. Rows get a
-    header in each part unless `header` is False, and pairs get none. The other options apply to input.
+    Output takes only `delimiter`, `header` and `partition_by`.
 
-    - `columns`: the columns to read, by default all. One that a file lacks is None.
-    - `delimiter`: by default a tab for input files named *.tsv, and otherwise a comma.
-    - `names`: the column names, for files without a header. By default they are read from the first row of each file.
-    - `header`: whether the first row is a header. None means yes, unless `names` is given. With neither a header nor
-      `names`, the names are f0, f1 and so on.
-    - `types`: a pyarrow type or its alias for some columns, such as {"amount": "float64"}. Unknown names are rejected.
-    - `infer_types`: a dataset infers the types of the other columns from a sample, unless this is False. In a `Job`
-      they are always text.
-    - `null_values`: spellings of None, such as ["NA"], in all columns. An empty field is None too. In a text column,
-      that holds only if the field has no quotes and types are inferred.
-    - `quote`: the quote character; "" disables quoting.
-    - `escape`: the character that escapes the next one.
-    - `multiline`: do not split files. Otherwise a large file is rejected if a split boundary falls in a quoted field.
-    - `ragged`: "fill" sets missing trailing fields to None, and drops extra fields that are empty.
-    - `encoding`: as in Text.
+    Args:
+        columns: The columns to read. By default, all. A column that a file lacks is None.
+        delimiter: By default, a tab for input files named *.tsv, and otherwise a comma.
+        types: A pyarrow type or its alias for some columns, such as {"amount": "float64"}. Unknown names are rejected.
+        quote: The quote character. "" disables quoting.
+        escape: The character that escapes the next character.
+        multiline: If true, files are not split. Otherwise a split boundary inside a quoted field fails the job.
+        encoding: The text encoding. By default, the setting `input.encoding`.
+        header: Whether the first row is a header. By default it is, unless `names` is given or pairs are written.
+        ragged: "fill" sets missing trailing fields to None and drops empty extra fields. "fail" rejects such rows.
+        partition_by: For output, the fields whose values name the directories of the parts, as in `day=2026-12-20/`.
+        names: The column names for files without a header. By default, f0, f1 and so on.
+        null_values: Spellings of None, such as ["NA"]. An empty field is None too, but in a text column only if the
+            field has no quotes and types are inferred.
+        infer_types: Unless false, a dataset infers undeclared types from a sample. A `Job` reads such columns as text.
+
+    Raises:
+        SpecError: If an option is invalid.
     """
 
     extension = ".csv"
@@ -93,7 +87,7 @@ class Csv(CsvOptions, frozen=True):
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         whole = super().check_files(files, context)
-        if self._scanned is None:  # Otherwise `table_schema` has checked all files.
+        if self._hints.typed_columns is None:  # Otherwise `table_schema` has checked all files.
             if self.infer_types:
                 refuse_inference(self, files, context)
             check_columns(self, files, context)
@@ -104,7 +98,7 @@ class Csv(CsvOptions, frozen=True):
         return infer_schema(self, files, context)
 
     def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
-        line_ends = partial(self.count_line_ends, before=b"")
+        line_ends = partial(self._count_line_ends, before=b"")
         return text_table_size(files, schema, encoding=self.encoding or context.encoding, rows_max=line_ends)
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
@@ -131,16 +125,16 @@ class Csv(CsvOptions, frozen=True):
         refuse_durations(schema, "CSV")
         return schema
 
-    def row_texts(self) -> RowTexts:
+    def _row_texts(self) -> RowTexts:
         return CsvTexts()
 
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
         types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
-        makes = [value_types.text_restorer("str" if kind == value_types.MIXED else kind) for kind in types.values()]
+        parsers = [value_types.text_restorer("str" if kind == value_types.MIXED else kind) for kind in types.values()]
         for fields in islice(_written_fields(part.blocks(), self._delimiter), self.header is not False, None):
             yield {
                 name: None if text is None else make(text)
-                for name, make, text in zip(types, makes, fields, strict=True)
+                for name, make, text in zip(types, parsers, fields, strict=True)
             }
 
     def row_dataset_format(self, columns: dict[str, Any]) -> Any:
@@ -247,7 +241,7 @@ def _text_column(name: str, values: list[Any]) -> Any:
         if kinds in ({int}, {float}):
             values = list(map(repr, values))
         elif not kinds <= {str, type(None)}:
-            values = [one if type(one) is str or one is None else _field(one) for one in values]
+            values = [value if type(value) is str or value is None else _field(value) for value in values]
     except (BadOutput, ValueError) as error:
         raise BadOutput(f"field {name!r}: {error}") from error
     return arrow.text_column(values)
@@ -268,7 +262,8 @@ class CsvRowWriter(RowWriter):
 
     def _write(self, columns: list[pa.Array]) -> None:
         nothing, end, delimiter = map(arrow.text_scalar, ("", "\n", self._delimiter))
-        lines = pc.binary_join_element_wise(*(pc.coalesce(self._quoted(one), nothing) for one in columns), delimiter)
+        fields = [pc.coalesce(self._quoted(column), nothing) for column in columns]
+        lines = pc.binary_join_element_wise(*fields, delimiter)
         write_lines(self._stream, pc.binary_join_element_wise(lines, nothing, end))
 
     def _quoted(self, column: pa.Array) -> pa.Array:
@@ -298,13 +293,13 @@ def _written_fields(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[st
             continue
         fields: list[str | None] = []
         position = 0
-        while position <= len(line) and (found := field.match(line, position)):
-            quoted, plain = found.groups()
+        while position <= len(line) and (match := field.match(line, position)):
+            quoted, plain = match.groups()
             if quoted is None:
                 fields.append(plain or None)
             else:
                 fields.append(quoted.replace('""', '"'))
-            position = found.end() + 1
+            position = match.end() + 1
         yield fields
 
 
@@ -339,8 +334,10 @@ def _csv_pairs(blocks: Iterable[bytes], types: Sequence[ColumnType], delimiter: 
 def _field_reader(kind: ColumnType) -> tuple[Callable[[list[str]], Any], int]:
     """Return a function that rebuilds a key or value from its fields, and the number of fields it takes."""
     if isinstance(kind, list) and kind[0] in ("tuple of", "list of"):
-        makes = list(map(value_types.text_restorer, kind[1:]))
-        whole = tuple if kind[0] == "tuple of" else list
-        return lambda fields: whole([make(field) for make, field in zip(makes, fields, strict=True)]), len(makes)
+        parsers = list(map(value_types.text_restorer, kind[1:]))
+        container = tuple if kind[0] == "tuple of" else list
+        return lambda fields: container([make(field) for make, field in zip(parsers, fields, strict=True)]), len(
+            parsers
+        )
     make_one = value_types.text_restorer(kind)
     return lambda fields: make_one(fields[0]), 1

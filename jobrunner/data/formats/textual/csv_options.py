@@ -1,4 +1,4 @@
-"""The options of `Csv`, which documents them, apart from the code that reads and writes files."""
+"""The fields of `Csv` and their validation, in a module that the readers can import. `Csv` documents them."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import msgspec
 
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.lazy_imports import pa, value_texts
+from jobrunner.data.formats.options import check_choice, with_hints
 from jobrunner.data.formats.outputs import PartitionedFormat
 from jobrunner.data.formats.textual.lines import LineFormat
 from jobrunner.support.errors import SpecError
@@ -24,9 +25,6 @@ class _CsvKeywords(PartitionedFormat, frozen=True, kw_only=True):
     names: Sequence[str] = ()
     null_values: Sequence[str] = ()
     infer_types: bool | None = None
-    _scanned: tuple[tuple[str, str], ...] | None = None  # The names and type names that `with_columns` was given.
-    _table_columns: tuple[str, ...] = ()  # Those to which the `on_error` of the job's table would apply.
-    _path_column: str | None = None
 
 
 class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
@@ -41,7 +39,7 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
     ragged: Literal["fail", "fill"] = "fail"
 
     @property
-    def has_header(self) -> bool:
+    def _has_header(self) -> bool:
         if self.header is None:
             return not self.names
         return self.header
@@ -55,39 +53,37 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
         ):
             is_character = isinstance(character, str) and len(character) == 1
             if not is_character or not character.isascii() or character in "\n\r":
-                raise SpecError(f"Csv: found {option} {character!r}, allowed: one ASCII character other than a newline")
+                raise SpecError(f"Csv: {option}= must be one ASCII character other than a newline, not {character!r}")
         special = [character for character in (self._delimiter, self.quote, self.escape) if character]
         if len(set(special)) < len(special):
-            found = f"{self._delimiter!r}, {self.quote!r} and {self.escape!r}"
-            raise SpecError(f"Csv: found {found}, allowed: different ones")
-        self.check_column_options("names", "null_values")
+            raise SpecError(f"Csv: delimiter=, quote= and escape= must be different characters, not {special}")
+        self._check_column_options("names", "null_values")
         if not isinstance(self.infer_types, bool | None):
-            raise SpecError(f"Csv: found infer_types {self.infer_types!r:.200}, allowed: True or False")
-        if self.ragged not in ("fail", "fill"):
-            raise SpecError(f"Csv: found ragged {self.ragged!r}, allowed: fail or fill")
+            raise SpecError(f"Csv: infer_types= must be True or False, not {self.infer_types!r:.200}")
+        check_choice("Csv", "ragged", self.ragged, ("fail", "fill"))
 
     @property
     def _delimiter(self) -> str:
         return self.delimiter or ","
 
-    def delimiter_of(self, file: InputFile) -> str:
+    def _delimiter_of(self, file: InputFile) -> str:
         if not self.delimiter and _TSV.search(file.link or file.url):
             return "\t"
         return self._delimiter
 
     @property
-    def may_quote_newlines(self) -> bool:
+    def _may_quote_newlines(self) -> bool:
         return True
 
     @property
-    def allows_splits(self) -> bool:
+    def _allows_splits(self) -> bool:
         return not self.multiline
 
     def with_columns(self, schema: pa.Schema) -> Self:
         scanned = tuple((field.name, value_texts.type_name(field.type)) for field in schema)
-        return msgspec.structs.replace(self, _scanned=scanned)
+        return with_hints(self, typed_columns=scanned)
 
-    def count_line_ends(self, data: bytes, before: bytes) -> int:
+    def _count_line_ends(self, data: bytes, before: bytes) -> int:
         """In CSV, a lone \\r also terminates a line, and \\r\\n counts once."""
         count = data.count(b"\n") + data.count(b"\r") - data.count(b"\r\n")
         if before + data[:1] == b"\r\n":

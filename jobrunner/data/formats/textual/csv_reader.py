@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 # Common spellings of a missing value. They are None only if `null_values` lists them, which messages suggest.
 NULL_SPELLINGS = ("NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N", "-", "?")
 
-SAMPLE_BLOCK_BYTES = 1 << 18  # The size of a read of only some rows.
+SAMPLE_BLOCK_BYTES = 1 << 18  # The size of a read when rows are sampled.
 
 _LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
 _CUT = "if quoted fields contain newlines, use Csv(multiline=True) to read the file without splitting it"
@@ -72,8 +72,9 @@ class _CsvReaderBase(LineReader):
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: CsvOptions) -> None:
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
-        self._delimiter = options.delimiter_of(byte_range.file)
-        self._empty_is_null = options._scanned is not None and options.infer_types is not False  # Unless it is quoted.
+        self._delimiter = options._delimiter_of(byte_range.file)
+        # An empty field in quotes is never null.
+        self._empty_is_null = options._hints.typed_columns is not None and options.infer_types is not False
         csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
 
     def position(self, record: int) -> RecordPosition:
@@ -103,7 +104,7 @@ class _CsvReaderBase(LineReader):
         self._started = start
         self._is_last = False
         self._has_torn_row = False
-        self._progress = _ParserState(is_header_due=start == 0 and self.options.has_header)
+        self._progress = _ParserState(is_header_due=start == 0 and self.options._has_header)
         held: list[bytes] = []
         held_bytes = 0
         wanted = 0
@@ -166,7 +167,7 @@ class _CsvReaderBase(LineReader):
             return self.options.names
         if self._names is None:
             row = self.first_row()
-            if self.options.has_header:
+            if self.options._has_header:
                 names = tuple(row)
             else:
                 names = tuple(f"f{number}" for number in range(len(row)))
@@ -180,9 +181,9 @@ class _CsvReaderBase(LineReader):
         """Reject near matches of typed columns, which would silently remain strings. Missing columns are allowed."""
         untyped = {_letters(name): name for name in names if name not in self.options.types}
         for name in self.options.types:
-            if name not in names and (found := untyped.get(_letters(name))):
-                why = f"Csv(types=...) names {name!r}, but the file spells it {found!r}; add that spelling to the types"
-                raise BadInput(f"{self.url}: {why}", url=self.url, offset=0)
+            if name not in names and (spelling := untyped.get(_letters(name))):
+                reason = f"Csv(types=...) names {name!r}, but the file spells it {spelling!r}; add that spelling"
+                raise BadInput(f"{self.url}: {reason}", url=self.url, offset=0)
 
     def first_row(self) -> list[str]:
         """Return the first non-blank row, which may be longer than a block."""
@@ -190,7 +191,7 @@ class _CsvReaderBase(LineReader):
         with remote.reopen() if remote else open_input(self._range.file) as file:
             text = open_text(file, self.url, encoding=self._encoding)
             if text.foreign:
-                raise BadInput(f"{shown_url(self.url)}: found {text.foreign}", url=self.url, offset=0)
+                raise BadInput(f"{shown_url(self.url)} is {text.foreign}", url=self.url, offset=0)
             data = text.ahead
             while True:
                 block = read_exactly(text.file, max(_HEADER_BYTES, len(data)))
@@ -268,7 +269,9 @@ class _CsvReaderBase(LineReader):
         if not quotes or quotes not in text:
             return [[field or None for field in row] for row in rows]
         inside = f"[^{re.escape(self._delimiter)}\r\n]"
-        marked = re.sub(f"(?<!{inside}){re.escape(quotes)}(?!{inside})", r"\g<0>é", text)  # No option can be é.
+        marked = re.sub(
+            f"(?<!{inside}){re.escape(quotes)}(?!{inside})", r"\g<0>é", text
+        )  # Options are ASCII, unlike é.
         copies = csv.reader(io.StringIO(marked, newline=""), **{**self._dialect(), "strict": False})
         return [[field if copy else None for field, copy in zip(row, next(copies), strict=True)] for row in rows]
 
@@ -277,10 +280,10 @@ class _CsvReaderBase(LineReader):
         if self.options.ragged == "fill" and not any(row[width:]):
             padding = [None] * (width - len(row))
             return [*row[:width], *padding]
-        why = f"{len(row)} fields, expected {width}"
+        reason = f"{len(row)} fields, expected {width}"
         if self._started:
-            why += f"; {_CUT}"
-        raise self._bad_row(number, why)
+            reason += f"; {_CUT}"
+        raise self._bad_row(number, reason)
 
     def _split_rows(self, text: str) -> list[list[str]]:
         """Parse rows with `csv`, returning [] for a blank line. Sets `rest` if the last row is incomplete."""
@@ -298,12 +301,12 @@ class _CsvReaderBase(LineReader):
                 read = reader.line_num
         except csv.Error as error:
             if next(lines, None) is not None or "end of data" not in str(error):
-                why = f"invalid CSV row: {error}"
+                reason = f"invalid CSV row: {error}"
                 if '\\"' in text:
-                    why += "; if quotes are escaped, set Csv(escape=...)"
+                    reason += "; if quotes are escaped, set Csv(escape=...)"
                 if self._lines_are_rows():
-                    raise self._bad_row(self._count_records(rows), why) from error
-                raise self._no_row(self._count_records(rows), why) from error
+                    raise self._bad_row(self._count_records(rows), reason) from error
+                raise self._no_row(self._count_records(rows), reason) from error
             if self._is_last:
                 raise self._no_row(self._count_records(rows), f"unterminated quoted field; {_CUT}") from error
             rest = b"".join(_LINE.findall(self._data)[read:])
@@ -370,24 +373,24 @@ class _CsvReaderBase(LineReader):
             self._has_torn_row = True
         super()._skip_record(data, error)
 
-    def _no_row(self, number: int, why: str) -> BadInput:
+    def _no_row(self, number: int, reason: str) -> BadInput:
         """Return the error for a row whose end is unknown. It is fatal, because later lines may belong to the row."""
-        return self._bad_row(number, why).as_fatal()
+        return self._bad_row(number, reason).as_fatal()
 
-    def _bad_row(self, number: int, why: str) -> BadRecord:
+    def _bad_row(self, number: int, reason: str) -> BadRecord:
         if self._progress.is_header_due:
             self._progress.skipped = 1
-        return self._bad(number, why)
+        return self._bad(number, reason)
 
     @cached_property
     def _wanted(self) -> dict[str, str]:
         """The columns to convert, with the names of their types. The file may lack those of `options.columns`."""
         options = self.options
         names = self.names()
-        if options._scanned is None:
+        if options._hints.typed_columns is None:
             in_path = file_columns(self._range.file).keys() - set(names)
             return {name: options.types.get(name, _TEXT) for name in options.columns or names if name not in in_path}
-        wanted = dict(options._scanned)
+        wanted = dict(options._hints.typed_columns)
         if self.skip_record is not None:  # The rows that are skipped must not depend on the columns that are used.
             declared = {name: kind for name, kind in options.types.items() if name in (options.columns or names)}
             wanted = declared | wanted
@@ -410,34 +413,34 @@ class _CsvReaderBase(LineReader):
         is_inferred = name not in self.options.types
         try:
             return value_texts.parse_texts(texts, kind, is_inferred=is_inferred)
-        except value_texts.TextParseError as misfit:
+        except value_texts.TextParseError as error:
             if is_inferred:
-                raise self._wrongly_inferred(name, misfit, texts) from None
-            why = f"column {name}: {misfit.text!r:.100} is not a valid {_shown_type(kind)}"
-            if misfit.text in NULL_SPELLINGS and self.skip_record is None:
-                why += f"; {self._null_advice(misfit.text)}"
-            raise self._bad_row(misfit.row, why) from None
+                raise self._wrongly_inferred(name, error, texts) from None
+            reason = f"column {name}: {error.text!r:.100} is not a valid {_shown_type(kind)}"
+            if error.text in NULL_SPELLINGS and self.skip_record is None:
+                reason += f"; {self._null_advice(error.text)}"
+            raise self._bad_row(error.row, reason) from None
 
-    def _wrongly_inferred(self, name: str, misfit: value_texts.TextParseError, texts: pa.Array) -> BadInput:
-        """Return the error for a value unlike the sample. It is fatal, because the fault is not that of the row."""
-        offset = self.position(misfit.row).offset
+    def _wrongly_inferred(self, name: str, error: value_texts.TextParseError, texts: pa.Array) -> BadInput:
+        """Return the error for a value that does not fit the inferred type. It is fatal, because the row is valid."""
+        offset = self.position(error.row).offset
         (line,) = line_numbers(self.url, self.options, [offset], encoding=self._encoding)
-        where = f"line {line}"
+        location = f"line {line}"
         if line is None:
-            where = f"the line at byte {offset}"
+            location = f"the line at byte {offset}"
         inferred = _shown_type(value_texts.named_type(self._wanted[name]))
         wider = _TEXT
-        if inferred == "int64" and value_texts.infer_type(texts[: misfit.row + 1]) == pa.float64():
+        if inferred == "int64" and value_texts.infer_type(texts[: error.row + 1]) == pa.float64():
             wider = "float64"
         advice = f"declare its type, as in types={{{name!r}: {wider!r}}}"
-        why = f"{misfit.text!r:.100} does not fit {inferred}, the type that was inferred from a sample"
-        if name in self.options._table_columns:
+        reason = f"{error.text!r:.100} does not fit {inferred}, the type that was inferred from a sample"
+        if name in self.options._hints.table_columns:
             row = self._data[offset - self._offset :].splitlines()[0].decode(errors="replace")
-            why = f"{misfit.text!r:.100} does not fit {inferred}, in the row {row!r:.300}"
+            reason = f"{error.text!r:.100} does not fit {inferred}, in the row {row!r:.300}"
             advice += f"; {BAD_ROW_FIX}"
-        if misfit.text in NULL_SPELLINGS:
-            advice = f"{self._null_advice(misfit.text)}, or {advice}"
-        message = f"{shown_url(self.url)}, {where}, column {name!r}: {why}; {advice}"
+        if error.text in NULL_SPELLINGS:
+            advice = f"{self._null_advice(error.text)}, or {advice}"
+        message = f"{shown_url(self.url)}, {location}, column {name!r}: {reason}; {advice}"
         return BadInput(message, url=self.url, offset=offset)
 
     def _null_advice(self, text: str) -> str:
@@ -477,11 +480,11 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             rows = len(table)
             texts = {name: _one_array(table[name]) for name in table.column_names}
             if self._empty_is_null and not minds_quotes:
-                texts = {name: value_texts.blank_as_null(one) for name, one in texts.items()}
+                texts = {name: value_texts.blank_as_null(column) for name, column in texts.items()}
             elif minds_quotes and self.options.null_values:
                 spellings = arrow.text_column(self.options.null_values)  # Arrow has kept the quoted ones.
                 nulls = pa.nulls(rows, pa.string())
-                texts = {name: pc.if_else(pc.is_in(one, spellings), nulls, one) for name, one in texts.items()}
+                texts = {name: pc.if_else(pc.is_in(column, spellings), nulls, column) for name, column in texts.items()}
         if not rows:
             return
         columns = {}

@@ -1,7 +1,7 @@
 """The columns of CSV files and their types, as the submitter finds them.
 
 The names come from the headers of all files, and the types from a sample: all rows of a small input, and otherwise
-evenly spaced places in evenly spaced files. The sample depends only on the files, never on the splits or the settings
+evenly spaced windows in evenly spaced files. The sample depends only on the files, never on the splits or the settings
 that choose them.
 """
 
@@ -29,9 +29,9 @@ from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import BadInput, SpecError, TaskError
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
-SAMPLE_BYTES = 16 << 20  # Of text. The sampled files share it equally, but each gives at least one block.
-_SAMPLED_FILES = 32  # Apart from those that introduce a column.
-_PLACES = 8  # In a file that exceeds its share.
+SAMPLE_BYTES = 16 << 20  # After decompression. The sampled files share it equally, but each gives at least one block.
+_SAMPLED_FILES = 32  # Files that introduce a column are sampled in addition.
+_WINDOWS = 8  # The number of ranges sampled from a file that exceeds its share.
 
 logger = logging.getLogger(__name__)
 
@@ -43,18 +43,18 @@ def check_columns(options: CsvOptions, files: Sequence[InputFile], context: Read
     named = {*options.types, *options.columns}
     if not named and not options.names:
         return
-    found: dict[str, object] = {}
+    known: dict[str, object] = {}
     for file in sample:
         try:
             names = _names_of(options, context, file)
         except (PermissionError, TaskError):  # The task that reads the file reports this.
             return
         if names:
-            found |= dict.fromkeys([*names, *file_columns(file)])
-        if found.keys() >= named:
+            known |= dict.fromkeys([*names, *file_columns(file)])
+        if known.keys() >= named:
             return
-    if found:
-        problem = _describe_unknown(options, found)
+    if known:
+        problem = _describe_unknown(options, known)
         if len(sample) == len(files):
             raise SpecError(problem)
         logger.warning("%s, based on %d of %d files", problem, len(sample), len(files))
@@ -85,18 +85,18 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     names = list(first_files or options.names)
     if not names:
         return None
-    found = dict.fromkeys([*names, *(name for file in files for name in options.path_texts(file))])
-    found |= dict.fromkeys(context.expected.optional)
-    if not found.keys() >= {*options.types, *options.columns}:
-        raise SpecError(_describe_unknown(options, found))
+    known = dict.fromkeys([*names, *(name for file in files for name in options._path_texts(file))])
+    known |= dict.fromkeys(context._expected.optional)
+    if not known.keys() >= {*options.types, *options.columns}:
+        raise SpecError(_describe_unknown(options, known))
     if options.columns:
         names = [name for name in options.columns if name in names]
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
-    unknown = [name for name in names if name not in types and name not in context.expected.unparsed]
+    unknown = [name for name in names if name not in types and name not in context._expected.unparsed]
     if unknown and options.infer_types is not False:
         sampled = _sampled_files(files, required={first_files[name] for name in unknown if files})
         sample, is_whole = _sample(options, sampled, unknown, context)
-        expected = context.expected
+        expected = context._expected
         for name, texts in sample.items():
             inferred = value_texts.infer_type(texts)
             if is_whole and len(sampled) == len(files) and texts.null_count == len(texts):
@@ -117,19 +117,19 @@ def _names_of(options: CsvOptions, context: ReadContext, file: InputFile) -> Seq
     reader = CsvReader(io.BytesIO(), ByteRange(file, 0, 0, context), untyped)  # It opens the file itself.
     if options.names and options.header is None and set(reader.first_row()) >= set(options.names):
         raise SpecError(
-            f"Csv: found names={list(options.names)}, which is for files without a header, but {shown_url(file.url)} "
+            f"Csv: names={list(options.names)} is for files without a header, but {shown_url(file.url)} "
             "starts with these names; use columns= to select columns, or say header=True or header=False"
         )
     return reader.names()
 
 
-def _describe_unknown(options: CsvOptions, found: Mapping[str, object]) -> str:
-    allowed = f"columns of the input ({', '.join(map(repr, found)):.500})"
-    if unknown := [name for name in options.columns if name not in found]:
+def _describe_unknown(options: CsvOptions, known: Mapping[str, object]) -> str:
+    columns = f"its columns are {', '.join(map(repr, known)):.500}"
+    if unknown := [name for name in options.columns if name not in known]:
         fix = "names= gives names to the columns of files without a header"
-        return f"Csv: found columns {', '.join(map(repr, unknown))}, allowed: {allowed}; {fix}"
-    unknown = [name for name in options.types if name not in found]
-    return f"Csv: found types for {', '.join(map(repr, unknown))}, allowed: {allowed}"
+        return f"Csv: columns= names {', '.join(map(repr, unknown))}, which the input lacks; {columns}; {fix}"
+    unknown = [name for name in options.types if name not in known]
+    return f"Csv: types= names {', '.join(map(repr, unknown))}, which the input lacks; {columns}"
 
 
 # --- the sample ------------------------------------------------------------------------------------------------------
@@ -177,7 +177,7 @@ def _sampled_files(files: Sequence[InputFile], *, required: set[InputFile]) -> S
 def _sample(
     options: CsvOptions, files: Sequence[InputFile], names: Sequence[str], context: ReadContext
 ) -> tuple[dict[str, pa.Array], bool]:
-    """Return the texts of the named columns, and whether those are all. Small files pass on their share."""
+    """Return a sample of the named columns, and whether it has all rows. Later files get any unused sample bytes."""
     untyped = replace(options, types={}).with_columns(pa.schema([(name, pa.string()) for name in names]))
     chunks = {name: [arrow.text_column([])] for name in names}
     is_whole = True
@@ -198,7 +198,7 @@ def _sample(
 def _sample_file(
     options: CsvOptions, stream: BinaryIO, file: InputFile, share: int, context: ReadContext
 ) -> tuple[list[pa.RecordBatch], int, bool]:
-    """Return about `share` bytes of a file's rows, how much of the share they took, and whether they are all."""
+    """Return about `share` bytes of a file's rows, the number of bytes used, and whether the whole file was read."""
     lenient = replace(context, counters={}, skip_record=ignore_record)
     head = _SampleReader(stream, ByteRange(file, 0, ENDLESS, lenient), options)
     is_seekable = file.bytes != UNSIZED and not is_file_server(file.url)
@@ -206,18 +206,18 @@ def _sample_file(
     stream.seek(0)
     if file.bytes <= share or not is_seekable or not is_splittable:
         return head.first_batches(share), head.text_bytes, head.is_at_end
-    place_bytes = max(SAMPLE_BLOCK_BYTES, share // _PLACES)
-    batches = head.first_batches(place_bytes)
+    window_bytes = max(SAMPLE_BLOCK_BYTES, share // _WINDOWS)
+    batches = head.first_batches(window_bytes)
     if head.has_line_breaks:
         return batches, share, False
     strict = replace(context, counters={}, skip_record=None)
-    places = max(2, share // place_bytes)
-    for place in range(1, places):
-        start = (file.bytes - place_bytes) * place // (places - 1)
+    windows = max(2, share // window_bytes)
+    for window in range(1, windows):
+        start = (file.bytes - window_bytes) * window // (windows - 1)
         stream.seek(0)
-        reader = _SampleReader(stream, ByteRange(file, start, start + place_bytes, strict), options)
+        reader = _SampleReader(stream, ByteRange(file, start, start + window_bytes, strict), options)
         reader._names = head._names  # Reading the header again could download the whole file.
-        rows = reader.first_batches(place_bytes)
+        rows = reader.first_batches(window_bytes)
         if not reader.has_line_breaks:
             batches += rows
     return batches, share, False
@@ -236,11 +236,11 @@ def _suggest_null_values(options: CsvOptions, file: InputFile, text_columns: Map
             names.append(name)
             spellings.update(texts.filter(is_missing).unique().to_pylist())
     if names:
-        found = sorted(spellings)
-        null_values = [*options.null_values, *found]
+        seen = sorted(spellings)
+        null_values = [*options.null_values, *seen]
         format_argument = shlex.quote(f"csv:null_values={','.join(null_values)}")
         _warn_once(
-            f"{shown_url(file.url)}: {', '.join(map(repr, found))} keeps these columns text: {', '.join(names):.500}; "
+            f"{shown_url(file.url)}: {', '.join(map(repr, seen))} keeps these columns text: {', '.join(names):.500}; "
             f"if it means a missing value, pass null_values={null_values}, or to `jobrunner head` "
             f"--format {format_argument}"
         )
@@ -248,5 +248,5 @@ def _suggest_null_values(options: CsvOptions, file: InputFile, text_columns: Map
 
 @lru_cache(maxsize=256)
 def _warn_once(message: str) -> None:
-    """Every action on a dataset infers its schema again."""
+    """Log a warning only once, although every action on a dataset infers its schema again."""
     logger.warning("%s", message)

@@ -1,4 +1,4 @@
-"""JSON files whose values are not one to a line: an array of them, or indented objects one after another.
+"""JSON files that are not JSON Lines: one array of values, or a sequence of indented objects.
 
 `DocumentLines` turns such a file into JSON Lines as it is read, by overwriting punctuation. Every byte keeps its
 offset, so positions, bad records and the limit on the length of a line work as for any other file.
@@ -62,20 +62,20 @@ class DocumentLines:
         """Convert the next bytes of the file."""
         if not data:
             return data
-        places, marks = self._punctuation(data)
+        indices, marks = self._punctuation(data)
         opens = (marks == ord("[")) | (marks == ord("{"))
         closes = (marks == ord("]")) | (marks == ord("}"))
         depths = self._depth + np.cumsum(opens.astype(np.int64) - closes)  # After each mark.
         lines = np.frombuffer(data, np.uint8).copy()
-        lines[places[(marks == ord("\n")) & (depths > self._value_depth)]] = ord(" ")
+        lines[indices[(marks == ord("\n")) & (depths > self._value_depth)]] = ord(" ")
         if self._value_depth:
             is_between = (depths == 1) & (opens | (marks == ord(",")))
             is_end = (depths == 0) & closes
-            lines[places[is_between | is_end]] = ord("\n")
-            self._check_end(data, places[is_end].tolist())
+            lines[indices[is_between | is_end]] = ord("\n")
+            self._check_end(data, indices[is_end].tolist())
         if len(depths):
             if depths.min() < 0:
-                raise self._broken(int(places[depths.argmin()]), "a bracket closes nothing")
+                raise self._broken(int(indices[depths.argmin()]), "a bracket closes nothing")
             self._depth = int(depths[-1])
         self._offset += len(data)
         return lines.tobytes()
@@ -89,19 +89,19 @@ class DocumentLines:
         is_mark = np.zeros(256, bool)
         is_mark[list(b'[]{},"\n')] = True
         codes = np.frombuffer(data, np.uint8)
-        places = np.flatnonzero(is_mark[codes])
-        marks = codes[places]
+        indices = np.flatnonzero(is_mark[codes])
+        marks = codes[indices]
         is_quote = marks == ord('"')
         is_quoted = np.logical_xor.accumulate(is_quote) ^ self._is_in_string
-        if len(torn := places[is_quoted & (marks == ord("\n"))]):
-            raise self._broken(int(torn[0]), "a string does not end in its line")
+        if len(quoted_newlines := indices[is_quoted & (marks == ord("\n"))]):
+            raise self._broken(int(quoted_newlines[0]), "a string does not end in its line")
         if len(marks):
             self._is_in_string = bool(is_quoted[-1])
         is_outside = ~is_quoted & ~is_quote
-        return places[is_outside], marks[is_outside]
+        return indices[is_outside], marks[is_outside]
 
     def _check_end(self, data: bytes, ends: list[int]) -> None:
-        """Refuse anything after the array, because its items would be mistaken for more of the array's."""
+        """Refuse any data after the array, which would be mistaken for further items."""
         after = 0
         if not self._is_closed:
             if not ends:
@@ -111,8 +111,8 @@ class DocumentLines:
         if data[after:].strip():
             raise self._broken(after, "more follows the array; if each line is a record, name the file *.jsonl")
 
-    def _broken(self, index: int, why: str) -> BadInput:
+    def _broken(self, index: int, reason: str) -> BadInput:
         offset = self._offset + index
-        what = "array" if self._value_depth else "objects"
-        message = f"{shown_url(self._url)}: invalid JSON {what} at byte {offset}: {why}"
+        content = "array" if self._value_depth else "objects"
+        message = f"{shown_url(self._url)}: invalid JSON {content} at byte {offset}: {reason}"
         return BadInput(message, url=self._url, offset=offset)

@@ -41,6 +41,7 @@ from jobrunner.data.formats.lazy_imports import (
     value_texts,
     value_types,
 )
+from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.outputs import (
     BadOutput,
     PartitionedFormat,
@@ -55,12 +56,7 @@ from jobrunner.data.formats.schemas import declared_schema, is_described_schema,
 from jobrunner.data.formats.textual.json_documents import DocumentLines, is_document
 from jobrunner.data.formats.textual.lines import BLOCK_BYTES, BatchReader, LineFormat, LineReader, split_lines
 from jobrunner.data.formats.textual.sizes import text_table_size
-from jobrunner.data.formats.textual.text import (
-    NotingWriter,
-    json_encoder,
-    recorded_types,
-    write_lines,
-)
+from jobrunner.data.formats.textual.text import NotingWriter, json_encoder, recorded_types, write_lines
 from jobrunner.data.storage.filesystem import read_exactly
 from jobrunner.data.storage.partition_columns import file_columns, typed_value
 from jobrunner.support.errors import SpecError
@@ -81,42 +77,43 @@ class _JsonKeywords(PartitionedFormat, frozen=True, kw_only=True):
 
     schema: Any = None  # A pyarrow.Schema. In a decoded plan, it is serialized.
     columns: Sequence[str] = ()
-    _path_column: str | None = None
-    _path_types: dict[str, str] = msgspec.field(default_factory=dict)  # The destination's, for partition columns.
-    _absent: tuple[str, ...] = ()  # The fields to add as None, because the new files lack them.
-    _scanned: tuple[str, ...] | None = None  # The names that `with_columns` or `with_fields` was given.
-    _has_long_lists: bool = False
 
 
 class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
     """One JSON value per line. On input, a file may also hold one array of values, or indented objects.
 
-    `schema` (input only, keyword-only) is a `pyarrow.Schema` for objects. A missing field is None, and dates and times
-    are ISO text. An object with another field, or with a value that its type cannot hold, is a bad record.
-    `columns` (input only, keyword-only) are the only fields to read. A missing one is None.
-    `types` (input only) has a pyarrow type or its alias for some fields. If all `columns` have one, they are a schema.
-    Otherwise "int64" and "float64" apply to the numbers at any depth: {"prices": "float64"} reads [10] as [10.0].
-    `partition_by` (output only, keyword-only) is as for Parquet.
+    Args:
+        types: For input, a pyarrow type or its alias for some fields. If all `columns` have a type, they are a schema.
+            Otherwise "int64" and "float64" apply to numbers at any depth: {"prices": "float64"} reads [10] as [10.0].
+        encoding: The text encoding of the input. By default, the setting `input.encoding`.
+        partition_by: For output, the fields whose values name the directories of the parts, as in `day=2026-12-20/`.
+        schema: For input, the schema of the objects. A missing field is None, and dates and times are ISO text. An
+            object with any other field, or with a value that its type cannot hold, is a bad record.
+        columns: For input, the only fields to read. A missing field is None.
+
+    Raises:
+        SpecError: If an option is invalid.
     """
 
     types: dict[str, Any] = msgspec.field(default_factory=dict)
     encoding: str = ""
 
     extension = ".jsonl"
-    is_text = has_line_per_record = True
+    is_text = _has_line_per_record = True
     shares_schema = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.check_column_options()
+        self._check_column_options()
         if self.schema is None or is_described_schema(self.schema):
             return
         force_setattr(self, "schema", declared_schema("JsonLines", self.schema))
         if self.types:
-            raise SpecError("JsonLines: found both schema and types, allowed: one of them")
+            raise SpecError("JsonLines takes either schema= or types=, not both")
 
     @property
     def has_schema(self) -> bool:
+        """True if the options determine all columns and their types."""
         return self.table_schema((), ReadContext()) is not None
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
@@ -132,15 +129,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         return text_table_size(files, schema, encoding=encoding, rows_max=lambda block: block.count(b"}"))
 
     def with_columns(self, schema: pa.Schema) -> JsonLines:
-        return msgspec.structs.replace(self, _scanned=tuple(schema.names))
-
-    def with_long_lists(self) -> JsonLines:
-        """Return the format for a function that converts each list of records, or of JsonStructs, to a batch."""
-        return msgspec.structs.replace(self, _has_long_lists=True)
-
-    def with_fields(self, names: Sequence[str]) -> JsonLines:
-        """Return the format for a dataset without a schema that uses only these fields. It may give others too."""
-        return msgspec.structs.replace(self, _scanned=tuple(names))
+        return with_hints(self, used_fields=tuple(schema.names))
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         if not self.has_schema:  # JsonReader adds them.
@@ -171,7 +160,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         refuse_durations(schema, "JSON")
         return schema
 
-    def row_texts(self) -> RowTexts:
+    def _row_texts(self) -> RowTexts:
         return JsonTexts()
 
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
@@ -197,11 +186,12 @@ class JsonReader(LineReader):
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: JsonLines) -> None:
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
-        self._gives_structs = options._has_long_lists and not (options.types or options._path_column)
-        self._unseen = set(options._scanned or ()) - {options._path_column}
+        self._hints = options._hints
+        self._gives_structs = self._hints.wants_long_lists and not (options.types or self._hints.path_column)
+        self._unseen = set(self._hints.used_fields or ()) - {self._hints.path_column}
 
     def _divide(self, data: bytes) -> Iterator[bytes]:
-        if self.options._has_long_lists:
+        if self._hints.wants_long_lists:
             return iter([data])
         return super()._divide(data)
 
@@ -231,11 +221,11 @@ class JsonReader(LineReader):
         """The values of the fields that an object lacks."""
         options = self.options
         file = self._range.file
-        defaults: dict[str, object] = dict.fromkeys([*options.columns, *options._absent])
+        defaults: dict[str, object] = dict.fromkeys([*options.columns, *self._hints.absent_fields])
         if not self._range.context.partitioned:
             return defaults
         for name, recorded in ColumnOptions.partition_columns(options, file).items():
-            if kind := options.types.get(name) or options._path_types.get(name):
+            if kind := options.types.get(name) or self._hints.path_types.get(name):
                 (defaults[name],) = arrow.python_values(path_value(options, file, name, value_texts.named_type(kind)))
             else:
                 defaults[name] = typed_value(file_columns(file)[name], recorded)
@@ -245,20 +235,20 @@ class JsonReader(LineReader):
         values = self._used_values(data)
         for name, kind in self.options.types.items():
             self._convert_field(data, values, name, kind)
-        if path_column := self.options._path_column:
-            path = self.options.path_texts(self._range.file)[path_column]
+        if path_column := self._hints.path_column:
+            path = self.options._path_texts(self._range.file)[path_column]
             for number, value in enumerate(values):
                 if type(value) is not dict or path_column in value:
-                    why = f"include_file_paths needs an object without the field {path_column!r}"
-                    raise self._bad(number, why).as_fatal()
+                    reason = f"include_file_paths needs an object without the field {path_column!r}"
+                    raise self._bad(number, reason).as_fatal()
                 value[path_column] = path
         if defaults := self._defaults:
             return [defaults | value if type(value) is dict else value for value in values]
         return values
 
     def _used_values(self, data: bytes) -> list[Any]:
-        """Skip the unused fields once all others have occurred: the error for a misspelt name lists every field."""
-        used = self.options._scanned
+        """Decode a block. Skip unused fields only once all used fields have occurred, so errors can list them all."""
+        used = self._hints.used_fields
         if used is not None and not self._unseen and not self.options.columns and self._text.encoding == "utf-8":
             with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
                 if not data.isascii():
@@ -270,7 +260,7 @@ class JsonReader(LineReader):
                 return _decode_lines(data, _decoder((*used, *self.options.types), None))
         values = self._values(data)
         for name in tuple(self._unseen):
-            if name in self._defaults or any(type(one) is dict and name in one for one in values):
+            if name in self._defaults or any(type(value) is dict and name in value for value in values):
                 self._unseen.remove(name)
         return values
 
@@ -314,7 +304,7 @@ class JsonReader(LineReader):
             return values
         for number, value in enumerate(values):
             if not isinstance(value, dict):
-                raise self._bad(number, f"found {value!r:.100}, but only an object has columns")
+                raise self._bad(number, f"{value!r:.100} is not an object, and only an object has columns")
             values[number] = {name: value[name] for name in columns if name in value}
         return values
 
@@ -350,7 +340,7 @@ def _decoder(columns: tuple[str, ...] | None, parse_float: type[str] | None) -> 
 
 
 class JsonStruct(msgspec.Struct, gc=False):
-    """An object that has every field of `with_fields`. Unlike as many dicts, a long list fits in the CPU cache."""
+    """An object that has all used fields. A long list of structs fits in the CPU cache, unlike a list of dicts."""
 
     def __repr__(self) -> str:
         return repr(msgspec.to_builtins(self))
@@ -397,8 +387,8 @@ class JsonBatchReader(JsonReader, BatchReader):
                 yield batch
                 self._before += len(batch)
         except value_batches.BatchConversionError as error:
-            help = 'JsonLines(types={"a": "float64"}) reads all numbers in column a as floats'
-            raise self._bad(0, f"at or after this line: {error}; {help}").as_fatal() from error
+            advice = 'JsonLines(types={"a": "float64"}) reads all numbers in column a as floats'
+            raise self._bad(0, f"at or after this line: {error}; {advice}").as_fatal() from error
 
 
 class TypedJsonReader(JsonReader, BatchReader):
@@ -411,8 +401,8 @@ class TypedJsonReader(JsonReader, BatchReader):
         self._names = frozenset(schema.names)
         self._fields = list(schema)
         # The rows that are skipped must not depend on the columns that are used.
-        if options._scanned is not None and self.skip_record is None:
-            self._fields = [field for field in schema if field.name in options._scanned]
+        if self._hints.used_fields is not None and self.skip_record is None:
+            self._fields = [field for field in schema if field.name in self._hints.used_fields]
 
     def _block_bytes(self) -> int:
         return BLOCK_BYTES  # The Python objects of a larger block are slower to convert.
@@ -433,9 +423,9 @@ class TypedJsonReader(JsonReader, BatchReader):
         return [self._converted(range(len(rows)), convert)]
 
     def _batch_of(self, rows: list[Any], exact_rows: list[Any]) -> pa.RecordBatch:
-        """`exact_rows` are the same rows with their floats as text. Raises ColumnTypeError."""
+        """Convert objects to a batch. `exact_rows` are the same with floats as text. Raises ColumnTypeError."""
         if not set(map(type, rows)) <= {dict}:
-            raise arrow_types.ColumnTypeError(f"found {rows[0]!r:.100}, but the schema requires an object")
+            raise arrow_types.ColumnTypeError(f"the schema requires an object, not {rows[0]!r:.100}")
         if not all(map(self._names.issuperset, rows)):
             unknown = next(name for row in rows for name in row if name not in self._names)
             raise arrow_types.ColumnTypeError(f"field {unknown!r}: the schema has no such field; add it to schema=")

@@ -51,11 +51,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.file_counts import UNDECODABLE
-from jobrunner.support.spec.plan_values import (
-    UNSIZED,
-    InputFile,
-    TextRanges,
-)
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile, TextRanges
 
 BLOCK_BYTES = 1 << 20
 LIST_BYTES = 1 << 16  # Sized so that the parsed records are still in the CPU cache when they are mapped.
@@ -72,21 +68,21 @@ class LineFormat(FileInputFormat):
 
     __slots__ = ()
     decompress: ClassVar[bool] = False  # LineReader detects compression by content, not only by extension.
-    description: ClassVar[str] = "lines of text, which may be compressed, one file each"
+    description: ClassVar[str] = "text files, which may be compressed individually"
     encoding: str
 
     @property
-    def may_quote_newlines(self) -> bool:
-        """True if a cut at an arbitrary line can fail the job."""
+    def _may_quote_newlines(self) -> bool:
+        """True if splitting a file at an arbitrary line can fail the job."""
         return False
 
     @property
-    def allows_splits(self) -> bool:
+    def _allows_splits(self) -> bool:
         """False if an option requires every file to be read whole."""
         return True
 
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
-        return self.allows_splits and not recognise(head, file.url, encoding=self.encoding).whole
+        return self._allows_splits and not recognise(head, file.url, encoding=self.encoding).whole
 
     def validate(self, file: InputFile, head: bytes) -> None:
         if is_zip(file.url):
@@ -110,7 +106,7 @@ class LineFormat(FileInputFormat):
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         return {}
 
-    def count_line_ends(self, data: bytes, before: bytes) -> int:
+    def _count_line_ends(self, data: bytes, before: bytes) -> int:
         """Count the line terminators in `data`. `before` is the preceding byte."""
         return data.count(b"\n")
 
@@ -209,10 +205,10 @@ class LineReader(RecordReader):
             yield first
             yield from decoded
 
-    def _bad(self, number: int, why: str) -> BadRecord:
+    def _bad(self, number: int, reason: str) -> BadRecord:
         """Return the error for a record, given its index in `_data`."""
         offset = self.position(number).offset
-        return BadRecord(f"{self.url}: the line at byte {offset}: {why}", url=self.url, offset=offset, reason=why)
+        return BadRecord(f"{self.url}: the line at byte {offset}: {reason}", url=self.url, offset=offset, reason=reason)
 
     def _skip_record(self, data: bytes, error: BadRecord) -> None:
         assert self.skip_record is not None
@@ -265,7 +261,7 @@ class LineReader(RecordReader):
             ahead_bytes = min(size, max(HEAD_BYTES, self._block_bytes()))
         self._text = open_text(file, self.url, encoding=self._encoding, ahead_bytes=ahead_bytes)
         if self._text.foreign:
-            raise BadInput(f"{shown_url(self.url)}: found {self._text.foreign}", url=self.url, offset=0)
+            raise BadInput(f"{shown_url(self.url)} is {self._text.foreign}", url=self.url, offset=0)
         if self._text.whole or size == UNSIZED:
             if end - start < size:
                 raise wrongly_split(self.url)
@@ -365,15 +361,15 @@ class LineReader(RecordReader):
         """Raise BadInput if a line in the block exceeds the length limit."""
         if self._line_bytes_max >= len(data):
             return
-        at = 0
+        offset = 0
         for line in data.split(b"\n"):
             if len(line) > self._line_bytes_max:
-                self._refuse_long_line(self._offset + at)
-            at += len(line) + 1
+                self._refuse_long_line(self._offset + offset)
+            offset += len(line) + 1
 
     def _refuse_long_line(self, offset: int) -> None:
-        why = f"the line at byte {offset} is longer than input.line_bytes_max = {self._line_bytes_max} bytes"
-        raise BadInput(f"{self.url}: {why}", url=self.url, offset=offset)
+        reason = f"the line at byte {offset} is longer than input.line_bytes_max = {self._line_bytes_max} bytes"
+        raise BadInput(f"{self.url}: {reason}", url=self.url, offset=offset)
 
     def _decode(self, data: bytes) -> list[Any]:
         """Parse a block of complete lines into records."""
@@ -398,11 +394,13 @@ class LineReader(RecordReader):
     def _decode_undecodable(self, data: bytes, error: UnicodeDecodeError) -> str:
         if self._errors == "strict":
             offset = self._offset + data.rfind(b"\n", 0, error.start) + 1
-            what = f"byte {data[error.start]:#04x} at {self._offset + error.start} is not {error.encoding.upper()}"
+            reason = f"byte {data[error.start]:#04x} at {self._offset + error.start} is not {error.encoding.upper()}"
             if self._text.recoded:
-                what = f"the line at byte {offset} of its text is not {self._encoding or 'in the encoding of its BOM'}"
+                reason = (
+                    f"the line at byte {offset} of its text is not {self._encoding or 'in the encoding of its BOM'}"
+                )
             raise BadRecord(
-                f"{self.url}: {what} (input.errors = strict)", url=self.url, offset=offset, reason=what
+                f"{self.url}: {reason} (input.errors = strict)", url=self.url, offset=offset, reason=reason
             ) from error
         text, lines = self._text.keep(data)
         self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) + lines

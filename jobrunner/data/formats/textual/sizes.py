@@ -11,7 +11,7 @@ from jobrunner.data.storage.filesystem import open_input, read_exactly
 from jobrunner.data.storage.urls import is_local
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
-TEXT_BYTES_MAX = 16 << 20  # The submitter reads no more.
+TEXT_BYTES_MAX = 16 << 20  # The submitter does not measure larger inputs.
 _REMOTE_FILES_MAX = 16
 _BLOCK_BYTES = 1 << 20
 _UTF8_GROWTH_MAX = 3  # A byte of another encoding, or an undecodable one, becomes at most this many.

@@ -27,10 +27,7 @@ from typing import Any, BinaryIO, cast
 
 import msgspec
 
-from jobrunner.data.formats.inputs import (
-    ByteRange,
-    RecordReader,
-)
+from jobrunner.data.formats.inputs import ByteRange, RecordReader
 from jobrunner.data.formats.lazy_imports import arrow, inference, np, object_reuse, pa, pa_csv, pc, value_types
 from jobrunner.data.formats.outputs import (
     CHUNK_PAIRS,
@@ -58,20 +55,21 @@ class _WholeLine(str):
     __slots__ = ()
 
 
-WHOLE_LINE = _WholeLine()  # As the value of all pairs of a part, it makes each key a line of its own, without escapes.
+WHOLE_LINE = _WholeLine()  # If this is the value of all pairs, each key is written as a line, without escapes.
 _WHOLE_LINES = ["str"]  # The types of such a part.
 
 
 class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     """Lines on input, and `key<TAB>value` on output.
 
-    `encoding` applies to input; "" selects the setting `input.encoding`.
+    Args:
+        encoding: The text encoding of the input. By default, the setting `input.encoding`.
     """
 
     encoding: str = ""
 
     extension = ".txt"
-    is_text = has_line_per_record = True
+    is_text = _has_line_per_record = True
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         if byte_range.context.batches:
@@ -102,7 +100,7 @@ class Lines(msgspec.Struct, OutputFormat, frozen=True):
     """Output only: one line per pair, with the key and value concatenated verbatim."""
 
     extension = ".txt"
-    is_text = has_line_per_record = True
+    is_text = _has_line_per_record = True
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return LinesWriter(stream)
@@ -121,7 +119,7 @@ class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
     """
 
     extension = ""
-    is_text = has_line_per_record = True
+    is_text = _has_line_per_record = True
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return LinesWriter(stream, b"\t")
@@ -145,11 +143,11 @@ class NotingWriter(ChunkedWriter):
         count = 0
         form = self._form
         copy = object_reuse.copy_container
-        while some := [(form(key, value), key, copy(value)) for key, value in islice(source, CHUNK_PAIRS)]:
-            forms, keys, values = zip(*some, strict=True)
+        while chunk := [(form(key, value), key, copy(value)) for key, value in islice(source, CHUNK_PAIRS)]:
+            forms, keys, values = zip(*chunk, strict=True)
             self._write_chunk(list(forms))
             self._notes.add(keys, values)
-            count += len(some)
+            count += len(chunk)
         return count
 
     def close(self) -> FileStats:
@@ -407,7 +405,7 @@ def _escape(match: re.Match[str]) -> str:
 def unescaped(text: str) -> str:
     r"""Undo the escapes \t \n \r \\ of text output."""
     if "\\" in text:
-        return _ESCAPED.sub(lambda found: _UNESCAPED[found[1]], text)
+        return _ESCAPED.sub(lambda match: _UNESCAPED[match[1]], text)
     return text
 
 

@@ -4,7 +4,7 @@
     rows ───────────────────────┼──► rows.column_of ──► batches of input, or row_buffer ──► part files
     pairs ──────────► pairs ────┘
 
-row_buffer      the only writer that waits for the schema of a part, with `spool` for what does not fit in memory
+row_buffer      holds rows until the schema of their part is known, with `spool` for what does not fit in memory
 known_columns   the conversion of rows for a table, which may get new columns
 file_sizes      the division of a part into several files
 batches, pairs  the choice of Arrow types for input records, and for the pairs of table formats

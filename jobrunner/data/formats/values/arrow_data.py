@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import Any
 
 from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext, TableSize, repeated_name
-from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.lazy_imports import arrow_types, conversion, pa
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -19,7 +19,7 @@ _BATCH_ROWS = 1 << 16
 class ArrowData(InputFormat):
     """An input whose records are the rows of a table. It ignores its URL."""
 
-    has_unsized_work = True
+    _has_unsized_work = True
 
     def __init__(self, table: pa.Table | None = None) -> None:
         self._table = table
@@ -27,20 +27,17 @@ class ArrowData(InputFormat):
     @classmethod
     def read_from(cls, data: object) -> ArrowData:
         """Read all of an object with `__arrow_c_stream__`, which may work only once. Raises SpecError."""
-        from jobrunner.data.columns.conversion import conform_batch
-        from jobrunner.data.columns.types import ColumnTypeError, plain_schema
-
         if not hasattr(data, "__arrow_c_stream__"):
-            allowed = "a table of pyarrow, pandas, Polars or DuckDB; for a list of dicts, use from_items"
-            raise SpecError(f"from_arrow: found a value of type {type(data).__name__}, allowed: {allowed}")
+            expected = "a table of pyarrow, pandas, Polars or DuckDB"
+            raise SpecError(f"from_arrow needs {expected}, not {type(data).__name__}; for dicts, use from_items")
         try:
             reader = pa.RecordBatchReader.from_stream(_without_pandas(data))
             if repeated := repeated_name(list(reader.schema)):
-                raise SpecError(f"from_arrow: found two columns named {repeated}, allowed: different names")
-            schema = plain_schema(reader.schema)
+                raise SpecError(f"from_arrow: the table has two columns named {repeated}; rename one")
+            schema = arrow_types.plain_schema(reader.schema)
             # The caller may change the memory before the job runs, and a stream may reuse it for its next batch.
-            copy = _encode((conform_batch(batch, schema) for batch in reader), schema)
-        except (pa.ArrowException, ColumnTypeError, ValueError, TypeError, OverflowError, OSError) as error:
+            copy = _encode((conversion.conform_batch(batch, schema) for batch in reader), schema)
+        except (pa.ArrowException, arrow_types.ColumnTypeError, ValueError, TypeError, OverflowError, OSError) as error:
             reason = " ".join(str(error).split())
             raise SpecError(f"from_arrow: cannot read the {type(data).__name__} as a table: {reason}") from error
         return cls(pa.ipc.open_stream(copy).read_all())
@@ -65,7 +62,7 @@ class ArrowData(InputFormat):
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
         """Yield `context.tasks` splits with equally many rows, or more if they would exceed `context.split_bytes`."""
         if tuple(urls) != (ARROW_URL,):
-            raise SpecError(f"input: found {urls[0]}, allowed: none, because the job reads its own table")
+            raise SpecError(f"cannot read the input {urls[0]}, because the job reads its own table; omit the input")
         rows = len(self.table)
         for_bytes = -(-self.table.nbytes // context.split_bytes)
         tasks = min(rows, max(1, context.tasks, for_bytes))

@@ -132,17 +132,17 @@ def _runs(values: Sequence[Any], *, is_strict: bool) -> list[_TypeRun]:
     if _are_alike(values):
         return [_TypeRun(len(values), None)]
     runs = []
-    held = pa.null()
+    run_type = pa.null()
     start = 0
     for piece in _alike_pieces(values, is_strict=is_strict):
         kind = column_of(piece).type
         try:
-            held = wider_type(held, kind, is_exact=True)
+            run_type = wider_type(run_type, kind, is_exact=True)
         except NoCommonType:
-            runs.append(_TypeRun(start, held))
-            held = kind
+            runs.append(_TypeRun(start, run_type))
+            run_type = kind
         start += len(piece)
-    return [*runs, _TypeRun(len(values), held)]
+    return [*runs, _TypeRun(len(values), run_type)]
 
 
 def _alike_pieces(values: Sequence[Any], *, is_strict: bool) -> Iterator[Sequence[Any]]:
@@ -157,7 +157,7 @@ def _alike_pieces(values: Sequence[Any], *, is_strict: bool) -> Iterator[Sequenc
 
 
 def _are_alike(values: Sequence[Any]) -> bool:
-    """Return True if no value, at any depth, has another type beside the others than it has alone."""
+    """Return True if converting the values together gives each, at any depth, the type that it would have alone."""
     kinds = set(map(type, values)) - {type(None)}
     if len(kinds) != 1:
         return not kinds

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def table_of_frame(frame: pd.DataFrame, types: Mapping[str, pa.DataType]) -> pa.Table:
     """Return the columns of a frame, followed by the named levels of its index. It may share the frame's memory.
 
-    `types` are those of any columns that hold Python objects. Raises ColumnTypeError, and the errors of pyarrow.
+    `types` has the target types of columns that hold Python objects. Raises ColumnTypeError, and the errors of pyarrow.
     """
     named = list(frame.items())
     for level, name in enumerate(frame.index.names):
@@ -43,5 +43,5 @@ def _column(series: pd.Series, name: str, target: pa.DataType | None) -> pa.Arra
 
 
 def _has_times(kind: pa.DataType) -> bool:
-    """pyarrow gives all times the type of the first, and drops the others' time of day, zone or nanoseconds."""
+    """Return True if a type contains times. pyarrow infers those from the first value, and truncates the others."""
     return contains_type(kind, lambda inner: family(inner) in TEMPORAL)

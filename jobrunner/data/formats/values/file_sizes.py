@@ -7,7 +7,7 @@ import pyarrow as pa
 from jobrunner.data.formats.outputs import BadOutput
 from jobrunner.data.formats.values.row_buffer import size_of
 
-_FILES_MAX = 100_000  # More would not sort by their five digits.
+_FILES_MAX = 100_000  # File names have five digits, so further files would be out of order.
 _PIECES_MIN = 4  # Per file. A file may stay short of the limit by one piece.
 _FOOTER_SHARE = 4  # The metadata of a row group takes at most this many times as much as the serialized schema.
 

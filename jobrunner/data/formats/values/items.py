@@ -39,13 +39,13 @@ def check_items(items: object) -> Sequence[object]:
         return items
     else:
         return list(items)
-    raise SpecError(f"items: found a value of type {kind}, allowed: a list or another iterable of records; {fix}")
+    raise SpecError(f"the items must be a list or another iterable of records, not a value of type {kind}; {fix}")
 
 
 class Items(InputFormat):
     """An input whose records are the given values. It ignores its URL. Raises SpecError."""
 
-    has_unsized_work = True
+    _has_unsized_work = True
 
     def __init__(self, items: Iterable[object], shared: Iterable[object] = ()) -> None:
         self.items = check_items(items)
@@ -59,19 +59,19 @@ class Items(InputFormat):
         count = len(self.items)
         tasks = max(1, min(context.tasks, len(self.items)))
         for first, end in pairwise(count * number // tasks for number in range(tasks + 1)):
-            at = first
+            position = first
             size = 1
             data = bytearray()
-            while at < end:
-                some = list(self.items[at : min(at + size, end)])
-                pickled = self._pickle(at, some)
+            while position < end:
+                chunk = list(self.items[position : min(position + size, end)])
+                pickled = self._pickle(position, chunk)
                 data += pickled
-                at += len(some)
-                fitting_items = max(1, len(some) * _LIST_BYTES // len(pickled))
+                position += len(chunk)
+                fitting_items = max(1, len(chunk) * _LIST_BYTES // len(pickled))
                 size = min(2 * size, _LIST_ITEMS, fitting_items)
-                if at == end or len(data) >= context.split_bytes:
-                    yield InputSplit(f"items[{first}:{at}]", bytes(data))
-                    first = at
+                if position == end or len(data) >= context.split_bytes:
+                    yield InputSplit(f"items[{first}:{position}]", bytes(data))
+                    first = position
                     data = bytearray()
 
     def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:

@@ -36,8 +36,8 @@ def _parsed(column: pa.Array, field: pa.Field) -> pa.Array:
         if pa.types.is_nested(field.type):
             return column.cast(field.type)
         return parse_texts(column, field.type)
-    except TextParseError as misfit:
-        raise ColumnTypeError(f"field {field.name!r}: {misfit.text!r:.100} is not a valid {field.type}") from None
+    except TextParseError as error:
+        raise ColumnTypeError(f"field {field.name!r}: {error.text!r:.100} is not a valid {field.type}") from None
     except pa.ArrowException as error:
         raise ColumnTypeError(f"field {field.name!r}: {error}") from None
 

@@ -2,8 +2,8 @@
 
     rows ──► the types of the fields that the table lacks ──► `extended` ──► a struct array of that type
 
-Fields can be added to the row, and to structs in structs and lists. Not to those in maps, because deltalake could then
-no longer read the older files.
+Fields can be added to the row, and to structs inside structs and lists. They cannot be added to structs inside maps,
+because deltalake could then no longer read the older files.
 """
 
 from collections.abc import Callable, Sequence
@@ -28,7 +28,7 @@ class KnownColumns:
     """The columns of a table. With `is_open`, other fields keep their own types, and follow the known ones.
 
     An empty text is null in a column of another type, because a `Job` reads an empty CSV field as text.
-    That excludes the `checked` columns, or all for None, since a check has seen a value.
+    This does not apply to the `checked` columns (None means all), because a data check has already seen the text.
     Methods raise ColumnTypeError.
     """
 
@@ -41,7 +41,7 @@ class KnownColumns:
         shows_rows: bool = True,
         checked: Sequence[str] | None = (),
     ) -> None:
-        """`fix` ends the message about an unknown field. With `shows_rows`, any other has the first bad row."""
+        """`fix` ends the error for an unknown field. With `shows_rows`, other errors quote the first bad row."""
         self._shows_rows = shows_rows
         self._fix = fix
         if is_open:
@@ -83,7 +83,7 @@ class KnownColumns:
         target = self.type
         if self._is_open:
             target = extended(target, rows.type)
-        return self._explained(lambda some: conform(some, target), rows)
+        return self._explained(lambda chunk: conform(chunk, target), rows)
 
     def _explained(self, convert: Callable[[Any], pa.StructArray], rows: Any) -> pa.StructArray:
         """Convert a list or an array of rows, and add the fix to an error."""
@@ -113,19 +113,19 @@ def _blame_row(convert: Callable[[Any], pa.StructArray], rows: Any) -> None:
                 raise ColumnTypeError(f"{error}, in the row {row!r:.300}; {BAD_ROW_FIX}") from None
 
 
-def extended(known: pa.DataType, found: pa.DataType) -> pa.DataType:
-    """Return `known` with the fields that only `found` has, outside maps. Where their types differ, `known` wins."""
-    if pa.types.is_struct(known) and pa.types.is_struct(found):
-        others = {field.name: field for field in found}
+def extended(known: pa.DataType, other: pa.DataType) -> pa.DataType:
+    """Return `known` with the fields that only `other` has, outside maps. Where their types differ, `known` wins."""
+    if pa.types.is_struct(known) and pa.types.is_struct(other):
+        others = {field.name: field for field in other}
         fields = [_extended_field(field, others.pop(field.name, field)) for field in known]
         return pa.struct([*fields, *others.values()])
-    if pa.types.is_list(known) and is_list(found):
-        return pa.list_(_extended_field(known.value_field, found.value_field))
+    if pa.types.is_list(known) and is_list(other):
+        return pa.list_(_extended_field(known.value_field, other.value_field))
     return known
 
 
-def _extended_field(known: pa.Field, found: pa.Field) -> pa.Field:
-    return known.with_type(extended(known.type, found.type))
+def _extended_field(known: pa.Field, other: pa.Field) -> pa.Field:
+    return known.with_type(extended(known.type, other.type))
 
 
 def _new_fields(values: Sequence[Any], known: pa.DataType, path: str) -> pa.DataType:
@@ -155,7 +155,7 @@ def _is_blank(value: object) -> bool:
 
 
 def _are_blank(rows: pa.StructArray, field: pa.Field) -> bool:
-    """Return False without rows, so that a check of the types alone refuses text."""
+    """Return True if a column has only blank text. Without rows it is False, so that a type check refuses text."""
     if not len(rows) or family(field.type) is not Family.TEXT:
         return False
     texts = pc.unique(rows.field(field.name).drop_null())

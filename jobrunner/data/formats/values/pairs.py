@@ -29,7 +29,7 @@ _BATCH_PAIRS = 1 << 16  # Per conversion, and per row group or record batch of t
 _HELD_BYTES = 1 << 25  # Limits the pairs that await conversion, and again the converted ones in memory.
 _FIELDS = ("key", "value")
 
-Types = dict[str, ColumnType]  # Of the two fields.
+Types = dict[str, ColumnType]  # The types of the fields `key` and `value`.
 
 
 class PairWriter(ChunkedWriter):
@@ -137,14 +137,14 @@ class _PairRowBuffer(RowBuffer):
     def _convert(self, keys: Sequence[object], values: Sequence[object]) -> Iterator[pa.StructArray]:
         """Convert pairs to the current types. Those that fail are halved, to find the one that does not fit."""
         columns = {}
-        for name, some in zip(_FIELDS, (keys, values), strict=True):
+        for name, field_values in zip(_FIELDS, (keys, values), strict=True):
             kind = self._types[name]
             try:
-                columns[name] = column_of(some, arrow_type(kind), name)
+                columns[name] = column_of(field_values, arrow_type(kind), name)
                 check_text(columns[name], name)
             except ColumnTypeError as error:
                 if len(keys) == 1:
-                    wrong = _describe(name, key=keys[0], value=some[0])
+                    wrong = _describe(name, key=keys[0], value=field_values[0])
                     shown = kind if isinstance(kind, str) else arrow_type(kind)
                     raise BadOutput(f"{wrong} is not a value of type {shown}: {error}") from error
                 break
@@ -177,8 +177,8 @@ def _common_type(name: str, values: Sequence[object], keys: Sequence[object]) ->
         raise BadOutput(f"{_first_without_type(name, values, keys)} cannot be stored in a column: {error}") from error
     if kind is None:
         examples = {type(value).__name__: value for value in reversed(values)}
-        found = ", ".join(f"{value!r:.80} ({class_name})" for class_name, value in examples.items())
-        raise BadOutput(f"column {name} has values of incompatible types: {found}")
+        shown = ", ".join(f"{value!r:.80} ({class_name})" for class_name, value in examples.items())
+        raise BadOutput(f"column {name} has values of incompatible types: {shown}")
     return kind
 
 

@@ -7,8 +7,8 @@ until the function has finished. Parts are then written one after another, so ea
 attempt, and neither memory nor the number of open files depends on the number of partitions. Tables need not wait if
 the schema is fixed and there are no partitions: the writer of the one part pulls them through the buffer.
 
-After a shuffle, every task may have a few rows for every partition. Instead of writing them, such a task passes them on
-as parcels (`RowBuffer.regrouped`), and the buffer of another task collects and writes those of a partition.
+After a shuffle, every task may have a few rows for every partition. Instead of writing them, such a task serializes
+them (`RowBuffer.regrouped`), and another task collects and writes all rows of a partition.
 
 The schema starts as that of the parts sealed so far. Once all parts are sealed, the masters rerun the tasks whose
 schema is narrower than the job's (`jobrunner.master.apply.transitions`).
@@ -42,12 +42,12 @@ _CHUNK_ROWS_MAX = 4_096
 _CHUNK_BYTES = 1 << 21
 _ARRAY_BYTES = 1 << 9  # Memory overhead of each column of a held array.
 _ARRAYS_MAX = 1 << 12  # Small batches are joined once they have this many columns in all.
-_PARCEL_BYTES = 1 << 20
+_SERIALIZED_BYTES = 1 << 20
 _GOLDEN = 2_654_435_761  # Multiplicative hashing, because the CRCs of similar names are correlated.
 
 T = TypeVar("T")
 U = TypeVar("U")
-Parcel = tuple[str, bytes]  # Converted rows: the `types` of their buffer, and an IPC stream.
+SerializedRows = tuple[str, bytes]  # Converted rows: the `types` of their buffer, and an IPC stream.
 
 
 @contextmanager
@@ -76,7 +76,7 @@ def map_columns(function: Callable[[T], U], columns: Iterable[T]) -> list[U]:
 def written_schema(format: OutputFormat, given: pa.Schema) -> pa.Schema:
     """Return the schema with which a format writes batches of the schema `given`. Raises BadOutput, SpecError."""
     declared = format.row_schema()
-    known = format.known_columns()
+    known = format._known_columns()
 
     def check_types(*fields: pa.Field) -> None:
         (empty,) = row_values.capture_table(pa.Table.from_batches([], pa.schema(fields, given.metadata)))
@@ -109,7 +109,7 @@ def _check_partition_type(name: str, kind: ColumnType) -> None:
     if not isinstance(kind, str) or kind not in PARTITION_TYPES:
         raise BadOutput(
             f"partition_by: field {name!r} has values of type {shown_type(kind)}, which readers disagree on as "
-            "directory names; allowed: text, integers and dates; convert it, for example with str() or .date()"
+            "directory names; convert it to text, an integer or a date, for example with str() or .date()"
         )
 
 
@@ -149,8 +149,8 @@ class RowBuffer:
         if not format.derives_partitions:
             self._partition_by = self._directory_names
         self._unseen = set(self._partition_by)
-        self._texts = format.row_texts()
-        self._known = format.known_columns()
+        self._texts = format._row_texts()
+        self._known = format._known_columns()
         self._declared = format.row_schema()
         if planned and self._declared is None and self._texts is None:
             self._declared = row_values.decode_arrow_schema(planned)
@@ -174,7 +174,7 @@ class RowBuffer:
         self._progress = workspace.progress
         self._spooled: dict[str, array[int]] = {}  # The positions in the spool, by partition directory.
         self._counts = Counter[str]()  # The number of rows, by partition directory.
-        self._bytes = 0  # Of all rows.
+        self._bytes = 0  # The total size of all rows.
 
     def _declare_texts(self, texts: RowTexts, schema: pa.Schema) -> None:
         """Fix the columns of a text format, which are the same for a row of nulls as for any other."""
@@ -194,7 +194,7 @@ class RowBuffer:
 
     def add_rows(self, rows: list[dict[str, Any]]) -> None:
         """Add at least one captured row."""
-        self._format.adapt_rows(rows)
+        self._format._adapt_rows(rows)
         self._unseen = {name for name in self._unseen if not any(name in row for row in rows)}
         with as_bad_output():
             if self._texts is None:
@@ -230,7 +230,7 @@ class RowBuffer:
                     self._add_as_text(self._texts, column)
 
     def add_tables(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> None:
-        """Add the last tables. If the schema is fixed, they are consumed and counted only as `parts` is."""
+        """Add the last tables. If the schema is fixed, they are consumed and counted only while `parts` is iterated."""
         if self._can_stream:
             self._streamed = tables
             return
@@ -269,9 +269,9 @@ class RowBuffer:
             kinds[name] = "null"
         self._types = row_values.widened(self._types, kinds)
 
-    def add_parcel(self, parcel: Parcel) -> None:
+    def add_serialized(self, serialized: SerializedRows) -> None:
         """Add rows from the `regrouped` of another buffer with the same format."""
-        types, data = parcel
+        types, data = serialized
         self._unseen.clear()
         with as_bad_output():
             if self._texts is not None:
@@ -342,11 +342,11 @@ class RowBuffer:
             yield from map(pa.RecordBatch.from_struct_array, self._held)
             self._held = []
 
-    def regrouped(self, task: int, tasks: int, file_bytes: int) -> Iterator[Iterator[Parcel]]:
-        """Instead of `parts`, yield the parcels for each of `tasks` writers. This is buffer `task` of as many.
+    def regrouped(self, task: int, tasks: int, file_bytes: int) -> Iterator[Iterator[SerializedRows]]:
+        """Yield the serialized rows for each of `tasks` writers, instead of `parts`. `task` is this buffer's index.
 
-        A partition has one writer for every `file_bytes` of its rows in all buffers, assuming that those have equal
-        shares. The writers follow from the directory's name, so the buffers agree on them.
+        A partition has one writer for every `file_bytes` of its rows in all buffers, assuming buffers of equal
+        size. The writers follow from the directory's name, so the buffers agree on them.
         """
         last = self._finish()
         schema = pa.schema(list(self._struct_type()))
@@ -356,14 +356,14 @@ class RowBuffer:
             hashed = crc32(directory.encode(), 0) * _GOLDEN % (1 << 32)
             first = (hashed * tasks) >> 32
             directories[(first + task % writers) % tasks].append(directory)
-        for some in directories:
-            pieces = chain.from_iterable(self._pieces(directory, last) for directory in some)
-            yield self._parcels(self._batches(pieces, schema, _PARCEL_BYTES))
+        for assigned in directories:
+            pieces = chain.from_iterable(self._pieces(directory, last) for directory in assigned)
+            yield self._serialize(self._batches(pieces, schema, _SERIALIZED_BYTES))
 
-    def _parcels(self, batches: Iterator[pa.RecordBatch]) -> Iterator[Parcel]:
+    def _serialize(self, batches: Iterator[pa.RecordBatch]) -> Iterator[SerializedRows]:
         types = self.types
         for batch in batches:
-            rows = max(1, 2 * _PARCEL_BYTES * len(batch) // pa.ipc.get_record_batch_size(batch))
+            rows = max(1, 2 * _SERIALIZED_BYTES * len(batch) // pa.ipc.get_record_batch_size(batch))
             for start in range(0, len(batch), rows):
                 yield types, encode_table(batch.slice(start, rows)).to_pybytes()
 
@@ -384,10 +384,10 @@ class RowBuffer:
     def _struct_type(self) -> pa.StructType:
         if self._target is not None:
             return self._target
-        found = row_values.arrow_type(self._types)
+        inferred = row_values.arrow_type(self._types)
         if self._known is None:
-            return found
-        return extended(self._known.type, found)
+            return inferred
+        return extended(self._known.type, inferred)
 
     def _conform(self, column: pa.StructArray, target: pa.StructType) -> pa.StructArray:
         """Convert stored rows to `_struct_type`, which may have widened since. Raises ColumnTypeError."""
@@ -406,7 +406,7 @@ class RowBuffer:
         yield from last.pop(directory, ())
 
     def _batches(self, pieces: Iterator[pa.RecordBatch], schema: pa.Schema, bytes_min: int) -> Iterator[pa.RecordBatch]:
-        """Join small batches, since each becomes a row group or a parcel, and keep the columns of `schema`."""
+        """Join small batches, since each becomes a row group or a shuffle record, and keep the columns of `schema`."""
         held = []
         size = 0
         for piece in pieces:

@@ -89,8 +89,8 @@ def parse_texts(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool = False
     only if `infer_type` would accept it for this type.
     """
 
-    def parse(some: pa.Array) -> pa.Array:
-        return _parse(some, kind, is_inferred=is_inferred)
+    def parse(chunk: pa.Array) -> pa.Array:
+        return _parse(chunk, kind, is_inferred=is_inferred)
 
     with suppress(*CONVERSION_ERRORS):
         return parse(texts)
@@ -120,7 +120,7 @@ def named_type(name: str) -> pa.DataType:
 
 
 def _parse(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool) -> pa.Array:
-    """Raises one of CONVERSION_ERRORS if any text does not fit."""
+    """Convert texts to a type. Raises one of CONVERSION_ERRORS if any text does not fit."""
     if kind == pa.string():
         return texts
     if pa.types.is_dictionary(kind):
@@ -178,7 +178,7 @@ def _integers(texts: pa.Array, kind: pa.DataType) -> pa.Array:
 
 
 def _decimals(texts: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Arrow wraps around if the digits, with the zeros that it appends, exceed the width of the type."""
+    """Parse decimals. Long values need Python, because Arrow overflows silently when it appends zeros to them."""
     digits_max = _DECIMAL_DIGITS[kind.bit_width] - abs(kind.scale)
     if np.diff(_offsets(texts)).max() <= digits_max and not _any_match(texts, "[^-+.0-9]"):
         return texts.cast(kind)
@@ -189,7 +189,7 @@ def _decimals(texts: pa.Array, kind: pa.DataType) -> pa.Array:
 
 
 def _loses_something(texts: pa.Array, column: pa.Array) -> bool:
-    """Return True if a text says more than its value in `column`, so that its type must not be inferred."""
+    """Return True if parsing has lost information, such as a leading zero, so that the type must not be inferred."""
     if pa.types.is_boolean(column.type):
         return _any_match(texts, "^.$")
     if pa.types.is_integer(column.type):
@@ -204,14 +204,14 @@ def _has_prefix(numbers: pa.Array) -> bool:
     offsets = _offsets(numbers)
     characters = np.frombuffer(numbers.buffers()[2], np.uint8)
     first = characters.take(offsets[:-1], mode="clip")
-    suspects = np.flatnonzero(first <= ord("0"))  # The signs precede the digits in ASCII.
+    rows = np.flatnonzero(first <= ord("0"))  # The signs precede the digits in ASCII.
     if numbers.null_count:
-        suspects = suspects[numbers_of(numbers.is_valid())[suspects] == 1]
-    signs = first[suspects]
-    starts = offsets[suspects] + (signs == ord("-"))
+        rows = rows[numbers_of(numbers.is_valid())[rows] == 1]
+    signs = first[rows]
+    starts = offsets[rows] + (signs == ord("-"))
     is_zero = characters.take(starts, mode="clip") == ord("0")
     second = characters.take(starts + 1, mode="clip")
-    has_second_digit = (starts + 1 < offsets[suspects + 1]) & (second >= ord("0")) & (second <= ord("9"))
+    has_second_digit = (starts + 1 < offsets[rows + 1]) & (second >= ord("0")) & (second <= ord("9"))
     return bool((signs == ord("+")).any() or (is_zero & has_second_digit).any())
 
 
@@ -223,9 +223,9 @@ def _has_excess_digits(texts: pa.Array, floats: np.ndarray) -> bool:
     is_plain_zero = (sizes == 0) & (lengths <= len("-0.00"))
     long = texts.take(number_column(np.flatnonzero(is_moderate & (lengths > 18))))
     extreme = texts.take(number_column(np.flatnonzero(~is_moderate & ~is_plain_zero)))
-    for some, trusted in ((long, _PRINTED_FLOAT), (extreme, _SHORT_FLOAT)):
-        doubtful = some.filter(pc.invert(pc.match_substring_regex(some, trusted)))
-        if not all(map(_float_holds, doubtful.to_pylist())):
+    for candidates, trusted in ((long, _PRINTED_FLOAT), (extreme, _SHORT_FLOAT)):
+        unmatched = candidates.filter(pc.invert(pc.match_substring_regex(candidates, trusted)))
+        if not all(map(_float_holds, unmatched.to_pylist())):
             return True
     return False
 

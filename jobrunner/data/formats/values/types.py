@@ -24,7 +24,7 @@ _TYPE_BYTES_MAX = 4_096  # The masters store the types of every part.
 MIXED = "mixed"
 JSON = "json"
 _NATIVE = {type(None), bool, int, float, str}  # JSON preserves these types, and lists and dicts of them.
-_OFTEN = {str: "str", int: "int"}  # Fast path. Integer width is irrelevant in text.
+_COMMON_TYPES = {str: "str", int: "int"}  # Fast path. Integer width is irrelevant in text.
 _ESCAPED = re.compile(rb"\\(\\|x[0-9a-f]{2})")
 
 
@@ -39,8 +39,8 @@ class PairTypes:
         self.columns: tuple[_ColumnObserver, _ColumnObserver] = make(blank), make(blank)
 
     def add(self, keys: Sequence[object], values: Sequence[object]) -> None:
-        for column, some in zip(self.columns, (keys, values), strict=True):
-            column.add(some)
+        for column, column_values in zip(self.columns, (keys, values), strict=True):
+            column.add(column_values)
 
     def add_types(self, key: ColumnType, value: ColumnType, *, has_blank: bool) -> None:
         """Record types already known to the caller. `has_blank`: some keys were empty."""
@@ -122,8 +122,8 @@ class _MultiFieldColumn(_ColumnObserver):
         if shapes != {self._shape}:
             self._is_mixed = self._is_mixed or bool(shapes)
         elif self._shape and self._shape[0]:
-            for column, some in zip(self._columns, zip(*values, strict=True), strict=True):
-                column.add(some)
+            for column, field_values in zip(self._columns, zip(*values, strict=True), strict=True):
+                column.add(field_values)
         else:
             self._columns[0].add(values)
 
@@ -139,7 +139,7 @@ class _MultiFieldColumn(_ColumnObserver):
 
 
 def _shapes(values: Sequence[Any], kinds: set[type]) -> set[tuple[str, int]]:
-    """Return the distinct pairs of "tuple", "list" or, for any other value, "", and the number of fields."""
+    """Return the distinct (container, field count) pairs. The container is "tuple", "list", or "" for a scalar."""
     shapes = set()
     for kind in kinds:
         if issubclass(kind, tuple | list):
@@ -166,8 +166,8 @@ def noted_type(values: Sequence[object]) -> ColumnType:
 
 
 def _noted(kinds: set[type], values: Sequence[Any]) -> ColumnType | None:
-    if len(kinds) == 1 and (often := _OFTEN.get(next(iter(kinds)))):
-        return often
+    if len(kinds) == 1 and (common := _COMMON_TYPES.get(next(iter(kinds)))):
+        return common
     if kinds & {list, dict} and _is_native(values):
         return JSON
     try:
@@ -206,7 +206,7 @@ def restorer(kind: ColumnType, leaves: Mapping[str, Callable[[Any], Any]]) -> Ca
             if items == [unchanged]:
                 return None
             return _unless_none(lambda given: list(map(items[0], given)))
-        return _unless_none(lambda given: tuple([make(one) for make, one in zip(items, _items(given), strict=True)]))
+        return _unless_none(lambda given: tuple([make(part) for make, part in zip(items, _items(given), strict=True)]))
     leaf = leaves.get(kind.partition(" ")[0])
     if leaf is None:
         return None
@@ -230,14 +230,14 @@ def unescaped_bytes(text: str) -> bytes:
     return _ESCAPED.sub(_byte, text.encode("ascii"))
 
 
-def _byte(found: "re.Match[bytes]") -> bytes:
-    if found[1] == b"\\":
+def _byte(match: "re.Match[bytes]") -> bytes:
+    if match[1] == b"\\":
         return b"\\"
-    return bytes([int(found[1][1:], 16)])
+    return bytes([int(match[1][1:], 16)])
 
 
 def _number(text: str) -> float | int:
-    """Parse a field of a column of floats and integers. An integer that no float equals stays one."""
+    """Parse a field of a column of floats and integers. An integer that no float equals stays an integer."""
     value = float(text)
     if abs(value) >= 2**53 and text.lstrip("-").isdigit() and int(text) != value:
         return int(text)

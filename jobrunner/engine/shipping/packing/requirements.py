@@ -140,8 +140,8 @@ class RequirementsReader:
                         self.pins[normalized(requirement.name)] = one.version
 
     def _check_pins(self, job: JobGraph) -> None:
-        extras = [source.format.underlying.required_extra for source in job.sources]
-        extras += [format.required_extra for format in job.outputs.values()]
+        extras = [source.format._underlying._required_extra for source in job.sources]
+        extras += [format._required_extra for format in job.outputs.values()]
         needed = [line for extra in extras if extra for line in REQUIREMENTS[extra.name]]
         if self.pins.get("numpy", "").startswith("1."):
             needed.append(ARROW_FOR_NUMPY_1)

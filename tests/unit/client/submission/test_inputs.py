@@ -84,7 +84,7 @@ def test_all_missing_inputs_are_reported_together(shop: Path) -> None:
     [
         ({"inputs": ["a"], "map": orders}, r"inputs: found \['a'\], allowed: a list of Input"),
         ({"inputs": [Input("a")]}, "map: not given"),
-        ({"inputs": [Input("a", "xml")], "map": orders}, "input_format: found 'xml'"),
+        ({"inputs": [Input("a", "xml")], "map": orders}, "input_format must be .* not 'xml'"),
         ({"inputs": [Input("a")], "map": orders, "input_format": "csv"}, r"in each Input\(..., format\)"),
     ],
 )

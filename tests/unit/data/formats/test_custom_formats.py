@@ -3,6 +3,7 @@
 import errno
 import gc
 import gzip
+import inspect
 import io
 import subprocess
 import sys
@@ -295,10 +296,10 @@ def test_built_in_writer_needs_no_garbage_collection(name: str, monkeypatch: pyt
         ({"input_format": Reads}, r"an instance, as in Reads\(\)"),
         ({"input_format": jr.FileInputFormat()}, r"does not implement read\(\)"),
         ({"input_format": jr.InputFormat()}, r"does not implement splits\(\)"),
-        ({"input_format": "records"}, r"Records\(\.\.\.\) with its options"),
-        ({"input_format": "lines"}, "allowed: text, csv"),
+        ({"input_format": "records"}, r"needs options, as in Records\(\.\.\.\)"),
+        ({"input_format": "lines"}, "must be text, csv"),
         ({"output_format": Reads(None)}, "an instance of OutputFormat"),
-        ({"output_format": type("Odd", (Writes,), {"extension": "/x"})(None)}, "extension '/x'"),
+        ({"output_format": type("Odd", (Writes,), {"extension": "/x"})(None)}, "extension of Odd .* not '/x'"),
     ],
 )
 def test_incomplete_format_is_rejected_by_job(options: dict[str, Any], message: str) -> None:
@@ -323,6 +324,13 @@ def test_format_option_is_not_mistaken_for_listed_file() -> None:
     """Replacing an output deletes the files that its manifest lists."""
     manifest = Manifest("j", [], {}, [], formats=[FormatEntry("name", "x", '{"path": "precious"}')])
     assert listed_names(encode_manifest(manifest)) == {"_SUCCESS"}
+
+
+@pytest.mark.parametrize("public", [jr.Csv, jr.JsonLines, jr.Parquet, jr.Delta, jr.Iceberg, jr.ReadContext])
+def test_signature_and_repr_show_no_private_field(public: type) -> None:
+    names = inspect.signature(public).parameters
+    assert names and not any(name.startswith("_") for name in names)
+    assert repr(public()) == f"{public.__name__}()"
 
 
 def test_format_modules_import_no_pyarrow_and_change_no_settings() -> None:

@@ -108,7 +108,7 @@ def test_table_names_are_exact(text, schema, name):
 
 @pytest.mark.parametrize("text", ["", "a.b.c", ".a", "a.", "é" * 32, 7])
 def test_bad_table_name_is_refused(text):
-    with pytest.raises(jr.SpecError, match=r"^table: found"):
+    with pytest.raises(jr.SpecError, match=r"^the table (must be|name .* is too long)"):
         jr.Database("postgresql://db/shop", table=text)
 
 
@@ -217,11 +217,11 @@ def test_odd_names_are_quoted(create):
     [
         ({"table": "u"}, "cannot read table u in sqlite:.*no such table"),
         ({"table": "t", "partition_on": "cc"}, "table t has no column 'cc'"),
-        ({"table": "t", "partition_on": "c"}, "partition_on: found 'c' of type TEXT"),
+        ({"table": "t", "partition_on": "c"}, "partition_on= .* 'c' has the type TEXT"),
         ({"query": "SELECT c, c FROM t"}, "several columns named 'c'"),
         ({"query": "DELETE FROM t RETURNING c"}, "cannot read the query.*one SELECT"),
         ({"query": "SELECT 1); DELETE FROM t; SELECT * FROM (SELECT 1"}, "cannot read the query"),
-        ({"query": "SELECT 1", "table": "t"}, "both table and query"),
+        ({"query": "SELECT 1", "table": "t"}, "table= or query=, not both"),
         ({}, "neither table nor query"),
     ],
 )

@@ -167,7 +167,7 @@ def test_binary_input_is_rejected_before_job_starts(tmp_path: Path, head: bytes,
                 InputPlan(Text(), errors="replace", line_bytes_max=1 << 20), files, [FileRange(0, 0, len(head))], {}
             )
         )
-    assert f"found {what}" in str(caught.value)
+    assert f" is {what}" in str(caught.value)
 
 
 @pytest.mark.parametrize("text", ["ORCHARD\n", "PARis\n", "BZhou\n", "%PDF-like\n", "SEQ\n", "WARC/x\n", "x^2 = 4\n"])
@@ -186,6 +186,6 @@ def test_unknown_encoding_is_rejected() -> None:
     """rot13 and base64 are Python codecs, but not text encodings."""
     check_encoding("x", "latin-1")
     for name in ("latin-99", "base64"):
-        with pytest.raises(SpecError, match="allowed: a Python text encoding"):
+        with pytest.raises(SpecError, match="must name a Python text encoding"):
             check_encoding("x", name)
     assert is_splittable("latin-1") and not is_splittable("utf-16")

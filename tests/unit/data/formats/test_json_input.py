@@ -137,7 +137,7 @@ def test_misfit_of_schema_is_bad_record(tmp_path: Path, line: str, why: str) -> 
 def test_schema_is_only_for_input() -> None:
     with pytest.raises(SpecError, match="only for input"):
         output_format(JsonLines(schema=SCHEMA))
-    with pytest.raises(SpecError, match=r"allowed: a pyarrow\.Schema"):
+    with pytest.raises(SpecError, match=r"must be a pyarrow\.Schema"):
         JsonLines(schema=["a"])
 
 

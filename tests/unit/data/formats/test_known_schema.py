@@ -128,7 +128,7 @@ def test_an_output_without_rows_has_the_schema(tmp_path: Path, format: Any, part
         (jr.Arrow(partition_by="float32"), "float32", "field 'float32' has values of type float32"),
         (jr.Parquet(partition_by=["int8", "date"]), "date", "no fields besides partition_by"),
         (jr.Parquet(schema=pa.schema([("int8", "int64")])), "date", "field 'date': the schema has no such field"),
-        ("text", "date", "Text, which writes only"),
+        ("text", "date", "Text writes only"),
     ],
 )
 def test_what_cannot_be_written_is_refused_at_once(tmp_path: Path, format: Any, name: str, message: str) -> None:

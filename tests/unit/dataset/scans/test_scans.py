@@ -282,7 +282,7 @@ def test_stream_serves_several_runs(tmp_path):
     assert len(table_of(scan, [])) == scan.narrow([], []).size.rows == 10
     with pytest.raises(SpecError, match="the job reads its own table"):
         jr.from_arrow(table).to_job("jsonl").run(input=tmp_path, output=tmp_path / "refused", inline=True)
-    with pytest.raises(SpecError, match="from_arrow: found a value of type list"):
+    with pytest.raises(SpecError, match=r"from_arrow needs .* not list"):
         jr.from_arrow([{"x": 1}])
 
 

@@ -44,7 +44,7 @@ class RowBlock(msgspec.Struct, frozen=True, array_like=True):
 
     columns: tuple[TargetColumn, ...]
     rows: int
-    bytes: int  # Of `data`.
+    bytes: int  # The size before compression.
     compressed: memoryview
 
     @property
@@ -65,14 +65,14 @@ def write_block(stream: BinaryIO, columns: tuple[TargetColumn, ...], rows: int, 
 
 def read_blocks(chunks: Iterable[bytes]) -> Iterator[RowBlock]:
     """Yield the complete blocks of a part, whose bytes may be divided anywhere. Raises msgspec.DecodeError."""
-    held = bytearray()
+    buffer = bytearray()
     for chunk in chunks:
-        held += chunk
-        while len(held) >= _LENGTH.size:
-            (length,) = _LENGTH.unpack_from(held)
+        buffer += chunk
+        while len(buffer) >= _LENGTH.size:
+            (length,) = _LENGTH.unpack_from(buffer)
             end = _LENGTH.size + length
-            if len(held) < end:
+            if len(buffer) < end:
                 break
-            encoded = held[_LENGTH.size : end]
-            del held[:end]
+            encoded = buffer[_LENGTH.size : end]
+            del buffer[:end]
             yield msgspec.msgpack.decode(encoded, type=RowBlock)

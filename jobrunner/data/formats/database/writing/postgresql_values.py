@@ -14,7 +14,7 @@ import pyarrow.csv as pa_csv
 
 from jobrunner.data.columns.arrow import python_values, text_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import Family, decimal_with, family, is_list, is_nested, misfit
+from jobrunner.data.columns.types import Family, decimal_with, family, field_error, is_list, is_nested
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 
@@ -31,7 +31,7 @@ _ARROW_TYPES = {
     "boolean": pa.bool_(), "smallint": pa.int16(), "integer": pa.int32(), "bigint": pa.int64(),
     "double precision": pa.float64(),
 }  # fmt: skip
-# The types that take a string, and keep its value or refuse it.
+# The types for which the server parses a string exactly, or else refuses it.
 _PARSED = frozenset(
     {"text", "citext", "bpchar", "uuid", "enum", "xml", "inet", "cidr", "macaddr", "macaddr8", "bit", "bit varying"}
 )
@@ -49,7 +49,7 @@ _FRACTION = re.compile(r"\.(\d*[1-9])")
 def new_type(kind: pa.DataType, name: str) -> str:
     """Return the type of a new table's column."""
     if name in _SYSTEM_COLUMNS:
-        raise misfit(name, "PostgreSQL has a system column of this name; rename the field")
+        raise field_error(name, "PostgreSQL has a system column of this name; rename the field")
     if pa.types.is_dictionary(kind):
         return new_type(kind.value_type, name)
     if is_list(kind) and not is_nested(kind.value_type):
@@ -68,12 +68,12 @@ def new_type(kind: pa.DataType, name: str) -> str:
         return "timestamp without time zone"
     type_name = str(kind).partition("[")[0]
     if type_name not in _NEW_TYPES:
-        raise misfit(name, f"PostgreSQL has no type for {kind}")
+        raise field_error(name, f"PostgreSQL has no type for {kind}")
     return _NEW_TYPES[type_name]
 
 
 def source_type(column: TargetColumn) -> pa.DataType | None:
-    """Return the type as which text is read for a column, or None if only the server can parse it."""
+    """Return the Arrow type into which a source's text is parsed for a column, or None if only the server can."""
     if column.type.endswith("[]") or column.type.startswith(("interval", "bytea")):
         return None
     if digits := re.fullmatch(r"numeric\((\d+),(\d+)\)", column.type):
@@ -82,7 +82,7 @@ def source_type(column: TargetColumn) -> pa.DataType | None:
 
 
 def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
-    """Return an array whose form in Arrow's CSV is the server's input for the same values."""
+    """Return an array that Arrow's CSV writer formats as the server expects it."""
     values = texts.plain(values)
     name = column.name
     if pa.types.is_null(values.type):
@@ -91,8 +91,8 @@ def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
         return _array_texts(values, TargetColumn(name, column.type.removesuffix("[]")))
     type_name = _MODIFIERS.sub("", column.type)
     modifiers = []
-    if found := _MODIFIERS.search(column.type):
-        modifiers = list(map(int, found[1].split(",")))
+    if match := _MODIFIERS.search(column.type):
+        modifiers = list(map(int, match[1].split(",")))
     if type_name in _ARROW_TYPES:
         return conform(values, _ARROW_TYPES[type_name], name)
     if type_name in _PARSED:
@@ -100,7 +100,7 @@ def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
     if type_name.rpartition(".")[2] in ("vector", "halfvec"):  # pgvector's schema may not be on the search path.
         return _vectors(values, name, *modifiers)
     if type_name not in _CONVERTERS:
-        raise misfit(name, "jobrunner cannot write this type of column")
+        raise field_error(name, "jobrunner cannot write this type of column")
     return _CONVERTERS[type_name](values, name, *modifiers)
 
 
@@ -113,7 +113,7 @@ def encode(columns: Sequence[pa.Array]) -> memoryview:
 
 
 def _reals(values: pa.Array, name: str) -> pa.Array:
-    """Allow a double if the column keeps its bits, or its digits, as for 0.1."""
+    """Convert to float32. A double is accepted if it is exact, or prints with the same digits, as 0.1 does."""
     singles = conform(values, pa.float32(), name)
     if values.type == pa.float64():
         has_bits = pc.equal(singles.cast(pa.float64()), values)
@@ -121,7 +121,7 @@ def _reals(values: pa.Array, name: str) -> pa.Array:
         is_kept = pc.or_(pc.or_(has_bits, has_digits), pc.is_nan(values))
         rounded = values.filter(pc.invert(is_kept))
         if len(rounded):
-            raise misfit(name, f"{rounded[0].as_py()} would be rounded; cast the field to float32 to allow that")
+            raise field_error(name, f"{rounded[0].as_py()} would be rounded; cast the field to float32 to allow that")
     return singles
 
 
@@ -134,7 +134,7 @@ def _numerics(values: pa.Array, name: str, precision: int | None = None, scale: 
     elif pa.types.is_floating(kind) or family(kind) is Family.TEXT:
         has_room = scale is None
     else:
-        raise misfit(name, f"found {kind}, allowed: numbers")
+        raise field_error(name, f"the values must be numbers, not {kind}")
     digits = values.cast(pa.string())
     if not has_room:
         assert scale is not None
@@ -147,11 +147,11 @@ def _strings(values: pa.Array, name: str, characters_max: int | None = None) -> 
     strings = conform(values, pa.string(), name)
     codes = np.frombuffer(strings.buffers()[2] or b"", np.uint8)  # Much faster to search than each value.
     if codes.min(initial=1) == 0 and pc.any(pc.match_substring(strings, "\0")).as_py():
-        raise misfit(name, "a value has the character NUL, which PostgreSQL cannot store")
+        raise field_error(name, "a value has the character NUL, which PostgreSQL cannot store")
     if characters_max is not None:  # The server would drop spaces beyond the limit.
         longest = pc.max(pc.utf8_length(strings)).as_py() or 0
         if longest > characters_max:
-            raise misfit(name, f"a value has {longest} characters")
+            raise field_error(name, f"a value has {longest} characters")
     return strings
 
 
@@ -168,9 +168,9 @@ def _zoned_times(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
     strings = conform(values, pa.string(), name)
     for text in python_values(strings.drop_null().unique()):
         if not _ZONED_TIME.fullmatch(text):  # The server would add its own zone, or drop a date.
-            raise misfit(name, f"found {text!r:.100}, allowed: a time with an offset, such as 12:00:00+01:00")
+            raise field_error(name, f"{text!r:.100} is not a time with an offset, such as 12:00:00+01:00")
         if (fraction := _FRACTION.search(text)) and len(fraction[1]) > digits:
-            raise misfit(name, f"{text} would be rounded to {digits} decimal places of a second")
+            raise field_error(name, f"{text} would be rounded to {digits} decimal places of a second")
     return strings
 
 
@@ -184,7 +184,7 @@ def _intervals(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
     def text_of_parts(parts: tuple[int, int, int]) -> str:
         months, days, nanoseconds = parts
         if nanoseconds % 10 ** (9 - digits):
-            raise misfit(name, f"a value would be rounded to {digits} decimal places of a second")
+            raise field_error(name, f"a value would be rounded to {digits} decimal places of a second")
         seconds, fraction = divmod(abs(nanoseconds) // 1_000, 1_000_000)
         minutes, seconds = divmod(seconds, 60)
         hours, minutes = divmod(minutes, 60)
@@ -202,7 +202,7 @@ def _intervals(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
 
 
 def _vectors(values: pa.Array, name: str, dimensions: int | None = None) -> pa.Array:
-    """Unlike other numbers, those of an embedding may be rounded: that is what its column is for."""
+    """Format vectors for pgvector. Unlike other numbers, their items may be rounded to the column's precision."""
     if isinstance(values.type, pa.FixedShapeTensorType) and len(values.type.shape) == 1:
         values = values.storage
     if family(values.type) is Family.TEXT:
@@ -210,10 +210,10 @@ def _vectors(values: pa.Array, name: str, dimensions: int | None = None) -> pa.A
     lists = conform(values, pa.list_(pa.float32()), name)
     items = lists.flatten()
     if pc.is_finite(items).true_count < len(items):
-        raise misfit(name, "a vector cannot hold None, NaN or infinity")
+        raise field_error(name, "a vector cannot hold None, NaN or infinity")
     for length in python_values(pc.list_value_length(lists).drop_null().unique()):
         if dimensions not in (None, length):
-            raise misfit(name, f"found a list of {length} numbers, allowed: {dimensions}")
+            raise field_error(name, f"a vector must have {dimensions} numbers, not {length}")
     opening, comma, closing, nothing = text_column(["[", ",", "]", ""])
     numbers = pc.binary_join(pa.concat_arrays([lists]).cast(pa.list_(pa.string())), comma)
     return pc.binary_join_element_wise(opening, numbers, closing, nothing)
@@ -221,12 +221,12 @@ def _vectors(values: pa.Array, name: str, dimensions: int | None = None) -> pa.A
 
 def _array_texts(values: pa.Array, item: TargetColumn) -> pa.Array:
     if not is_list(values.type):
-        raise misfit(item.name, f"found {values.type}, allowed: a list")
+        raise field_error(item.name, f"the values must be lists, not {values.type}")
     items = values.flatten()
     if is_list(items.type) and item.type not in ("json", "jsonb"):
         literals = python_values(_array_texts(items, item))
         if None in literals or "{}" in literals:
-            raise misfit(item.name, "an array cannot hold a list that is empty or None")
+            raise field_error(item.name, "an array cannot hold a list that is empty or None")
     else:
         literals = list(map(_array_item, python_values(converted(items, item).cast(pa.string()))))
     rest = iter(literals)

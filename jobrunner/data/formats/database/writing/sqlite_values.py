@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import number_column, python_values, text_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import Family, decimal_with, family, is_nested, misfit
+from jobrunner.data.columns.types import Family, decimal_with, family, field_error, is_nested
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 
@@ -53,14 +53,14 @@ def new_type(kind: pa.DataType, name: str) -> str:
         return "TIMESTAMP"
     type_name = str(kind).partition("[")[0]
     if type_name not in _NEW_TYPES:
-        raise misfit(name, f"SQLite has no type for {kind}")
+        raise field_error(name, f"SQLite has no type for {kind}")
     return _NEW_TYPES[type_name]
 
 
 def source_type(column: TargetColumn) -> pa.DataType | None:
-    """Return the type as which text is read for a column, or None if the column takes several."""
-    if found := _DECIMAL_TEXT.fullmatch(column.type.upper()):
-        return decimal_with(int(found[1]), int(found[2])) or pa.string()
+    """Return the Arrow type into which a source's text is parsed for a column, or None if the column takes several."""
+    if match := _DECIMAL_TEXT.fullmatch(column.type.upper()):
+        return decimal_with(int(match[1]), int(match[2])) or pa.string()
     types = {"TEXT": pa.string(), "INTEGER": pa.int64(), "REAL": pa.float64()}
     return types.get(_affinity(column.type.upper()))
 
@@ -70,7 +70,7 @@ def _affinity(declared: str) -> str:
 
 
 def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
-    """Return integers, doubles, strings or bytes, whose values the column keeps."""
+    """Convert values to integers, doubles, strings or bytes that the column stores unchanged."""
     values = texts.plain(values)
     name = column.name
     declared = column.type.upper()
@@ -79,8 +79,8 @@ def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
         return values
     if declared.startswith("JSON"):
         stored = texts.json_texts(values, name)
-    elif found := _DECIMAL_TEXT.fullmatch(declared):
-        stored = _decimal_texts(values, name, precision=int(found[1]), scale=int(found[2]))
+    elif match := _DECIMAL_TEXT.fullmatch(declared):
+        stored = _decimal_texts(values, name, precision=int(match[1]), scale=int(match[2]))
     elif pa.types.is_decimal(values.type) and affinity in ("TEXT", "BLOB"):
         stored = texts.each_text(values, "{:f}".format)
     else:
@@ -94,7 +94,7 @@ def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
     if affinity == "NUMERIC" and stored.type == pa.string():
         numbers = stored.filter(pc.match_substring_regex(stored, _NUMBER))
         if len(numbers):
-            raise misfit(name, f"the text {numbers[0].as_py()!r:.100} would become a number")
+            raise field_error(name, f"the text {numbers[0].as_py()!r:.100} would become a number")
     return stored
 
 
@@ -112,7 +112,7 @@ def _stored(values: pa.Array, name: str) -> pa.Array:
     if pa.types.is_floating(kind):
         doubles = conform(values, pa.float64(), name)
         if pc.any(pc.is_nan(doubles)).as_py():
-            raise misfit(name, "SQLite would store NaN as a null; replace it with None")
+            raise field_error(name, "SQLite would store NaN as a null; replace it with None")
         return doubles
     if pa.types.is_decimal(kind):
         return _decimal_numbers(values, name)
@@ -135,7 +135,7 @@ def _temporal_texts(values: pa.Array, name: str) -> pa.Array:
     if pa.types.is_time(kind):
         return pc.replace_substring(texts.time_texts(values, name), ".000000", "")
     if not pa.types.is_timestamp(kind):
-        raise misfit(name, f"SQLite has no type for {kind}")
+        raise field_error(name, f"SQLite has no type for {kind}")
     naive = pc.replace_substring(texts.timestamp_texts(values, name, has_zone=bool(kind.tz)), ".000000", "")
     if not kind.tz:
         return naive
@@ -144,13 +144,13 @@ def _temporal_texts(values: pa.Array, name: str) -> pa.Array:
 
 
 def _decimal_numbers(values: pa.Array, name: str) -> pa.Array:
-    """Convert decimals to integers if they all are, and otherwise to doubles that are printed with the same digits."""
+    """Convert decimals to integers if their scale allows it, and otherwise to doubles that print the same digits."""
     if values.type.scale <= 0:
         return conform(values, pa.int64(), name)
     decimals = python_values(values)
     for value in decimals:
         if value is not None and (Decimal(repr(float(value))) != value or abs(value) > _EXACT_MAX):
-            raise misfit(name, f"{value} would be rounded to a double")
+            raise field_error(name, f"{value} would be rounded to a double")
     doubles = number_column(np.array([float(value or 0) for value in decimals], np.float64))
     return pc.if_else(values.is_valid(), doubles, pa.nulls(len(values), pa.float64()))
 
@@ -162,7 +162,7 @@ def _decimal_texts(values: pa.Array, name: str, *, precision: int, scale: int) -
         texts.check_places(str(value), name, scale=scale)
         number = Decimal(str(value))
         if not number.is_finite() or (number and number.adjusted() >= precision - scale):
-            raise misfit(name, f"{value} does not fit")
+            raise field_error(name, f"{value} does not fit")
         return f"{number:.{scale}f}"
 
     return texts.each_text(values, text_of)

@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, from_numpy, python_values, text_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import Family, family, is_list, misfit
+from jobrunner.data.columns.types import Family, family, field_error, is_list
 
 T = TypeVar("T")
 
@@ -51,7 +51,7 @@ def json_texts(values: pa.Array, name: str) -> pa.Array:
     try:
         return each_text(values, lambda value: json_text(_with_objects(value, kind), name))
     except NoPythonValue as error:
-        raise misfit(name, str(error)) from None
+        raise field_error(name, str(error)) from None
 
 
 def json_text(value: object, name: str) -> str:
@@ -59,7 +59,7 @@ def json_text(value: object, name: str) -> str:
     try:
         return _json_encoder.encode(_finite(value)).decode()
     except (TypeError, ValueError) as error:
-        raise misfit(name, f"a value cannot be written as JSON: {error}") from None
+        raise field_error(name, f"a value cannot be written as JSON: {error}") from None
 
 
 def _finite(value: object) -> object:
@@ -119,7 +119,7 @@ def _parsed(values: pa.Array, kind: pa.DataType, name: str) -> pa.Array:
     try:
         return conform(values, pa.string(), name).cast(kind)
     except pa.ArrowInvalid as error:
-        raise misfit(name, str(error)) from None
+        raise field_error(name, str(error)) from None
 
 
 def _check_digits(microseconds: pa.Array, name: str, *, digits: int) -> None:
@@ -128,7 +128,7 @@ def _check_digits(microseconds: pa.Array, name: str, *, digits: int) -> None:
         return
     numbers = np.array(python_values(microseconds.drop_null()), np.int64)
     if np.any(numbers % 10 ** (6 - digits)):
-        raise misfit(name, f"a value would be rounded to {digits} decimal places of a second")
+        raise field_error(name, f"a value would be rounded to {digits} decimal places of a second")
 
 
 def check_places(text: str, name: str, *, scale: int) -> None:
@@ -136,14 +136,14 @@ def check_places(text: str, name: str, *, scale: int) -> None:
     try:
         _, digits, exponent = Decimal(text).as_tuple()
     except InvalidOperation:
-        raise misfit(name, f"{text!r:.100} is not a number") from None
+        raise field_error(name, f"{text!r:.100} is not a number") from None
     if not isinstance(exponent, int):  # NaN or infinity.
         return
     if exponent < -scale and any(digits[exponent + scale :]):
-        raise misfit(name, f"{text} would be rounded to {scale} decimal places")
+        raise field_error(name, f"{text} would be rounded to {scale} decimal places")
 
 
 def _check_years(numbers: pa.Array, name: str, *, per_day: int) -> None:
     for number in pc.min_max(numbers).as_py().values():
         if number is not None and number // per_day not in _DAYS:
-            raise misfit(name, "a value is outside the years 1 to 9999")
+            raise field_error(name, "a value is outside the years 1 to 9999")

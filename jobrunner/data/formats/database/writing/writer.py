@@ -10,7 +10,7 @@ from typing import BinaryIO
 
 import pyarrow as pa
 
-from jobrunner.data.columns.types import ColumnTypeError, misfit, value_type
+from jobrunner.data.columns.types import ColumnTypeError, field_error, value_type
 from jobrunner.data.formats.database.address import Kind
 from jobrunner.data.formats.database.writing import postgresql_values, sqlite_values
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget, TargetColumn, write_block
@@ -18,7 +18,7 @@ from jobrunner.data.formats.database.writing.texts import json_text
 from jobrunner.data.formats.outputs import BadOutput, RowWriter
 from jobrunner.data.formats.values.row_buffer import as_bad_output, map_columns, size_of
 
-_BLOCK_BYTES = 1 << 21  # Of Arrow data.
+_BLOCK_BYTES = 1 << 21  # The size of a block's rows in Arrow.
 _ZONED_TIME = re.compile(r"time(\(\d\))? with time zone")
 _NUMERIC = re.compile(r"numeric(\(.*\))?")
 _VALUES: dict[str, ModuleType] = {"postgresql": postgresql_values, "sqlite": sqlite_values}
@@ -52,9 +52,9 @@ class BlockWriter(RowWriter):
 
 
 def check_schema(schema: pa.Schema, target: DatabaseTarget) -> None:
-    """Check all that a schema tells about a job's rows."""
+    """Check that rows with this schema can be written to the table."""
     columns_for(schema, target)
-    if target.merge is not None:  # Only the rows that it inserts need the required columns.
+    if target.merge is not None:  # In a merge, only inserted rows need the required columns.
         return
     for column in target.columns or ():
         if column.is_required and column.name not in schema.names:
@@ -77,12 +77,12 @@ def columns_for(schema: pa.Schema, target: DatabaseTarget) -> tuple[TargetColumn
         name = field.name
         if not target.stores(name):
             if value_type(field.type) not in (pa.bool_(), pa.null()):
-                raise BadOutput(f"delete_if: found {name!r} of type {field.type}, allowed: a column of booleans")
+                raise BadOutput(f"delete_if= must be a column of booleans, but {name!r} has the type {field.type}")
             return TargetColumn(name, "boolean")
         column = _new_column(field, target) if target.columns is None else existing.get(name)
         if column is None:
-            found = f"{target.table} has no such column, only {', '.join(existing)}"
-            raise BadOutput(f"field {name!r}: {found}; drop or rename the field, or add the column")
+            problem = f"{target.table} has no such column, only {', '.join(existing)}"
+            raise BadOutput(f"field {name!r}: {problem}; drop or rename the field, or add the column")
         if column.is_generated:
             fix = "drop the field"
             if target.merge and name in target.merge.on:
@@ -98,8 +98,8 @@ def _new_column(field: pa.Field, target: DatabaseTarget) -> TargetColumn:
     values = _VALUES[target.address.kind]
     name = field.name
     if not 0 < len(name.encode()) <= values.NAME_BYTES_MAX or "\0" in name:
-        allowed = f"1 to {values.NAME_BYTES_MAX} bytes without NUL"
-        raise BadOutput(f"field {name!r}: the name of a column must have {allowed}; rename the field")
+        expected = f"1 to {values.NAME_BYTES_MAX} bytes without NUL"
+        raise BadOutput(f"field {name!r}: the name of a column must have {expected}; rename the field")
     return TargetColumn(name, values.new_type(field.type, name))
 
 
@@ -119,7 +119,7 @@ def _converted(target: DatabaseTarget, rows: pa.RecordBatch, column: TargetColum
 
 
 def adapt_rows(rows: list[dict[str, object]], target: DatabaseTarget) -> None:
-    """Convert the values to text that have no Arrow type, or would be changed by having to share one."""
+    """Convert values to text if Arrow has no type for them, or if a common column type would change them."""
     for column in target.columns or ():
         name = column.name
         to_text = _text_function(target.address.kind, column.type)
@@ -157,11 +157,11 @@ def _json_items(value: object, name: str) -> object:
 
 def _zoned_time_text(value: object, name: str) -> str:
     if not isinstance(value, time) or value.utcoffset() is None:
-        raise misfit(name, f"found {value!r:.100}, allowed: a time with an offset")
+        raise field_error(name, f"{value!r:.100} is not a time with an offset")
     return value.isoformat()
 
 
 def _number_text(value: object, name: str) -> str:
     if not isinstance(value, Number) or isinstance(value, bool):
-        raise misfit(name, f"found {value!r:.100}, allowed: a number")
+        raise field_error(name, f"{value!r:.100} is not a number")
     return str(value)

@@ -1,0 +1,40 @@
+"""The format with which tasks write a database table. The committer derives it from the user's `Database`."""
+
+from __future__ import annotations
+
+from typing import Any, BinaryIO
+
+import msgspec
+
+from jobrunner.data.formats.database.address import EXTRAS
+from jobrunner.data.formats.database.writing.parts import DatabaseTarget
+from jobrunner.data.formats.lazy_imports import database_writer, pa
+from jobrunner.data.formats.outputs import OutputFormat, RowWriter
+from jobrunner.support.extras import Extra
+
+
+class DatabaseOutput(msgspec.Struct, OutputFormat, frozen=True):
+    target: DatabaseTarget
+
+    extension = ".blocks"
+
+    @property
+    def _required_extra(self) -> Extra:  # type: ignore[override]
+        return EXTRAS[self.target.address.kind]
+
+    @property
+    def preload(self) -> tuple[str, ...]:  # type: ignore[override]
+        return "jobrunner.data.formats.database.writing.writer", f"jobrunner.commit.database.{self.target.address.kind}"
+
+    def rows_required(self) -> str:
+        return "Database writes only rows"
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        database_writer.check_schema(schema, self.target)
+        return schema
+
+    def _adapt_rows(self, rows: list[dict[str, Any]]) -> None:
+        database_writer.adapt_rows(rows, self.target)
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return database_writer.BlockWriter(stream, schema, self.target)

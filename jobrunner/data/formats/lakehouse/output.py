@@ -1,0 +1,67 @@
+"""The formats with which tasks write a table. The committer derives them from the user's `Delta` or `Iceberg`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import BinaryIO
+
+import msgspec
+
+from jobrunner.data.formats.lakehouse.table import EXTRAS, LakehouseTarget
+from jobrunner.data.formats.lazy_imports import lakehouse_writer, pa, table_columns
+from jobrunner.data.formats.outputs import OutputFormat, RowWriter
+
+_MERGED_FILE_BYTES = 64 << 20  # A later merge rewrites each file that holds one of its keys, so files must stay small.
+
+
+class LakehouseOutput(msgspec.Struct, OutputFormat, frozen=True):
+    target: LakehouseTarget
+    checked_columns: tuple[str, ...] | None  # The columns that data checks read, or None for all.
+
+    extension = ".parquet"
+    preload = ("pyarrow.parquet",)
+
+    def rows_required(self) -> str:
+        return f"{self.target.address.kind.title()} writes only rows"
+
+    def row_schema(self) -> pa.Schema | None:
+        return self.target.rows
+
+    def _known_columns(self) -> table_columns.KnownColumns | None:
+        target = self.target
+        layout = target.layout
+        if target.rows is None:
+            if layout is None or target.schema_mode != "merge":
+                return None
+            return table_columns.KnownColumns(layout.schema, is_open=True, checked=self.checked_columns)
+        if layout is not None and layout.table_id and target.schema_mode is None:
+            return table_columns.KnownColumns(target.rows, is_open=False, checked=self.checked_columns)
+        fix = "schema= must have all new fields, and none can be added to the values of a map"
+        return table_columns.KnownColumns(target.rows, is_open=False, fix=fix, checked=self.checked_columns)
+
+    def _file_bytes_max(self) -> int | None:
+        return None if self.target.merge is None else _MERGED_FILE_BYTES
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return lakehouse_writer.DataFileWriter(stream, schema, self.target)
+
+
+class DeltaOutput(LakehouseOutput, frozen=True):
+    _required_extra = EXTRAS["delta"]
+
+    def partitioning(self) -> Sequence[str]:
+        return [field.column for field in self.target.partition]
+
+
+class IcebergOutput(LakehouseOutput, frozen=True):
+    _required_extra = EXTRAS["iceberg"]
+    keeps_partition_columns = derives_partitions = True
+
+    def partitioning(self) -> Sequence[str]:
+        """Return distinct, valid names for the directories. Readers of Iceberg ignore them."""
+        names = [re.sub(r"\W", "_", field.name).lstrip("_") or "p" for field in self.target.partition]
+        return [f"{name}-{index}" if names.count(name) > 1 else name for index, name in enumerate(names)]
+
+    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
+        return lakehouse_writer.partition_values(batch, self.target.partition)

@@ -1,0 +1,56 @@
+"""The checks of options that built-in formats share, and the hints that a dataset's planner attaches to a format."""
+
+import inspect
+from collections.abc import Iterable, Sequence
+from typing import Any, TypeVar, cast
+
+import msgspec
+from msgspec.structs import force_setattr, replace
+
+from jobrunner.support.errors import SpecError
+
+Format = TypeVar("Format", bound=msgspec.Struct)
+
+
+class PublicStructMeta(msgspec.StructMeta):
+    """The metaclass of public structs that have private fields, which it omits from the constructor's signature."""
+
+    @property
+    def __signature__(cls) -> inspect.Signature:
+        parameters = super().__signature__.parameters.values()
+        return inspect.Signature([parameter for parameter in parameters if not parameter.name.startswith("_")])
+
+
+class PlannerHints(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a dataset adds to the user's options. The hints ship with the format, in its private field `_hints`."""
+
+    path_column: str | None = None  # The source's `include_file_paths`.
+    typed_columns: tuple[tuple[str, str], ...] | None = None  # CSV: the name and type of each column to read.
+    table_columns: tuple[str, ...] = ()  # CSV: the columns that the destination's `on_error` would cover.
+    used_fields: tuple[str, ...] | None = None  # JSON: the reader may omit all other fields.
+    absent_fields: tuple[str, ...] = ()  # JSON: the fields to add as None, because the new files lack them.
+    path_types: dict[str, str] = {}  # JSON: the destination's types for partition columns.
+    wants_long_lists: bool = False  # JSON: each list of records, or of JsonStructs, will be converted to a batch.
+    checked_columns: tuple[str, ...] | None = ()  # Tables: the columns that data checks read, or None for all.
+
+
+def with_hints(format: Format, **hints: object) -> Format:
+    """Return a copy of a built-in format with some fields of its `PlannerHints` changed. Raises SpecError."""
+    return replace(format, _hints=replace(cast(Any, format)._hints, **hints))
+
+
+def check_choice(format_name: str, keyword: str, value: object, choices: Sequence[object]) -> None:
+    if value not in choices:
+        *others, last = map(repr, choices)
+        raise SpecError(f"{format_name}: {keyword}= must be {', '.join(others)} or {last}, not {value!r}")
+
+
+def normalize_column_names(format: msgspec.Struct, *keywords: str) -> None:
+    """Convert options that hold one column name, or several, to tuples. Raises SpecError."""
+    for keyword in keywords:
+        value = getattr(format, keyword)
+        names = tuple(value) if isinstance(value, Iterable) and not isinstance(value, str) else (value,)
+        if not all(isinstance(name, str) and name for name in names) or len(set(names)) < len(names):
+            format_name = type(format).__name__
+            raise SpecError(f"{format_name}: {keyword}= must be a list of distinct column names, not {value!r:.200}")
+        force_setattr(format, keyword, names)
