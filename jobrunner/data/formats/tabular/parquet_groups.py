@@ -22,7 +22,7 @@ _OFFSET_BYTES = 4
 _TRUNCATED_BYTES = 64  # The length to which most writers truncate statistics.
 _LONG_VALUE_BYTES = 1_024
 _PROBED_ROWS = 16
-_FEW_ROWS = 1 << 11  # A smaller row group is not worth opening its file again.
+_FEW_ROWS = 1 << 11  # For a smaller row group, opening the file again does not pay off.
 _ENCODED_BATCH_ROWS = 1 << 17  # Each batch gets a copy of the dictionary.
 _DICTIONARY_BYTES_MAX = 5 << 18  # Most writers stop adding to a dictionary soon after 1 MiB.
 _INDEX_BITS_MAX = 12
@@ -122,7 +122,7 @@ class RowGroupReader:
     def _decoded(self, batch: pa.RecordBatch, fields: Sequence[pa.Field], rows: int) -> Iterator[pa.RecordBatch]:
         """Yield slices of at most `rows` rows, whose dictionary columns `fields` fit in memory once decoded."""
         decoded = {}
-        long_columns = []  # The length of each of their values.
+        long_columns = []  # The length of every value, for each column with long values.
         for field in fields:
             column = batch.column(field.name)
             lengths = pc.binary_length(column.dictionary)
@@ -197,7 +197,7 @@ def _is_text_dictionary(chunk: pq.ColumnChunkMetaData) -> bool:
 
 
 def _has_few_values(chunk: pq.ColumnChunkMetaData) -> bool:
-    """Return whether the pages after a small dictionary have room for little but short indices."""
+    """Return whether the dictionary is small, and the data pages are so small that they mostly hold its indices."""
     if not _is_text_dictionary(chunk) or chunk.num_values <= _FEW_ROWS:
         return False
     if any(encoding.startswith("DELTA") for encoding in chunk.encodings):  # Arrow reads no dictionary from those.

@@ -82,9 +82,8 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         if part.types == _WHOLE_LINES:
             return (line.decode("utf-8", "surrogateescape") for line in split_lines(part.blocks()))
-        if part.types:
-            return _text_pairs(split_lines(part.blocks()), recorded_types(part))
-        return _text_pairs(split_lines(part.blocks()), ("str", "str"))
+        types = recorded_types(part) if part.types else ("str", "str")
+        return _text_pairs(split_lines(part.blocks()), types)
 
     def check_output_options(self) -> None:
         refuse_input_options(self)

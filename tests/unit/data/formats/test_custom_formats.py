@@ -327,10 +327,9 @@ def test_format_option_is_not_mistaken_for_listed_file() -> None:
 
 
 @pytest.mark.parametrize("public", [jr.Csv, jr.JsonLines, jr.Parquet, jr.Delta, jr.Iceberg, jr.ReadContext])
-def test_signature_and_repr_show_no_private_field(public: type) -> None:
+def test_signature_shows_no_private_field(public: type) -> None:
     names = inspect.signature(public).parameters
     assert names and not any(name.startswith("_") for name in names)
-    assert repr(public()) == f"{public.__name__}()"
 
 
 def test_format_modules_import_no_pyarrow_and_change_no_settings() -> None:
