@@ -41,6 +41,7 @@ from jobrunner.dataset.plan import (
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.pushdown import column_sources
 from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.protocol.client import EDGES_MAX
 
 _CONDITION_SHARE = 0.2  # Of the rows, so many are assumed to pass one condition.
 _STORED_ROW_BYTES = 50  # For a source that does not tell its rows.
@@ -100,6 +101,8 @@ class _FilterPlanner:
         for node in topological(plan.root):
             self._uses.update(node.inputs)
             self._guesses[node] = self._guess(node)
+        broadcasts = sum(isinstance(node, JoinNode) and plan.strategy(node) != "shuffle" for node in self._guesses)
+        self._spare_edges = EDGES_MAX - 1 - broadcasts  # A stage with more would have to store its rows in between.
 
     def _guess(self, node: Node) -> _Guess:
         if isinstance(node, ReadNode):
@@ -157,7 +160,8 @@ class _FilterPlanner:
     def _may_pay(self, place: _Place) -> bool:
         source = place.source
         may_prune = isinstance(source, ReadNode) and self._plan.pruned_source(source).files > 0
-        return (place.saves_shuffle or may_prune) and not self._estimates.is_small(source)
+        has_edge = len(self._filters[place.consumer]) < self._spare_edges
+        return (place.saves_shuffle or (may_prune and has_edge)) and not self._estimates.is_small(source)
 
     def _earliest(self, start: _Place) -> Iterator[_Place]:
         waiting = [start]
@@ -193,7 +197,7 @@ class _FilterPlanner:
 
     def rewritten(self) -> ResolvedPlan:
         plan = self._plan
-        if not self._filters:
+        if not any(self._filters.values()):
             return plan
 
         def needed(node: Node) -> list[Node]:

@@ -161,6 +161,13 @@ def test_side_without_keys_leaves_nothing_to_read(items: Rows) -> None:
     assert counters["input.records"] < 10
 
 
+def test_filters_do_not_make_a_star_join_store_its_facts(items: Rows) -> None:
+    for _ in range(9):
+        items = items.join(jr.from_arrow(pa.table({"id": [1]})), "id", how="semi")
+    _, scan = items.explain().split("items.parquet")
+    assert "key filter" in scan and "(one-to-one)" not in scan
+
+
 def test_slot_indexes_a_broadcast_side_once(items: Rows) -> None:
     twice = items.join(WANTED, "id", how="left").join(WANTED, "n", "id", how="anti")
     with mock.patch.object(joins, "_HashTable", wraps=joins._HashTable) as indexing:
