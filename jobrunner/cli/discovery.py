@@ -104,10 +104,8 @@ def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequ
     located = locate(where)
     settings = settings_of(where, config=config or located.settings_file, sets=sets)
     settings = with_ca_beside(where.token_file or os.environ.get(TOKEN_FILE), located.token, settings)
-    client = Client(
-        located.addresses, token=located.token, cluster_id=located.cluster_id, settings=settings, _is_validated=True
-    )
-    client.connection.options = where.arguments().strip()
+    client = Client._with_valid_settings(located.addresses, located.token, located.cluster_id, settings)
+    client._connection.options = where.arguments().strip()
     return client
 
 

@@ -42,24 +42,26 @@ if TYPE_CHECKING:
 class Step:
     """A map followed by an optional reduce. Chain steps with `Job(steps=[Step(...), Step(...)])`.
 
-    map:         `map(record)` yields (key, value) pairs, or returns a list of pairs or None.
-    reduce:      `reduce(key, values)` yields output pairs; `values` is a single-pass iterator. May also be a built-in
-                 reducer: Sum(), Count(), Min(), Max(), Mean(), Std(), Distinct(), TopK(n), First(), Collect(), Each().
-    combine:     Like `reduce`, but applied to one map task's output before the shuffle. May run zero or more times.
-    partition:   `partition(key, reducers)` returns the zero-based index of the key's reducer. Pass TotalOrder() to
-                 sort the output across all parts.
-    sort_values: Pass each key's values to `reduce` in sorted order. The values must have valid key types.
-    concurrency: Calls of `map` that may be in flight in each task. Defaults to 16 if it is `async def`. Otherwise it
-                 defaults to 1, and concurrent calls run in threads.
-    rate_limit:  Calls of `map` per second, in all tasks together, including retries and speculative attempts.
-
     Each function may also be a callable object, or a class with `setup`, `__call__` and `close` methods, all three of
     which may yield pairs. Its `setup_slot` method runs once in each process, and the attributes that it assigns are set
     on the object of every task. `map` may be async; its results keep the order of the input.
 
     The job's last function may yield rows instead of pairs: dicts, dataclasses or pydantic models.
 
-    Raises SpecError if an argument is invalid or the arguments are incompatible.
+    Args:
+        map: `map(record)` yields (key, value) pairs, or returns a list of pairs or None.
+        reduce: `reduce(key, values)` yields output pairs; `values` is a single-pass iterator. May also be a built-in
+            reducer: Sum(), Count(), Min(), Max(), Mean(), Std(), Distinct(), TopK(n), First(), Collect(), Each().
+        combine: Like `reduce`, but applied to one map task's output before the shuffle. May run zero or more times.
+        partition: `partition(key, reducers)` returns the zero-based index of the key's reducer. Pass TotalOrder() to
+            sort the output across all parts.
+        sort_values: Pass each key's values to `reduce` in sorted order. The values must have valid key types.
+        concurrency: Calls of `map` that may be in flight in each task. Defaults to 16 if it is `async def`. Otherwise
+            it defaults to 1, and concurrent calls run in threads.
+        rate_limit: Calls of `map` per second, in all tasks together, including retries and speculative attempts.
+
+    Raises:
+        SpecError: An argument is invalid, or the arguments are incompatible.
     """
 
     map: Callable[..., Any]
@@ -74,7 +76,7 @@ class Step:
         if not callable(self.map):
             raise _invalid("map", self.map, "a function of one record")
         if is_batch(self.map) and takes_split(self.map):
-            raise SpecError("map: found both @batch and @whole_split, allowed: one of them")
+            raise SpecError("a map function cannot have both @batch and @whole_split")
         if self.reduce is not None and not _can_reduce(self.reduce):
             raise _invalid("reduce", self.reduce, "a function of key and values, a built-in reducer, or None")
         if self.combine is not None and not _can_reduce(self.combine):
@@ -84,41 +86,46 @@ class Step:
             raise _invalid("partition", self.partition, allowed)
         for key in ("reduce", "combine", "partition"):
             if is_async(getattr(self, key)):
-                raise SpecError(f"{key}: found an async function, allowed: only as map; add a Step that maps the pairs")
+                raise SpecError(f"{key}= cannot be an async function; only map= can, so add a Step that maps the pairs")
         self._check_builtin_reducers()
         if self.reduce is None:
             for key, value in (("combine", self.combine), ("partition", self.partition)):
                 if value is not None:
-                    raise SpecError(f"{key}: given without reduce, allowed: only together with a reduce function")
+                    raise SpecError(f"{key}= needs a reduce function")
             if self.sort_values:
-                raise SpecError("sort_values: found True without reduce, allowed: only together with a reduce function")
+                raise SpecError("sort_values=True needs a reduce function")
 
     def _check_builtin_reducers(self) -> None:
         """Reject combinations that would pass one reducer's partial results to a different function as values."""
         refuse_field("reduce", self.reduce)
         refuse_field("combine", self.combine)
         if self.sort_values and isinstance(self.reduce, BuiltinReducer):
-            reason = "allowed: only with a reduce function, or Collect()"
-            raise SpecError(f"sort_values: found True with {self.reduce}, whose values have no order; {reason}")
+            raise SpecError(
+                f"sort_values=True cannot be used with {self.reduce}, whose values have no order; "
+                "use a reduce function or Collect()"
+            )
         if isinstance(self.combine, BuiltinReducer) and self.combine != self.reduce:
             if not isinstance(self.combine, Sum | Count | Min | Max | First):
                 allowed = "a function, Sum(), Count(), Min(), Max() or First()"
-                raise SpecError(f"combine: found {self.combine} with another reduce, allowed: {allowed}")
+                raise SpecError(f"if it differs from reduce=, combine= must be {allowed}, not {self.combine}")
             if self.sort_values:
-                raise SpecError(f"combine: found {self.combine} with sort_values, allowed: a function")
+                raise SpecError(f"with sort_values=True, combine= must be a function, not {self.combine}")
 
 
 @dataclass(frozen=True, slots=True)
 class Input:
     """A fixed job input with its own format and map function, such as `Input("users.csv", Csv(), map=users)`.
 
-    urls:        Files, globs, directories or URLs, as for the `input` of `Job.run`.
-    format:      Input format, as for the `input_format` of Job.
-    map:         Map function for these files. Defaults to the job's.
-    incremental: Read only the files, or a table's rows, that no earlier job has loaded into the output table.
-    on_changed:  With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+    Args:
+        urls: Files, globs, directories or URLs, as for the `input` of `Job.run`.
+        format: Input format, as for the `input_format` of Job.
+        map: Map function for these files. Defaults to the job's.
+        incremental: Read only the files, or a table's rows, that no earlier job has loaded into the output table.
+        on_changed: With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+        on_error: What happens to a record that cannot be parsed: "fail", "skip" or "keep", as in `read_text`.
 
-    Raises SpecError if `incremental` or `on_changed` is invalid.
+    Raises:
+        SpecError: An argument is invalid, or the arguments are incompatible.
     """
 
     urls: Urls
@@ -136,11 +143,11 @@ class Input:
         if self.on_changed not in get_args(OnChanged):
             raise _invalid("on_changed", self.on_changed, "'fail' or 'skip'")
         if self.on_changed != "fail" and not self.incremental:
-            raise SpecError("on_changed: given without incremental, allowed: only with it")
+            raise SpecError("on_changed= needs incremental=True")
 
     @classmethod
     def from_items(cls, items: Iterable[object], map: Callable[..., Any] | None = None) -> "Input":
-        """Return an input whose records are picklable values, as for the `items` of `Job.run`. Raises SpecError."""
+        """Return an input whose records are the picklable `items`. `map` defaults to the job's. Raises SpecError."""
         from jobrunner.data.formats.values.items import ITEMS_URL, Items
 
         return cls(ITEMS_URL, Items(items), map)
@@ -159,55 +166,62 @@ def _calling_module() -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job(JobDefinition):
-    """A job definition: a map and a reduce function, or several steps. Constructing a Job does not start it.
+    r"""A job definition: a map and a reduce function, or several steps. Constructing a Job does not start it.
 
-        def words(line: str):
-            for word in line.split():
-                yield word, 1
+    Args:
+        map: `map(record)` yields (key, value) pairs, or rows if it is the last function. `Step` has the details of this
+            argument and the next four.
+        reduce: `reduce(key, values)` yields pairs or rows. May also be a built-in reducer, such as Sum().
+        combine: Like `reduce`, but applied to each map task's output before the shuffle.
+        partition: `partition(key, reducers)` returns the index of the key's reducer. TotalOrder() sorts the output.
+        sort_values: Pass each key's values to `reduce` in sorted order.
+        name: Name shown by `jobrunner jobs`. Defaults to the name of the job file or the map function.
+        input_format: With "text", `map` receives each line as a str; with "csv", "jsonl", "parquet", "avro", "orc",
+            "arrow" or "warc", each record as a dict; with "files", each file as a File. See also Text, Csv, JsonLines,
+            Parquet, Avro, Orc, Arrow, Warc and SequenceFile. For other data, subclass FileInputFormat or InputFormat.
+        output_format: "text" (tab-separated key and value), "lines", "csv", "jsonl", "parquet", "arrow", "avro",
+            "sequence", "hadoop", or an instance of a subclass of OutputFormat. If the last function yields rows instead
+            of pairs, their fields become the columns of "parquet", "arrow", "avro", "csv" or "jsonl". See also
+            Parquet(schema=..., partition_by=...). For tables, see Delta, Iceberg and Database.
+        outputs: Further outputs by name, such as {"rejects": "jsonl"}, which functions write with `named_output`. Each
+            is a subdirectory of the output, and the job's own result is then in `main/`.
+        steps: A list of Step, instead of the functions above. Each later step maps the (key, value) pairs of the
+            previous one; each of its tasks reads one part, in key order.
+        inputs: A list of Input: fixed inputs, each with its own format or map function.
+        files: Files to ship with the job. Tasks open "data/stop.txt" as "stop.txt"; "PATH#NAME" sets another name.
+            Relative paths are resolved against the current directory or the job file's directory.
+        archives: Like `files`, but each is extracted into a directory named after the archive.
+        requirements: Path of a uv.lock, pylock.toml or requirements.txt, or a list of lines. Workers install them once.
+        check_versions: Fail if a worker has another version of a package that the job imports. If false, only warn.
+        depends_on: Files, directories, globs or URLs that the functions read through native code or other programs. A
+            run with `resume` reuses no task after one of them has changed. They are not shipped.
+        cpus: CPUs for each task. Defaults to one slot's share; a task that requests more occupies several slots.
+        memory: Memory for each task, in bytes or as text such as "8GiB". Defaults to one slot's share.
+        gpus: GPUs per task, or a fraction of one. CUDA_VISIBLE_DEVICES restricts each task to its own.
+        on_error: Action when `map` raises for a record: "fail" fails the job, "skip" counts and skips the record, and
+            "keep" also stores it, for `open_output(url, name="bad_records")`. The job still fails if every call fails,
+            or more calls than `max_error_rate` allows (by default, the setting `input.bad_records_max`).
+        retries: How often a call of `map` that raises is repeated.
+        retry_delay: Seconds before the first retry. Each further pause is twice as long, up to 60 s. Defaults to 1.
+        timeout: Seconds for one call of `map`, which then runs in a child process. A call that takes longer counts as
+            one that raised, and so does any call that ends its process twice. Inline runs ignore it.
+        reuse_processes: Allow one process to run several tasks of this job even if the functions keep state, such as a
+            model in a `functools.cache`. The output must not depend on which tasks ran earlier in the process. A class
+            with a `setup_slot` method implies this.
+        concurrency: As in `Step`, for all async map functions, or for the job's only map function if none is async.
+        rate_limit: Calls per second in the whole job, including retries and speculative attempts. It limits all async
+            map functions together, or all map functions if none is async. A Step can have its own instead.
 
-        job = Job(map=words, reduce=Sum())
-        job.run(input="books/", output="counts")
+    Raises:
+        SpecError: An argument is invalid, or the arguments are incompatible.
 
-    map, reduce, combine, partition, sort_values: See Step.
-    name:          Name shown by `jobrunner jobs`. Defaults to the name of the job file or the map function.
-    input_format:  With "text", `map` receives each line as a str; with "csv", "jsonl", "parquet", "avro", "orc",
-                   "arrow" or "warc", each record as a dict; with "files", each file as a File. See also Text, Csv,
-                   JsonLines, Parquet, Avro, Orc, Arrow, Warc and SequenceFile. For other data, subclass
-                   FileInputFormat or InputFormat.
-    output_format: "text" (tab-separated key and value), "lines", "csv", "jsonl", "parquet", "arrow", "avro",
-                   "sequence", "hadoop", or an instance of a subclass of OutputFormat. If the last function yields rows
-                   instead of pairs, their fields become the columns of "parquet", "arrow", "avro", "csv" or "jsonl".
-                   See also Parquet(schema=..., partition_by=...). For tables, see Delta, Iceberg and Database.
-    outputs:       Further outputs by name, such as {"rejects": "jsonl"}, which functions write with `named_output`.
-                   Each is a subdirectory of the output, and the job's own result is then in `main/`.
-    steps:         A list of Step, instead of the functions above. Each later step maps the (key, value) pairs of the
-                   previous one; each of its tasks reads one part, in key order.
-    inputs:        A list of Input: fixed inputs, each with its own format or map function.
-    files:         Files to ship with the job. Tasks open "data/stop.txt" as "stop.txt"; "PATH#NAME" sets another name.
-                   Relative paths are resolved against the current directory or the job file's directory.
-    archives:      Like `files`, but each is extracted into a directory named after the archive.
-    requirements:  Path of a uv.lock, pylock.toml or requirements.txt, or a list of lines. Workers install them once.
-    check_versions: Fail if a worker has another version of a package that the job imports. If false, only warn.
-    depends_on:    Files, directories, globs or URLs that the functions read through native code or other programs. A
-                   run with `resume` reuses no task after one of them has changed. They are not shipped.
-    cpus, memory:  Resource request of each map and reduce task, such as 4 and "8GiB" (or a byte count). Defaults to one
-                   slot's share; a task that requests more occupies several slots.
-    gpus:          GPUs per task, or a fraction of one. CUDA_VISIBLE_DEVICES restricts each task to its own.
-    on_error:      Action when `map` raises for a record: "fail" fails the job, "skip" counts and skips the record, and
-                   "keep" also stores it, for `open_output(url, name="bad_records")`. The job still fails if every call
-                   does, or more than the run's `max_error_rate` allows, or else `input.bad_records_max`.
-    retries:       How often a call of `map` that raises is repeated.
-    retry_delay:   Seconds before the first retry. Each further pause is twice as long, up to 60 s. Defaults to 1.
-    timeout:       Seconds for one call of `map`, which then runs in a child process. A call that takes longer counts
-                   as one that raised, and so does any call that ends its process twice. Inline runs ignore it.
-    reuse_processes: Allow one process to run several tasks of this job even if the functions keep state, such as a
-                   model in a `functools.cache`. The output must not depend on which tasks ran earlier in the process.
-                   A class with a `setup_slot` method implies this.
-    concurrency:   As in `Step`, for all async map functions, or for the job's only map function if none is async.
-    rate_limit:    Calls per second in the whole job, including retries and speculative attempts. It limits all async
-                   map functions together, or all map functions if none is async. A Step can have its own instead.
-
-    Raises SpecError if an argument is invalid or the arguments are incompatible.
+    Examples:
+        >>> def words(line):
+        ...     for word in line.split():
+        ...         yield word, 1
+        >>> job = jr.Job(map=words, reduce=jr.Sum())
+        >>> sorted(job.run(items=["a b", "b"], output="counts").results())
+        ['a\t1', 'b\t2']
     """
 
     map: Callable[..., Any] | None = None
@@ -238,6 +252,7 @@ class Job(JobDefinition):
     rate_limit: float | None = None
     _graph: JobGraph = field(init=False, repr=False, compare=False)
 
+    @public_call
     def __post_init__(self) -> None:
         resources = read_resource_request(self.cpus, self.memory, self.gpus)
         main_format = output_format(self.output_format)
@@ -268,17 +283,21 @@ class Job(JobDefinition):
 
     @public_call
     def run(self, **options: Unpack[RunOptions]) -> "JobResult":
-        """Run the job to completion and return its result.
+        """Run the job to completion, as in `job.run(input="books/", output="counts")`.
 
-            job.run(input="books/", output="counts")                          # locally, with no setup
-            job.run(input="books/", output="counts", cluster=".jobrunner")    # on a running cluster
-            job.run(items=["a b", "b"], output="counts")                      # records from a list
-            job.run(input="books/", output="counts", ray=True)                # on Ray
+        Args:
+            **options: See `RunOptions`. `output` is required, and so is `input` or `items` unless the job has `inputs`.
+                The job runs on this machine, unless `cluster` or `ray` is given.
 
-        `input` is one location or a list, and `params` is a dict. The output is complete once it contains _SUCCESS.
+        Returns:
+            The result of the committed job.
 
-        Raises SpecError before the job starts if it is invalid, TaskError if it failed, JobKilled if it was killed, and
-        Unavailable or Unknown if no master responded in time. With `job_id`, a run is always safe to repeat.
+        Raises:
+            SpecError: The job, an option, the input or the output is invalid. The job has not started.
+            TaskError: The job failed.
+            JobKilled: The job was killed.
+            Unavailable: No master responded in time.
+            Unknown: The job may or may not have been accepted. With `job_id`, a run is always safe to repeat.
         """
         from jobrunner.client.launch.run import run_from_python  # Workers import Job too, and do not need the client.
 
@@ -299,10 +318,10 @@ class Job(JobDefinition):
 
     def _only_step(self) -> Step:
         function = self.map
-        if function is None and self.inputs and all(one.map is not None for one in self.inputs):
+        if function is None and self.inputs and all(job_input.map is not None for job_input in self.inputs):
             function = self.inputs[0].map
         if function is None:
-            raise SpecError("map: not given, allowed: a function of one record")
+            raise SpecError("a job needs map=, a function of one record")
         return Step(
             map=function,
             reduce=self.reduce,
@@ -316,14 +335,14 @@ class Job(JobDefinition):
         if not self.inputs:
             return (_source((), self.input_format, first.map),)
         sources = []
-        for one in self.inputs:
+        for job_input in self.inputs:
             step = first
-            if one.map is not None:
-                step = replace(first, map=one.map)  # Validates this function against the step's other ones.
-            source = _source(one.urls, one.format, step.map)
-            if one.incremental:
-                source = msgspec.structs.replace(source, incremental=IncrementalOptions(one.on_changed))
-            sources.append(msgspec.structs.replace(source, on_error=one.on_error))
+            if job_input.map is not None:
+                step = replace(first, map=job_input.map)  # Validates this function against the step's other ones.
+            source = _source(job_input.urls, job_input.format, step.map)
+            if job_input.incremental:
+                source = msgspec.structs.replace(source, incremental=IncrementalOptions(job_input.on_changed))
+            sources.append(msgspec.structs.replace(source, on_error=job_input.on_error))
         return tuple(sources)
 
     def _build_stages(self, main_format: OutputFormat) -> JobGraph:
@@ -332,7 +351,7 @@ class Job(JobDefinition):
         sources = self._sources(steps[0])
         # The first step has a map function for each source.
         maps = [[source.map for source in sources], *([step.map] for step in steps[1:])]
-        all_maps = [function for some in maps for function in some]
+        all_maps = [function for step_maps in maps for function in step_maps]
         self._check_maps(all_maps)
         self._check_steps(steps, maps, main_format)
         has_async = any(map(is_async, all_maps))
@@ -393,26 +412,28 @@ class Job(JobDefinition):
         formats = {name: output_format(format) for name, format in self.outputs.items()}
         for name, format in formats.items():
             if not isinstance(name, str) or not OUTPUT_NAME.fullmatch(name) or name in (*taken, BAD_RECORDS_NAME):
-                raise _invalid(
-                    "outputs", name, f"names other than {MAIN_OUTPUT!r} and {BAD_RECORDS_NAME!r}, of {OUTPUT_NAMES}"
+                raise SpecError(
+                    f"outputs= cannot have the name {name!r}; "
+                    f"a name consists of {OUTPUT_NAMES}, and {MAIN_OUTPUT!r} and {BAD_RECORDS_NAME!r} are reserved"
                 )
             if not format.writes_rows():
-                found = f"{name!r} with the format {type(format).__name__}, which writes only pairs"
-                raise SpecError(f'outputs: found {found}, allowed: a format for rows, such as "jsonl" or "parquet"')
+                raise SpecError(
+                    f"the output {name!r} has the format {type(format).__name__}, which writes only pairs; "
+                    'use a format for rows, such as "jsonl" or "parquet"'
+                )
         return formats
 
     # --- validation --------------------------------------------------------------------------------------------------
 
     def _check_arguments(self) -> None:
-        if not all(isinstance(one, Input) for one in self.inputs):
+        if not all(isinstance(job_input, Input) for job_input in self.inputs):
             raise _invalid("inputs", self.inputs, "a list of Input(...)")
         is_graph = isinstance(self, GraphJob)
         if (self.inputs or is_graph) and self.input_format != "text":
-            raise SpecError("input_format: given together with inputs, allowed: in each Input(..., format)")
+            raise SpecError("input_format= cannot be combined with inputs=; give the format in each Input(..., format)")
         has_functions = self.sort_values or any(getattr(self, role) is not None for role in ROLES)
         if (self.steps or is_graph) and has_functions:
-            keys = "map, reduce, combine, partition or sort_values"
-            raise SpecError(f"steps: given together with {keys}, allowed: one or the other")
+            raise SpecError("steps= cannot be combined with map=, reduce=, combine=, partition= or sort_values=")
         if not all(isinstance(step, Step) for step in self.steps):
             raise _invalid("steps", self.steps, "a list of Step(...)")
         for key, paths in (("files", self.files), ("archives", self.archives), ("depends_on", self.depends_on)):
@@ -429,12 +450,12 @@ class Job(JobDefinition):
         for step, own_maps in zip(steps, maps, strict=True):
             check_call_limits(step.concurrency, step.rate_limit, own_maps)
             if step.rate_limit is not None and self.rate_limit is not None:
-                raise SpecError("rate_limit: given for both the job and a step, allowed: one or the other")
+                raise SpecError("rate_limit= is given for both the job and a step; remove one of them")
         last = steps[-1].reduce
         reason = main_format.rows_required()
         if reason and isinstance(last, BuiltinReducer | Each):
             fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
-            raise SpecError(f"reduce: found {last}, which gives (key, value) pairs, but {reason}; allowed: {fix}")
+            raise SpecError(f"reduce={last} gives (key, value) pairs, but {reason}; use {fix}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -446,15 +467,17 @@ class GraphJob(Job):
     def _build_stages(self, main_format: OutputFormat) -> JobGraph:
         """Return the given stages, and reject the arguments that only steps can have."""
         if self.steps:
-            raise SpecError("steps: given for a dataset, allowed: none, because it has its own stages")
+            raise SpecError("steps= cannot be used for a dataset, which has its own stages")
         if self.inputs:
-            raise SpecError("inputs: given for a dataset, allowed: none, because it reads its own sources")
+            raise SpecError("inputs= cannot be used for a dataset, which reads its own sources")
         maps = [stage.functions.map for stage in self.given_graph.stages if not stage.is_reduce]
         if not any(map(is_fused, maps)):  # Streaming and mrjob get the messages for @whole_split functions.
             self._check_maps(maps)
         for name in ("concurrency", "rate_limit", "retry_delay"):
             if getattr(self, name) is not None:
-                raise SpecError(f"{name}: given for a whole dataset, allowed: for one call, as in map(fn, {name}=10)")
+                raise SpecError(
+                    f"{name}= cannot be used for a whole dataset; pass it to one call, as in map(fn, {name}=10)"
+                )
         if any(map(is_fused, maps)):
             fix = "pass it to one call of map(), flat_map() or filter()"
             refuse_policy(error_policy(self.on_error, self.retries, self.timeout), f"for a whole dataset; {fix}")
@@ -482,13 +505,13 @@ def changed_job(job: Job, **changes: Any) -> Job:
 
 
 def _check_dataset_options(graph: JobGraph, format: OutputFormat) -> None:
-    if graph.recipe:  # Only a dataset has one.
+    if graph.recipe:  # Only a dataset has a recipe.
         return
     refuse_policy(format._row_policy(), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")
     if format._merge_rule() is None:
         return
     fix = f'write jr.read_json(...).flat_map(function).to_job(jr.{type(format).__name__}(mode="merge", on=...))'
-    raise SpecError(f"output_format: found mode merge, which only a dataset can plan; {fix}")
+    raise SpecError(f'only a dataset can be written with mode="merge"; {fix}')
 
 
 def _source(urls: Urls, format: InputFormat | str, function: Callable[..., Any]) -> Source:
@@ -501,5 +524,5 @@ def _can_reduce(value: object) -> bool:
     return callable(value) or is_built_in_reducer(value)
 
 
-def _invalid(key: str, found: object, allowed: str) -> SpecError:
-    return SpecError(f"{key}: found {found!r}, allowed: {allowed}")
+def _invalid(key: str, value: object, expected: str) -> SpecError:
+    return SpecError(f"{key}= must be {expected}, not {value!r}")

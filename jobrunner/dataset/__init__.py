@@ -9,7 +9,7 @@
     scans/     a source's schema, and pruning    records/      operators on Python values, for all other records
     planning/  nodes to stages                   keys, fields  comparing Python values; reading their fields
     results    running, explain(), previews      checks        what must hold for the job to commit
-    small_queries  which run in this process
+    small_queries  the rule for running a query in this process
 
 Scheduling, the shuffle, recovery and the commit are those of any job. Operators ship with the job. They hold only the
 user's functions and options, and never a line number or a stage name, so that an edit elsewhere does not change them.

@@ -2,8 +2,9 @@
 
     each check ─► RecordFindings ─► CheckVerdict, in one task ─(broadcast)─► the stages that write
 
-The verdict has no records. Its edge keeps the output from being written before all checks have passed, and makes the
-masters repeat the checks if lost rows are computed differently. `min_rows` needs no stage: the job's tally has the sum.
+`CheckVerdict` emits no records. Its edge keeps the output from being written before all checks have passed, and makes
+the masters repeat the checks if lost rows are recomputed differently. `min_rows` needs no stage, because the job's
+counters have the number of rows.
 """
 
 from collections import Counter, defaultdict
@@ -61,8 +62,8 @@ class CheckVerdict(Operator, frozen=True):
             shown[name] = (shown[name] + first_rows)[:_SHOWN_ROWS]
         if not counts:
             return iter(())
-        found = ", ".join(f"check {name!r} found {counted(rows, 'row')}" for name, rows in counts.items())
-        lines = [f"{found}, so nothing was committed"]
+        failures = ", ".join(f"check {name!r} found {counted(rows, 'row')}" for name, rows in counts.items())
+        lines = [f"{failures}, so nothing was committed"]
         if task().plan.attempt.show_record:
             lines += [f"  {name}: {row}" for name in shown for row in shown[name]]
         raise Fatal("\n".join(lines))

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypedDict, Ty
 from msgspec.structs import replace
 
 from jobrunner.client.job import Job
+from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.lakehouse.formats import Delta, Iceberg
 from jobrunner.data.formats.lakehouse.table import Mode, SchemaMode
 from jobrunner.data.formats.lazy_imports import pa
@@ -19,7 +20,7 @@ from jobrunner.data.formats.tabular.parquet import Compression, Parquet
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset import results
-from jobrunner.dataset.expressions.tree import Column, Expression, col, is_method_of_expression, lit
+from jobrunner.dataset.expressions.tree import Column, Expression, col, functions_in, is_method_of_expression, lit
 from jobrunner.dataset.plan import (
     AggregateNode,
     BatchFormat,
@@ -380,9 +381,9 @@ class Dataset(Generic[T]):
             [{'score': 10}, {'score': 20}]
         """
         if batch_size is not None:
-            _check_count("batch_size", batch_size, least=1)
+            _check_count("batch_size=", batch_size, least=1)
         if batch_format not in get_args(BatchFormat):
-            raise SpecError(f"map_batches: found batch_format={batch_format!r}, allowed: 'arrow', 'pandas' or 'numpy'")
+            raise SpecError(f"map_batches: batch_format= must be 'arrow', 'pandas' or 'numpy', not {batch_format!r}")
         if batch_format == "pandas":
             _check_pandas("map_batches")
         options: dict[str, Any] = {"batch_size": batch_size, "batch_format": batch_format}
@@ -463,7 +464,7 @@ class Dataset(Generic[T]):
             [{'id': 1, 'b': 2}]
         """
         if not isinstance(names, Mapping):
-            raise SpecError(f"rename: found {names!r:.200}, allowed: a dict such as {{'old': 'new'}}")
+            raise SpecError(f"rename() takes a dict such as {{'old': 'new'}}, not {names!r:.200}")
         pairs = zip(_column_names("rename", list(names)), _column_names("rename", list(names.values())), strict=True)
         return self._project(Projection(renamed=dict(pairs)), "rename", repr(dict(names)))
 
@@ -518,7 +519,7 @@ class Dataset(Generic[T]):
             [{'total': 6, 'rows': 2}]
         """
         if not reducers:
-            raise SpecError('aggregate: found no reducer, allowed: at least one, such as total=Sum("cents")')
+            raise SpecError('aggregate() needs at least one reducer, such as total=Sum("cents")')
         return GroupedDataset[T](self._node, Key("aggregate")).aggregate(**reducers)
 
     def join(
@@ -563,7 +564,7 @@ class Dataset(Generic[T]):
         if right_on is not None:
             right = parse_key("join", right_on)
         if left.fields and right.fields and len(left.fields) != len(right.fields):
-            raise SpecError(f"join: found on={left} and right_on={right}, allowed: the same number of fields")
+            raise SpecError(f"join: on={left} and right_on={right} must have the same number of fields")
         _check_join_options(how=how, broadcast=broadcast, suffix=suffix)
         keys = f"on={left}"
         if str(right) != str(left):
@@ -640,8 +641,8 @@ class Dataset(Generic[T]):
             >>> jr.from_items(range(10)).limit(2, offset=5).collect()
             [5, 6]
         """
-        _check_count("limit", n, least=0)
-        _check_count("offset", offset, least=0)
+        _check_count("the argument of limit()", n, least=0)
+        _check_count("offset=", offset, least=0)
         return Dataset(self._limited(min(n, sys.maxsize - offset), offset))
 
     def _limited(self, n: int, offset: int = 0) -> LimitNode:
@@ -661,8 +662,8 @@ class Dataset(Generic[T]):
             True
         """
         if isinstance(fraction, bool) or not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
-            raise SpecError(f"sample: found {fraction!r}, allowed: a fraction from 0 to 1; for a count, add limit()")
-        _check_count("seed", seed, least=0)
+            raise SpecError(f"sample() takes a fraction from 0 to 1, not {fraction!r}; for a count, add limit()")
+        _check_count("seed=", seed, least=0)
         return Dataset(SampleNode(called("sample", f"{fraction}, seed={seed}"), (self._node,), float(fraction), seed))
 
     def explain(self) -> str:
@@ -695,15 +696,17 @@ class Dataset(Generic[T]):
         self, checks: Mapping[str, "Dataset[Any]"] | None, min_rows: int | None, compression: str | None = None
     ) -> DeferredPlan:
         if min_rows is not None:
-            _check_count("min_rows", min_rows, least=0)
+            _check_count("min_rows=", min_rows, least=0)
         if not isinstance(checks, Mapping | None):
-            raise SpecError(f"checks: found a {type(checks).__name__}, allowed: a dict such as {{'name': dataset}}")
+            raise SpecError(f"checks= must be a dict such as {{'name': dataset}}, not a {type(checks).__name__}")
         root = self._node
         if checks:
             for name, check in checks.items():
                 if not (isinstance(name, str) and name and isinstance(check, Dataset)):
-                    allowed = "a name and the Dataset of the rows that must not exist, as from filter()"
-                    raise SpecError(f"checks: found {name!r:.200}: {check!r:.200}, allowed: {allowed}")
+                    raise SpecError(
+                        "checks= must map each name to a Dataset of the rows that must not exist, as from filter(), "
+                        f"but it has {name!r:.200}: {check!r:.200}"
+                    )
             inputs = (root, *(check._node for check in checks.values()))
             root = CheckedNode(called("checks", ", ".join(map(repr, checks))), inputs, tuple(checks))
         return DeferredPlan(root, min_rows=min_rows or 0, compression=compression)
@@ -725,7 +728,7 @@ class Dataset(Generic[T]):
             >>> jr.from_items(range(10)).take(3)
             [0, 1, 2]
         """
-        _check_count("take", n, least=0)
+        _check_count("the argument of take()", n, least=0)
         return self._runs.collect(self._limited(n), options)
 
     def collect(self, **options: Unpack[CollectOptions]) -> list[T]:
@@ -764,7 +767,7 @@ class Dataset(Generic[T]):
             -----  -----
                 1      2
         """
-        _check_count("show", n, least=0)
+        _check_count("the argument of show()", n, least=0)
         options = results.collect_options(options)
         print(results.as_text(self._runs.first_rows(self._limited(n), options)))
 
@@ -1037,8 +1040,6 @@ class Dataset(Generic[T]):
         Examples:
             >>> result = jr.from_items([{"id": 1}]).write_database("sqlite:///shop.db", "users", mode="append")
         """
-        from jobrunner.data.formats.database.format import Database
-
         format = Database(url, table=table, mode=mode, on=on, sequence_by=sequence_by, delete_if=delete_if)
         return self.write(table, format, **options)
 
@@ -1173,12 +1174,14 @@ class GroupedDataset(Generic[T]):
         key_names = self._key.names
         for name, reducer in reducers.items():
             if not isinstance(reducer, Reducer):
-                allowed = 'a built-in reducer such as Sum("cents") or Count(); for a function, use map_groups()'
-                raise SpecError(f"aggregate: found {name}={reducer!r}, allowed: {allowed}")
+                raise SpecError(
+                    f'aggregate: {name}= must be a built-in reducer such as Sum("cents") or Count(), not {reducer!r}; '
+                    "for a function, use map_groups()"
+                )
             if name in key_names:
-                raise SpecError(f"aggregate: found the name {name!r}, which the key has too, allowed: another name")
+                raise SpecError(f"aggregate: the key already has the name {name!r}; choose another name for the result")
         if len(set(key_names)) < len(key_names):
-            raise SpecError(f"groupby: found {self._key}, whose fields would be named {list(key_names)}; rename one")
+            raise SpecError(f"groupby: the fields of the key {self._key} would be named {list(key_names)}; rename one")
         arguments = [f"{name}={reducer}" for name, reducer in reducers.items()]
         if key_names:
             arguments.insert(0, f"by {self._key}")
@@ -1252,14 +1255,14 @@ class GroupedDataset(Generic[T]):
             order = parse_key("map_groups", sort_by)
             descending = _directions("map_groups", descending, order)
         elif descending is not False:
-            raise SpecError("map_groups: found descending= without sort_by=, allowed: both or neither")
+            raise SpecError("map_groups: descending= needs sort_by=")
         call = called("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
         return Dataset(MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources))
 
 
 def _called_with(method: str, arguments: str, expressions: Iterable[Expression]) -> CallSite:
-    names = (short_name(function) for expression in expressions for function in expression.functions)
+    names = (short_name(function) for expression in expressions for function in functions_in(expression))
     return called(method, arguments, next(names, ""))
 
 
@@ -1268,12 +1271,12 @@ def _directions(method: str, descending: object, key: Key) -> Directions:
         return descending
     if isinstance(descending, list | tuple) and key.is_tuple:
         directions = tuple(descending)
-        if len(directions) == len(key.fields) and all(isinstance(one, bool) for one in directions):
+        if len(directions) == len(key.fields) and all(isinstance(direction, bool) for direction in directions):
             return directions
-    allowed = "True, False, or a list of them with one for each field in a list"
+    message = f"{method}: descending= must be True, False, or a list with one for each key field, not {descending!r}"
     if isinstance(descending, str | Expression):
-        allowed += '; to sort by several fields, put them in one list, as in ["a", "b"]'
-    raise SpecError(f"{method}: found descending={descending!r}, allowed: {allowed}")
+        message += '; to sort by several fields, put them in one list, as in ["a", "b"]'
+    raise SpecError(message)
 
 
 def _column_names(method: str, names: Sequence[object], *, least: int = 0) -> tuple[str, ...]:
@@ -1286,14 +1289,14 @@ def _column_names(method: str, names: Sequence[object], *, least: int = 0) -> tu
         if isinstance(given, Column):
             name = given.name
         if isinstance(name, Expression) and method == "select":
-            raise SpecError(f"select: found {name} without a name; write select(name={name})")
+            raise SpecError(f"select: {name} needs a name; write select(name={name})")
         if not isinstance(name, str):
-            raise SpecError(f"{method}: found {name!r:.200}, allowed: the name of a column")
+            raise SpecError(f"{method}() takes the name of a column, not {name!r:.200}")
         if name in parsed:
-            raise SpecError(f"{method}: found the name {name!r} twice, allowed: once")
+            raise SpecError(f"{method}: the name {name!r} is given twice")
         parsed.append(name)
     if len(parsed) < least:
-        raise SpecError(f"{method}: found no column, allowed: at least one")
+        raise SpecError(f"{method}() needs at least one column")
     return tuple(parsed)
 
 
@@ -1307,7 +1310,7 @@ def _named_expressions(method: str, expressions: Mapping[str, object]) -> list[t
         elif callable(given):
             _refuse_uncalled(method, given)
             fix = f'write {name}=apply({short_name(given)}, "column", type=...)'
-            raise SpecError(f"{method}: found a function for {name}, allowed: an expression; {fix}")
+            raise SpecError(f"{method}: {name}= must be an expression, not a function; {fix}")
         else:
             named.append((name, lit(given)))
     return named
@@ -1316,7 +1319,7 @@ def _named_expressions(method: str, expressions: Mapping[str, object]) -> list[t
 def _refuse_uncalled(method: str, fn: object) -> None:
     """Catch `col("day").dt.month`, which is a property in pandas."""
     if inspect.ismethod(fn) and is_method_of_expression(fn):
-        raise SpecError(f"{method}: found {fn.__name__}() without its parentheses, allowed: an expression")
+        raise SpecError(f"{method}: {fn.__name__} is a method; call it with parentheses, as in {fn.__name__}()")
 
 
 def _check_pandas(method: str) -> None:
@@ -1331,11 +1334,11 @@ def _whole_record(method: str) -> Key:
 def _check_join_options(*, how: object, broadcast: object, suffix: object) -> None:
     if how not in get_args(How):
         allowed = "'inner', 'left', 'outer', 'semi' or 'anti'"
-        raise SpecError(f"join: found how={how!r}, allowed: {allowed}; for 'right', swap the sides")
+        raise SpecError(f"join: how= must be {allowed}, not {how!r}; for 'right', swap the sides")
     if not isinstance(broadcast, bool | None):
-        raise SpecError(f"join: found broadcast={broadcast!r}, allowed: True, False or None")
+        raise SpecError(f"join: broadcast= must be True, False or None, not {broadcast!r}")
     if suffix is not None and not (isinstance(suffix, str) and suffix):
-        raise SpecError(f"join: found suffix={suffix!r}, allowed: text such as '_right', or None")
+        raise SpecError(f"join: suffix= must be text such as '_right', not {suffix!r}")
 
 
 def _field_names(option: str, names: object) -> tuple[str, ...] | None:
@@ -1343,7 +1346,7 @@ def _field_names(option: str, names: object) -> tuple[str, ...] | None:
         return None
     if isinstance(names, list | tuple) and all(isinstance(name, str) for name in names):
         return tuple(names)
-    raise SpecError(f"join: found {option}={names!r:.200}, allowed: a list of field names, or None")
+    raise SpecError(f"join: {option}= must be a list of field names, not {names!r:.200}")
 
 
 def _check_function(method: str, fn: object) -> None:
@@ -1353,11 +1356,9 @@ def _check_function(method: str, fn: object) -> None:
         allowed = "a function, or a class or object with __call__"
         if method == "filter":
             allowed += ', or an expression such as col("cents") > 0'
-        raise SpecError(f"{method}: found {fn!r:.200}, allowed: {allowed}")
+        raise SpecError(f"{method}() takes {allowed}, not {fn!r:.200}")
     if takes_split(fn) or (is_batch(fn) and method != "map_batches"):
-        raise SpecError(
-            f"{method}: found a @batch or @whole_split function, allowed: one of a record; use map_batches()"
-        )
+        raise SpecError(f"{method}() cannot take a @batch or @whole_split function; use map_batches()")
     call: object
     if inspect.isroutine(fn):
         call = fn
@@ -1366,19 +1367,17 @@ def _check_function(method: str, fn: object) -> None:
     else:
         call = type(fn).__call__
     if method in ("map", "filter") and (inspect.isgeneratorfunction(call) or inspect.isasyncgenfunction(call)):
-        raise SpecError(
-            f"{method}: found {short_name(fn)}, which yields, allowed: a function that returns; use flat_map()"
-        )
+        raise SpecError(f"{method}() takes a function that returns, but {short_name(fn)} yields; use flat_map()")
     if method == "map_groups" and is_async(fn):
-        raise SpecError("map_groups: found an async function, allowed: one that is not; call it in a map() afterwards")
+        raise SpecError("map_groups() cannot take an async function; call it in a map() afterwards")
 
 
 def _check_dataset(method: str, other: object) -> None:
     if not isinstance(other, Dataset):
-        fix = "from_items() makes one of a list, and from_arrow() of a table or data frame"
-        raise SpecError(f"{method}: found a {type(other).__name__}, allowed: a Dataset; {fix}")
+        fix = "from_items() converts a list, and from_arrow() a table or data frame"
+        raise SpecError(f"{method}() takes a Dataset, not a {type(other).__name__}; {fix}")
 
 
 def _check_count(name: str, value: object, *, least: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int) or not least <= value < 1 << 63:
-        raise SpecError(f"{name}: found {value!r}, allowed: an integer, at least {least}")
+        raise SpecError(f"{name} must be an integer of at least {least}, not {value!r}")

@@ -20,7 +20,7 @@ from jobrunner.data.columns.types import ColumnTypeError
 
 _GAP = "  "
 _VALUE_WIDTH_MAX = 40
-_DEFAULT_SIZE = (120, 24)  # If the output is no terminal.
+_DEFAULT_SIZE = (120, 24)  # Used if the output is not a terminal.
 _CUT = "..."
 
 
@@ -28,7 +28,7 @@ def format_table(table: pa.Table, *, width: int = 0) -> str:
     """Return the names, the types and all rows of a table, without a final line break.
 
     No line is wider than `width`, by default that of the terminal: long values are cut, and columns that do not fit
-    continue in another block below. Characters that a terminal would not show as they are, are escaped.
+    continue in another block below. Unprintable characters are escaped.
     """
     if not table.num_columns:
         return f"(no columns; rows: {len(table)})"
@@ -44,10 +44,10 @@ def format_table(table: pa.Table, *, width: int = 0) -> str:
 
 
 def shown_column(values: Sequence[object]) -> pa.Array:
-    """Convert any Python values to a column of such a table."""
+    """Convert any Python values to a column for `format_table`."""
     try:
         return column_of(values)
-    except ColumnTypeError:  # They have several types.
+    except ColumnTypeError:  # The values have several types.
         return column_of(list(map(repr, values)))
 
 
@@ -55,24 +55,24 @@ def _column_lines(field: pa.Field, column: pa.ChunkedArray, *, width: int, value
     """Return the lines of one column, which are equally wide."""
     heading = [_fitted(field.name, width), _fitted(str(field.type), width)]
     cells = [_fitted(text, value_width) for text in _texts(column)]
-    own_width = max(map(cell_len, [*heading, *cells]))
+    column_width = max(map(cell_len, [*heading, *cells]))
     kind = field.type
     if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind):
-        cells = [text.rjust(own_width) for text in cells]
-    return [set_cell_size(text, own_width) for text in (*heading, "-" * own_width, *cells)]
+        cells = [text.rjust(column_width) for text in cells]
+    return [set_cell_size(text, column_width) for text in (*heading, "-" * column_width, *cells)]
 
 
 def _blocks(columns: Sequence[list[str]], width: int) -> Iterator[list[list[str]]]:
     block: list[list[str]] = []
     used = 0
     for lines in columns:
-        own_width = cell_len(lines[0])
-        if block and used + own_width > width:
+        column_width = cell_len(lines[0])
+        if block and used + column_width > width:
             yield block
             block = []
             used = 0
         block.append(lines)
-        used += own_width + len(_GAP)
+        used += column_width + len(_GAP)
     yield block
 
 
@@ -101,7 +101,7 @@ def _text(value: object) -> str:
 def _fitted(text: str, width: int) -> str:
     """Escape a text, and cut it to a width."""
     start = text[: 2 * width + 1]  # A value may have many megabytes.
-    escaped = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in start)
+    escaped = "".join(character if character.isprintable() else ascii(character)[1:-1] for character in start)
     if start == text and cell_len(escaped) <= width:
         return escaped
     return set_cell_size(escaped, width - len(_CUT)) + _CUT

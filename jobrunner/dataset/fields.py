@@ -3,8 +3,9 @@
 A row that lacks a field has None there, as in SQL. But if no record has the field, its name is a mistake, and the
 job fails. No single task can tell, so tasks report what they have seen (see protocol/tally.py).
 
-A field outlives the records that have it. A task notes the names before an operator drops records, follows them through
-the `FieldStep`s of its stage, and sends them to the next stage. The operators are in `records/field_notes.py`.
+A field still counts as existing after a filter has dropped all records that have it. So a task notes the names before
+an operator drops records, follows them through the `FieldStep`s of its stage, and sends them to the next stage. The
+operators for this are in `records/field_notes.py`.
 """
 
 import sys
@@ -18,8 +19,9 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.support.errors import Fatal
 
-# Each name, and whether it is certain. The results of a function that a filter drops are often of another kind, such as
-# errors, so a join uses their fields only if it gets no records. The name None stands for records that are not rows.
+# Each field name, and whether it certainly belongs to the dataset. A field is uncertain if only results of a function
+# that a filter has dropped had it, since those are often error records. A join uses uncertain fields only if it gets no
+# records. The name None stands for records that are not rows.
 KnownFields = dict[object, bool]
 
 _Error = TypeVar("_Error", bound=BaseException)
@@ -68,8 +70,8 @@ class FieldReader:
         else:
             row = as_row(record)
         if row is None:
-            found = f"a record of type {type(record).__name__}, which has no field {name!r}"
-            error = Fatal(f"{self._method}: found {found}; pass a function instead of a name")
+            problem = f"a record of type {type(record).__name__} has no field {name!r}"
+            error = Fatal(f"{self._method}: {problem}; pass a function instead of a name")
             raise blame(error, record) from None
         if name in self.unseen and name not in self._reported:
             self._reported.add(name)

@@ -1,4 +1,4 @@
-"""The first rows of data whose format nobody has named, for `jobrunner head`."""
+"""The first rows of a file, directory or table, for `jobrunner head`. The format is detected unless it is given."""
 
 import os
 from collections.abc import Iterable, Iterator
@@ -103,8 +103,8 @@ def _detect_format(url: str, output: Output | None) -> str:
         name = (file.link or file.url).partition("?")[0].lower()
         if compression_of(name) or is_zip(name):
             name = os.path.splitext(name)[0]
-        if found := _FORMATS.get(os.path.splitext(name)[1]):
-            return found
+        if format := _FORMATS.get(os.path.splitext(name)[1]):
+            return format
     return "text"
 
 
@@ -122,7 +122,7 @@ def _records(url: str, format: InputFormat, settings: Settings) -> Iterator[obje
 
 
 def _table_of_records(records: Iterable[object], count: int, *, is_pair: bool) -> pa.Table:
-    """With `is_pair`, a tuple of two is a key and its value."""
+    """Return the first records as a table. With `is_pair`, a tuple of two is a key and its value."""
     unread = (_as_row(record, is_pair=is_pair) for record in records)
     rows = list(islice(unread, max(1, count)))
     values = {name: [row.get(name) for row in rows] for name in dict.fromkeys(chain.from_iterable(rows))}
@@ -134,16 +134,16 @@ def _table_of_records(records: Iterable[object], count: int, *, is_pair: bool) -
 
 
 def _first_values(names: set[object], rows: Iterator[dict[object, object]]) -> dict[object, object]:
-    """Search the rows that follow for a value of each field, which tells its type."""
-    found: dict[object, object] = {}
+    """Search the following rows for a value of each field, from which its type can be inferred."""
+    examples: dict[object, object] = {}
     if not names:
-        return found
+        return examples
     with suppress(JobrunnerError, OSError):  # These rows are not shown, so their faults do not matter.
         for row in islice(rows, _ROWS_EXAMINED):
-            found |= {name: row[name] for name in names - found.keys() if row.get(name) is not None}
-            if len(found) == len(names):
+            examples |= {name: row[name] for name in names - examples.keys() if row.get(name) is not None}
+            if len(examples) == len(names):
                 break
-    return found
+    return examples
 
 
 def _as_row(record: object, *, is_pair: bool) -> dict[object, object]:

@@ -30,7 +30,7 @@ def canonical(key: object) -> object:
 
 
 class _Pin(tzinfo):
-    """A fixed offset that remembers the time in whose place it stands."""
+    """A fixed UTC offset that keeps the original datetime, for `unpinned`."""
 
     def __init__(self, original: datetime) -> None:
         self.original = original
@@ -51,7 +51,8 @@ class _Pin(tzinfo):
 def pinned(value: object) -> object:
     """Return a value whose times, also inside tuples, compare as instants. `unpinned` restores it.
 
-    Python takes both occurrences of an hour that a zone repeats for one time, which equals none in any other zone.
+    When clocks are set back, Python treats both occurrences of a local time as equal to each other, and as unequal to
+    every time in another zone.
     """
     if isinstance(value, tuple):
         return _with_items(pinned, value)
@@ -139,7 +140,7 @@ def frozen(value: Any) -> object:
         return _frozen_row(f"class {type(value).__qualname__}", row)
     if isinstance(value, Enum) and not isinstance(value, int | float | str | bytes):
         return f"enum {type(value).__qualname__}", frozen(value.value)
-    if isinstance(value, timedelta) and hasattr(value, "nanoseconds") and value.nanoseconds:  # That of pandas.
+    if isinstance(value, timedelta) and hasattr(value, "nanoseconds") and value.nanoseconds:  # A pandas Timedelta.
         return "timedelta", value.days, value.seconds, value.microseconds, value.nanoseconds
     if isinstance(value, PurePath):
         return "path", str(value)

@@ -25,7 +25,7 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import object_reuse, pa, value_batches
 from jobrunner.data.formats.textual.text import WHOLE_LINE
-from jobrunner.dataset.expressions.tree import Expression
+from jobrunner.dataset.expressions.tree import Expression, functions_in
 from jobrunner.dataset.fields import FieldStep, blame, known_fields
 from jobrunner.dataset.origins import read_ahead, sliced, task_cursor
 from jobrunner.dataset.plan import BatchFormat, Key, Projection
@@ -49,8 +49,8 @@ Pair = tuple[object, object]
 Group = tuple[Any, Iterator[Any]]  # A key and its values, whose types depend on the operator before the shuffle.
 
 _BATCH_RECORDS = 4_096  # The default size of a batch that is made from records.
-_BATCH_BYTES = 8 << 20  # It has fewer records if they are large, as estimated from the first of each run.
-_MEASURED_RECORDS = 16  # The length of such a run.
+_BATCH_BYTES = 8 << 20  # A batch of large records ends at about this size.
+_MEASURED_RECORDS = 16  # The size is estimated from one record in this many.
 _LIST_ROWS = 1_024  # Rows that become dicts at once. They are still in the CPU cache when a function receives them.
 _POSITION = struct.Struct(">HIQ")  # Branch, task, and a number within the task. It sorts in the order of the dataset.
 _RUN_RECORDS = 64  # Consecutive records that share a key in `ByPosition`.
@@ -58,11 +58,11 @@ _UNAWAITED = frozenset({CoroutineType, AsyncGeneratorType})
 
 
 class Operator(msgspec.Struct, frozen=True):
-    """One link of a stage's chain. It takes and gives records, unless its class says otherwise."""
+    """One operation in a stage's chain. It takes and gives records, unless its class says otherwise."""
 
     takes: ClassVar[Takes | Literal["chunks"]] = "records"
     gives: ClassVar[Gives | Literal["chunks"]] = "records"
-    stops_early: ClassVar[bool] = False  # It reads only the first items of each task.
+    stops_early: ClassVar[bool] = False  # Whether it reads only the first items of each task.
     has_headers: ClassVar[bool] = False  # See `FunctionTraits.takes_headers`.
 
     def run(self, items: Iterator[Any]) -> Iterator[object]:
@@ -80,13 +80,20 @@ class Operator(msgspec.Struct, frozen=True):
     @property
     def functions(self) -> tuple[object, ...]:
         """The user's functions that it calls. By default, those of its arguments."""
-        callers = [one for one in self._arguments() if isinstance(one, Expression | Key | Projection | Operator)]
-        return tuple(function for caller in callers for function in caller.functions)
+        functions = list[object]()
+        for argument in self._arguments():
+            if isinstance(argument, Expression):
+                functions += functions_in(argument)
+            elif isinstance(argument, Key | Projection | Operator):
+                functions += argument.functions
+        return tuple(functions)
 
     @property
     def policies(self) -> tuple[ErrorPolicy, ...]:
-        """The policies of those functions that have one."""
-        return tuple(policy for one in self._arguments() if isinstance(one, Operator) for policy in one.policies)
+        """The error policies of the user's functions."""
+        return tuple(
+            policy for argument in self._arguments() if isinstance(argument, Operator) for policy in argument.policies
+        )
 
     def for_branch(self, branch: int) -> Self:
         """Return the operator for one of the stages whose outputs, in order, make up a dataset."""
@@ -102,7 +109,7 @@ class Operator(msgspec.Struct, frozen=True):
 
     @property
     def on_records(self) -> "Operator | None":
-        """For an operator on batches, one that is faster if the next operator takes records anyway."""
+        """An equivalent operator on records, if that is faster when the next operator takes records anyway."""
         return None
 
 
@@ -148,7 +155,7 @@ class Fused(msgspec.Struct, frozen=True):
 def run_chain(
     operators: Iterable[Operator], items: Iterator[Any], kind: str, closings: list[Iterator[object]]
 ) -> Iterator[object]:
-    """Start operators on items of a `kind` such as "batches", and convert the items for each. It gives no chunks."""
+    """Chain operators, converting the items to what each takes. The input is of a `kind` such as "batches"."""
     for operator in operators:
         if operator.takes == "chunks":
             items = _as_chunks(items, kind)
@@ -186,7 +193,7 @@ def _as_records(items: Iterator[Any], kind: str) -> Iterator[object]:
 
 
 def _finish(closings: list[Iterator[object]], steps: tuple[FieldStep, ...]) -> Iterator[object]:
-    """Call the close() methods that a `Head` has kept the stream from reaching, and discard their records."""
+    """Call the close() methods that were not reached because a `Head` stopped early, and discard their records."""
     deque(chain.from_iterable(closings), 0)
     known_fields(steps)  # Reports the fields that only dropped records had.
     yield from ()
@@ -202,7 +209,7 @@ def small_batches(batches: Iterable["pa.RecordBatch"]) -> Iterator["pa.RecordBat
 
 
 def dict_rows(batch: "pa.RecordBatch") -> list[dict[str, object]]:
-    """Raises Fatal for a value that Python cannot hold."""
+    """Return the rows of a batch as dicts. Raises Fatal for a value that Python cannot hold."""
     try:
         return rows_of(batch)
     except RowConversionError as error:
@@ -210,7 +217,7 @@ def dict_rows(batch: "pa.RecordBatch") -> list[dict[str, object]]:
 
 
 def watched(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iterator[object]:
-    """Return the records that were made of the rows of batches, with the task's cursor at each."""
+    """Return the records that were converted from batches, and move the task's cursor to each in turn."""
 
     def parts() -> Iterator[Iterable[object]]:
         steps = Steps()
@@ -219,7 +226,7 @@ def watched(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iterator[obj
             if origin := cursor.origins.get(id(batch)):
                 cursor.enter(origin, len(records))
             else:
-                cursor = RecordCursor()  # The task's stays at the source's batch.
+                cursor = RecordCursor()  # A dummy, so that the task's own cursor stays at the source's batch.
             end = 0
             for step in steps.of([records]):
                 end += len(step)
@@ -246,8 +253,8 @@ def records_of(result: object, method: str) -> Iterable[object]:
     if isinstance(result, pa.RecordBatch | pa.Table):
         return records_in(iter(_batches_in(result)))
     _refuse_unawaited(result, method)
-    is_one = isinstance(result, str | bytes | bytearray | Mapping) or as_row(result) is not None
-    if is_one or not isinstance(result, Iterable) or hasattr(result, "columns"):
+    is_single = isinstance(result, str | bytes | bytearray | Mapping) or as_row(result) is not None
+    if is_single or not isinstance(result, Iterable) or hasattr(result, "columns"):
         raise Fatal(
             f"{method}: the function returned {result!r:.200} of type {type(result).__name__}, expected records: "
             "yield them, or return a list"
@@ -281,7 +288,7 @@ class Apply(Operator, frozen=True):
     policy: ErrorPolicy | None = None
 
     method: ClassVar[str]
-    may_yield: ClassVar[bool] = True  # One call may give results for a long time.
+    may_yield: ClassVar[bool] = True  # Whether one call may keep yielding results for a long time.
     dropped: ClassVar[tuple[object, ...]] = ()  # The results for a record that the policy skips.
 
     @property
@@ -308,7 +315,7 @@ class Apply(Operator, frozen=True):
             results = self.apply(calls.call, items)
         else:
             results = chain.from_iterable(starmap(self.apply, calls.runs(items)))
-        if self.may_yield:  # The next operator may hold its results, so that the task writes none.
+        if self.may_yield:  # Report progress here, because the next operator may buffer all results.
             results = ProgressMeter(task().progress).watch(results)
         if function.setup is None and function.close is None:
             return results
@@ -430,7 +437,7 @@ class Filter(Apply, frozen=True):
         return (record,)
 
     def is_true(self, result: object) -> bool:
-        _refuse_unawaited(result, self.method)  # It would keep every record.
+        _refuse_unawaited(result, self.method)  # A coroutine is truthy, and would keep every record.
         return bool(result)
 
 
@@ -633,9 +640,11 @@ class ToOutput(Operator, frozen=True):
 
 def _row_or_pair(record: object) -> object:
     if _is_line(record) and not object_reuse.is_row(record):
-        found = f"{record!r:.200} of type {type(record).__name__}"
+        shown = f"{record!r:.200} of type {type(record).__name__}"
         fix = 'give it a name with map(lambda value: {"name": value}), or use write_text()'
-        raise Fatal(f"write: found {found}, allowed: a dict, a dataclass, a pydantic model or a tuple of two; {fix}")
+        raise Fatal(
+            f"write: a record must be a dict, a dataclass, a pydantic model or a tuple of two, not {shown}; {fix}"
+        )
     return record
 
 
@@ -660,7 +669,7 @@ def _is_line(record: object) -> bool:
 
 def _whole_line(record: object) -> tuple[object, str]:
     if not _is_line(record):
-        raise Fatal(f"write_text: found {record!r:.200} among lines of text; convert it with map()")
+        raise Fatal(f"write_text: cannot write {record!r:.200} among lines of text; convert it with map()")
     return record, WHOLE_LINE
 
 

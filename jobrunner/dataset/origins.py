@@ -63,7 +63,7 @@ def read_ahead(rows: T) -> Iterator[T]:
 
 
 def task_cursor() -> RecordCursor:
-    """Return the cursor of the running map task, or else one that knows no position."""
+    """Return the cursor of the running map task, or else a cursor without a position."""
     try:
         return task().cursor or RecordCursor()
     except OutsideTask:

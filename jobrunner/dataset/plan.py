@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from jobrunner.client.job import Input
 from jobrunner.data.formats.inputs import ExpectedColumns
 from jobrunner.dataset.expressions.errors import ExpressionError
-from jobrunner.dataset.expressions.tree import Column, Expression
+from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in
 from jobrunner.engine.functions.decorators import is_async
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Std, Sum
@@ -51,7 +51,7 @@ class CallSite(msgspec.Struct, frozen=True):
 
     @property
     def word(self) -> str:
-        """Its part of a stage's name."""
+        """The word that stands for this call in the name of a stage."""
         return f"{self.method}-{self.step}" if self.step else self.function or self.method
 
     def __str__(self) -> str:
@@ -120,7 +120,7 @@ class Key(msgspec.Struct, frozen=True):
             if isinstance(field, str):
                 names.append(field)
             else:
-                names += field.columns
+                names += columns_in(field)
         return tuple(dict.fromkeys(names))
 
     @property
@@ -131,7 +131,7 @@ class Key(msgspec.Struct, frozen=True):
     def functions(self) -> tuple[Any, ...]:
         if self.function is not None:
             return (self.function,)
-        return tuple(function for expression in self.expressions for function in expression.functions)
+        return tuple(function for expression in self.expressions for function in functions_in(expression))
 
 
 def parse_field(field: object) -> Field:
@@ -163,7 +163,7 @@ def parse_key(method: str, key: object) -> Key:
         if len(set(names)) == len(names):
             return Key(method, fields, is_tuple=True)
     allowed = "a field name, an expression, a list of different ones, or a function of a record that is not async"
-    raise SpecError(f"{method}: found {key!r:.200}, allowed: {allowed}")
+    raise SpecError(f"{method}: the key must be {allowed}, not {key!r:.200}")
 
 
 class JoinSpec(msgspec.Struct, frozen=True):
@@ -188,7 +188,9 @@ class JoinSpec(msgspec.Struct, frozen=True):
     def shared(self) -> tuple[str, ...]:
         """The key fields that have the same name on both sides. They appear once in the result."""
         pairs = zip(self.left.fields, self.right.fields, strict=False)
-        return tuple(one for one, other in pairs if isinstance(one, str) and isinstance(other, str) and one == other)
+        return tuple(
+            left for left, right in pairs if isinstance(left, str) and isinstance(right, str) and left == right
+        )
 
     def right_names(self, left: "pa.Schema", right: "pa.Schema") -> dict[str, str]:
         """Return the columns that the right side adds: their names in the result, and in the right side."""
@@ -215,7 +217,7 @@ class JoinSpec(msgspec.Struct, frozen=True):
         return names
 
     def divisible(self, left: range, right: range) -> tuple[tuple[int, ...], ...]:
-        """Return those of the two sides, given as positions of edges, that tasks may divide among them.
+        """Return the sides of the join whose rows may be divided among tasks, each as the positions of its edges.
 
         The other side is replicated, so a task cannot tell that one of its rows has no match in any task.
         """
@@ -237,28 +239,28 @@ class Projection(msgspec.Struct, frozen=True, eq=False):
 
     @property
     def reads(self) -> tuple[str, ...]:
-        """The input columns that it names."""
-        names = [name for expression in self.computed.values() for name in expression.columns]
+        """The input columns that the projection names."""
+        names = [name for expression in self.computed.values() for name in columns_in(expression)]
         return tuple(dict.fromkeys([*names, *self.dropped, *self.renamed, *self.unnested]))
 
     @property
     def functions(self) -> tuple[object, ...]:
-        return tuple(function for expression in self.computed.values() for function in expression.functions)
+        return tuple(function for expression in self.computed.values() for function in functions_in(expression))
 
     def outputs(self, schema: "pa.Schema") -> dict[str, Expression]:
-        """Return each column that it makes of a table. Raises ExpressionError."""
+        """Return the expression of each result column, for an input with this schema. Raises ExpressionError."""
         if not self.keeps_others:
             return dict(self.computed)
         outputs: dict[str, Expression] = {}
         for field in schema:
-            made = self._made_of(field)
-            for name in made.keys() & outputs.keys():
+            columns = self._outputs_of(field)
+            for name in columns.keys() & outputs.keys():
                 raise ExpressionError(self.describe_clash(name))
-            outputs |= made
+            outputs |= columns
         return {**outputs, **self.computed}
 
     def copied_column(self, name: str) -> str | None:
-        """Return the input column of which one of its columns is a copy."""
+        """Return the input column that the result column `name` copies, or None."""
         expression = self.computed.get(name)
         if isinstance(expression, Column):
             return expression.name
@@ -269,7 +271,7 @@ class Projection(msgspec.Struct, frozen=True, eq=False):
             return None
         return name
 
-    def _made_of(self, field: "pa.Field") -> dict[str, Expression]:
+    def _outputs_of(self, field: "pa.Field") -> dict[str, Expression]:
         import pyarrow as pa
 
         column = Column(field.name)
@@ -280,7 +282,7 @@ class Projection(msgspec.Struct, frozen=True, eq=False):
         if pa.types.is_null(field.type):
             return {}
         if not pa.types.is_struct(field.type):
-            raise ExpressionError(f"the column {field.name!r} has the type {field.type}, allowed: a struct")
+            raise ExpressionError(f"the column {field.name!r} must be a struct, but it has the type {field.type}")
         return {member.name: column.struct.field(member.name) for member in field.type}
 
     def describe_clash(self, name: object) -> str:
@@ -345,7 +347,9 @@ class ProjectNode(Node, frozen=True, eq=False):
 
     @property
     def keys(self) -> tuple[Key, ...]:
-        computed = [one for one in self.projection.computed.values() if not isinstance(one, Column)]
+        computed = [
+            expression for expression in self.projection.computed.values() if not isinstance(expression, Column)
+        ]
         return (Key(self.call.method, (*computed, *self.projection.unnested)),)
 
 
@@ -363,7 +367,7 @@ class MapNode(Node, frozen=True, eq=False):
     method: str
     function: object
     limits: CallLimits
-    schema: "pa.Schema | None" = None  # The one that the user has declared for the results.
+    schema: "pa.Schema | None" = None  # The schema that the user has declared for the results.
     policy: ErrorPolicy | None = None
     batch_size: int | None = None
     batch_format: BatchFormat = "arrow"
@@ -390,7 +394,7 @@ class DistinctNode(KeyedNode, frozen=True, eq=False):
 
 class SortNode(KeyedNode, frozen=True, eq=False):
     descending: Directions
-    count: int = 0  # If it is set, only so many of the first records are used.
+    count: int = 0  # If set, only this many of the first records are used.
 
 
 class AggregateNode(KeyedNode, frozen=True, eq=False):
@@ -403,7 +407,9 @@ class AggregateNode(KeyedNode, frozen=True, eq=False):
 
     @property
     def keys(self) -> tuple[Key, ...]:
-        reading = [one for one in self.reducers.values() if one.field is not None or not isinstance(one, Count)]
+        reading = [
+            reducer for reducer in self.reducers.values() if reducer.field is not None or not isinstance(reducer, Count)
+        ]
         return self.key, Key("aggregate", tuple(parse_field(reducer.field) for reducer in reading))
 
 
@@ -443,7 +449,7 @@ class KeySetNode(Node, frozen=True, eq=False):
 
 
 class KeyFilterNode(Node, frozen=True, eq=False):
-    """The rows of the first input, without some whose `columns` are not in the second, which is a `KeySetNode`."""
+    """The rows of the first input, less most of those whose `columns` are not in the second, a `KeySetNode`."""
 
     columns: tuple[str, ...]
     precedes_groups: bool
@@ -468,7 +474,7 @@ class SampleNode(Node, frozen=True, eq=False):
 
 
 class CheckedNode(Node, frozen=True, eq=False):
-    """The root of a plan with checks. It has the records of its first input. The others have `names`."""
+    """The root of a plan with checks. Its first input is the output, and the others are the checks called `names`."""
 
     names: tuple[str, ...]
 
@@ -508,7 +514,7 @@ def sees_order(node: Node, *, is_ordered: bool) -> list[bool]:
 
 
 def _reducer_sees_order(reducer: Reducer) -> bool:
-    """Rounding, and the choice among equal values of a field, do not count."""
+    """Return whether the order of the values matters, apart from rounding and the choice among equal values."""
     if isinstance(reducer, Count | Sum | Mean | Std | Distinct | Quantile):
         return False
     return isinstance(reducer, First | Collect) or reducer.field is None
@@ -556,4 +562,4 @@ def topological(root: Node, inputs_of: Callable[[Node], Sequence[Node]] = attrge
 
 def summary(node: Node) -> str:
     """Return the calls that make up a dataset, on one line."""
-    return ", ".join(f"{one.call.method}({one.call.arguments})" for one in topological(node))
+    return ", ".join(f"{step.call.method}({step.call.arguments})" for step in topological(node))

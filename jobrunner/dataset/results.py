@@ -56,6 +56,7 @@ from jobrunner.protocol.run_options import (
 )
 from jobrunner.support.error_text import counted
 from jobrunner.support.errors import JobrunnerError, SpecError, TaskError
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 
 if TYPE_CHECKING:
@@ -225,7 +226,7 @@ class Runs:
             plan = resolve(self._node, default_settings(), tolerated=UnreadableSourceError)
             return Explanation("\n".join(_stage_lines(compile_plan(plan, "rows", "arrow"), None)))
         compiled, result = self._last
-        advice = [f"advice: {one}" for one in result.status.advice]
+        advice = [f"advice: {hint}" for hint in result.status.advice]
         return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
 
 
@@ -246,11 +247,10 @@ def _with_output(options: CollectOptions) -> Iterator[dict[str, Any]]:
 def _shared_temporary_url(options: CollectOptions) -> str:
     """Return a new output below `output.temporary_url` if the workers may be on other machines, or else ""."""
     from jobrunner.client.launch.run import open_cluster
-    from jobrunner.support.settings.loader import checked_settings
 
     if options.get("cluster") is not None:
         with open_cluster(options) as client:
-            return client.connection.call(NewTemporaryUrl(), TemporaryUrl).url
+            return client._connection.call(NewTemporaryUrl(), TemporaryUrl).url
     if options.get("ray") and (root := checked_settings(options.get("settings")).output.temporary_url):
         return new_temporary_url(root, "ray", time.time_ns() // 1_000_000)
     return ""
@@ -264,7 +264,7 @@ def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobRe
     spare_bytes = SMALL_BYTES_MAX - scanned_bytes(plan)
     if spare_bytes < 0 or looks_large(unscanned):
         return _run(job, options)
-    if not unscanned:  # It is certain to run here, where further tasks would only take turns.
+    if not unscanned:  # The query will run in this process, where more tasks would only run in sequence.
         options = {"mappers": 1, **options, "slots": 1}
     return run_query(job, _run_options(job, options), lambda inputs: unscanned_bytes(job, inputs) <= spare_bytes)
 
@@ -348,7 +348,7 @@ def _stage_lines(compiled: CompiledPlan, result: JobResult | None) -> Iterator[s
 
 
 def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[object, object]]]:
-    """Return the names of all fields, and the records as rows. One that is not a row is in the field `record`."""
+    """Return the names of all fields, and the records as rows. Other records go into the field `record`."""
     rows: list[Mapping[object, object]] = []
     for record in records:
         row = as_row(record)
@@ -381,7 +381,7 @@ def notebook_html(node: Node, limited: LimitNode) -> str:
                 table_html(["column", "type"], zip(schema.names, map(str, schema.types), strict=True), "Schema")
             )
         parts.append(f"<pre>{escape(Runs(node).explain())}</pre>")
-        if not any(one.functions for one in topological(node)):
+        if not any(step.functions for step in topological(node)):
             parts.insert(0, _preview_html(limited))
     except JobrunnerError as error:
         parts.append(f"<pre>{escape(error.message)}</pre>")

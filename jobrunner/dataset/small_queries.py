@@ -27,9 +27,9 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile, PlannedInput
 
 SMALL_BYTES_MAX = 32 << 20  # One CPU processes this much in about the time that a cluster takes to start.
 _LARGE = SMALL_BYTES_MAX + 1
-_FILE_BYTES = 8 << 10  # The work of opening a file.
+_FILE_BYTES = 8 << 10  # Opening a file takes about as long as processing this many bytes.
 _COMPRESSION_RATIO = 4
-_TABLE_SPEEDUP = 12  # Up to the resulting size, scans, joins and sorts of columns were no faster on a new cluster.
+_TABLE_SPEEDUP = 12  # Columnar data may be this many times larger before a new cluster is faster.
 _ROW_BYTES = 4
 _LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_error_rate", "name"}
 _CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")
@@ -91,13 +91,13 @@ def _source_bytes(source: PrunedSource) -> int:
 def unscanned_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
     """Return the bytes that a planned job reads of its sources without a schema."""
     is_scanned = [source.format._underlying is not source.format for source in job._graph.sources]
-    return sum(_input_bytes(one) for one in inputs if not is_scanned[one.source])
+    return sum(_input_bytes(planned) for planned in inputs if not is_scanned[planned.source])
 
 
-def _input_bytes(one: PlannedInput) -> int:
-    if not isinstance(one, InputFile):
-        return _LARGE if one.is_stored else len(one.data) + one.data_bytes
-    if one.bytes == UNSIZED:
+def _input_bytes(planned: PlannedInput) -> int:
+    if not isinstance(planned, InputFile):
+        return _LARGE if planned.is_stored else len(planned.data) + planned.data_bytes
+    if planned.bytes == UNSIZED:
         return _LARGE
-    ratio = _COMPRESSION_RATIO if compression_of(one.url) else 1
-    return _FILE_BYTES + max(one.data_bytes, ratio * one.bytes)
+    ratio = _COMPRESSION_RATIO if compression_of(planned.url) else 1
+    return _FILE_BYTES + max(planned.data_bytes, ratio * planned.bytes)

@@ -10,6 +10,7 @@ from jobrunner.client.job import Input
 from jobrunner.data.formats.binary.whole_files import File, Files
 from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.lakehouse.formats import Delta, Iceberg
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.schemas import SchemaLike
@@ -280,8 +281,6 @@ def read_delta(
         >>> jr.read_delta("users", version=0).collect()
         [{'id': 1}]
     """
-    from jobrunner.data.formats.lakehouse.formats import Delta
-
     format = Delta(version=version, columns=cast(tuple[str, ...], columns))
     return _read("read_delta", url, format, incremental=incremental, on_changed=on_changed)
 
@@ -316,8 +315,6 @@ def read_iceberg(
         >>> jr.read_iceberg("shop.users", catalog="./lake").collect()
         [{'id': 1}]
     """
-    from jobrunner.data.formats.lakehouse.formats import Iceberg
-
     format = Iceberg(catalog=catalog, snapshot=snapshot, columns=cast(tuple[str, ...], columns))
     return _read("read_iceberg", name, format, incremental=incremental, on_changed=on_changed)
 
@@ -352,7 +349,7 @@ def read_database(
     names = cast(tuple[str, ...], columns)
     format = Database(url, table=table, query=query, partition_on=partition_on, columns=names)
     if not format._own_urls:
-        raise SpecError("read_database: found neither table nor query, allowed: one of them")
+        raise SpecError("read_database() needs either table= or query=")
     return _read("read_database", format._own_urls, format)
 
 
@@ -422,7 +419,7 @@ def _read(
 ) -> Dataset[Any]:
     parsed = parse_urls("urls", urls)
     if not parsed:
-        raise SpecError(f"{method}: found no input, allowed: at least one file, glob, directory or URL")
+        raise SpecError(f"{method}() needs at least one file, glob, directory or URL")
     if type(format) is Csv and format.infer_types is None:  # Files that cannot be sampled must not silently give text.
         format = replace(format, infer_types=True)
     first = shown_url(parsed[0])

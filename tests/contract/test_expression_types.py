@@ -8,6 +8,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.dataset.expressions.evaluation import Evaluator, ExpressionError, RowError, result_type
+from jobrunner.dataset.expressions.tree import can_fail
 from tests.support.formats.arrow_columns import COLUMNS
 
 A = jr.col("a")
@@ -59,7 +60,7 @@ def test_rows_are_independent_of_their_batch(name: str) -> None:
         alone = [outcome(evaluator, column.slice(row, 1)) for row in range(len(column))]
         failing = [row for row, result in enumerate(alone) if isinstance(result, int)]
         if failing:
-            assert expression.can_fail, expression
+            assert can_fail(expression), expression
             assert together == failing[0], expression
         else:
             assert isinstance(together, pa.Array), expression

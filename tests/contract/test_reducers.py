@@ -359,9 +359,9 @@ def test_inline_jobs_sort_values() -> None:
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        ({"reduce": Sum(), "sort_values": True}, "sort_values: found True with Sum()"),
-        ({"reduce": last, "combine": Mean()}, "combine: found Mean() with another reduce"),
-        ({"reduce": last, "combine": Sum(), "sort_values": True}, "combine: found Sum() with sort_values"),
+        ({"reduce": Sum(), "sort_values": True}, "sort_values=True cannot be used with Sum()"),
+        ({"reduce": last, "combine": Mean()}, "Max() or First(), not Mean()"),
+        ({"reduce": last, "combine": Sum(), "sort_values": True}, "combine= must be a function, not Sum()"),
     ],
 )
 def test_incompatible_options_are_rejected(words: dict[str, Any], line: str) -> None:

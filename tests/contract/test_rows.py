@@ -545,7 +545,7 @@ def test_misuse_of_named_outputs_is_an_error() -> None:
     with pytest.raises(jr.Fatal, match="written too early"):
         run_inline(jr.Job(map=Early, outputs={"seen": "csv"}), "a")
     for outputs in ({"main": "csv"}, {"a/b": "csv"}, {"seen": "text"}, ["seen"]):
-        with pytest.raises(jr.SpecError, match="outputs: found"):
+        with pytest.raises(jr.SpecError, match=r"outputs= (cannot have the name|must be a dict)|writes only pairs"):
             jr.Job(map=noting_map, outputs=outputs)  # type: ignore[arg-type]
 
 

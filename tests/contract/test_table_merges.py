@@ -248,7 +248,7 @@ def test_nan_is_a_key_but_no_sequence(lake: Lake) -> None:
         ([{"id": 1, "seq": 2, "x": [1.0]}, {"id": 1, "seq": 2}], {"sequence_by": "seq"}, "tie at seq=2.*'x'"),
         ([{"id": 5, "seq": None}, {"id": 5, "gone": True}], {"sequence_by": "seq", "delete_if": "gone"}, "'gone'"),
         ([{"id": 5}], {"sequence_by": "seq"}, "no record has the field 'seq'"),
-        ([{"id": 5, "gone": "false"}], {"delete_if": "gone"}, "delete_if: found 'gone' of type string"),
+        ([{"id": 5, "gone": "false"}], {"delete_if": "gone"}, "booleans, but 'gone' has the type string"),
         ([{"id": 5, "other": 1}], {}, "'other'.*schema_mode"),
     ],
 )
@@ -272,8 +272,8 @@ def test_equal_rows_and_losers_may_tie(delta: Lake) -> None:
         ([{"key": 1}], {"on": "key"}, "on: found 'key', allowed: a column of the Delta table .*: id, x"),
         ([{"id": 1}], {"on": "x"}, "on: found 'x' of type list"),
         ([{"id": 1}], {"sequence_by": "seq"}, "sequence_by: found 'seq'"),
-        (pa.table({"x": [[1.0]]}), {}, "on: found 'id', allowed: a column of the new rows: x"),
-        (pa.table({"id": [1]}), {"delete_if": "gone"}, "delete_if: found 'gone'"),
+        (pa.table({"x": [[1.0]]}), {}, "on= names 'id', which is not a column of the new rows: x"),
+        (pa.table({"id": [1]}), {"delete_if": "gone"}, "delete_if= names 'gone'"),
         (pa.table({"id": [1], "gone": [1]}), {"delete_if": "gone"}, "a column of booleans"),
         (pa.table({"id": [1], "other": [1]}), {}, "'other'.*schema_mode"),
         ([{"id": 1}], {"on": []}, "needs the key columns"),
@@ -540,5 +540,5 @@ def test_delete_column_that_no_row_has_is_reported(delta: Lake, caplog: pytest.L
     assert "delete_if" not in caplog.text
     merge(delta, [{"id": 1}], delete_if="gone")
     assert "no new row has the field 'gone'" in caplog.text
-    with pytest.raises(jr.SpecError, match="delete_if: found 'gone'"):
+    with pytest.raises(jr.SpecError, match="delete_if= names 'gone'"):
         merge(delta, new.select("id"), delete_if="gone")

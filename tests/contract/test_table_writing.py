@@ -457,8 +457,8 @@ def test_names_take_options() -> None:
     [
         ({}, {"mode": "overwrite"}, "--mode.*mode"),
         ({}, {"mode": "error"}, "--mode.*mode"),
-        ({"outputs": {"rejects": "jsonl"}}, {}, "no named outputs"),
-        ({"outputs": {"rejects": "delta"}, "output_format": "jsonl"}, {}, "no named outputs"),
+        ({"outputs": {"rejects": "jsonl"}}, {}, "cannot have named outputs"),
+        ({"outputs": {"rejects": "delta"}, "output_format": "jsonl"}, {}, "cannot have named outputs"),
         ({"reduce": jr.Sum()}, {}, "only rows"),
     ],
 )

@@ -160,7 +160,7 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
                 if client.grant is not None:
                     client.grant.require(AccessRole.SUBMIT)
                     users.add(client.grant.user)
-                stores += client.kept_work(user, "").stores
+                stores += client._kept_work(user, "").stores
                 running = {job.id for job in client.jobs() if not job.cleaned_up}
         except Unavailable:
             print("the cluster is not reachable: skipping its workers on other machines", file=sys.stderr)

@@ -163,7 +163,7 @@ def _find_plan_and_code(
             if owner != client.grant.user:
                 raise Denied(f"this job belongs to {owner}: replaying it needs that user's token or the cluster token")
         failed = client.job(attempt.job).attempts(failed_only=True)
-        kept = client.kept_work("", "")
+        kept = client._kept_work("", "")
     for worker in dict.fromkeys(info.worker for info in failed):
         try:
             for name in REPLAY_FILES:

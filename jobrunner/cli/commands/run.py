@@ -150,7 +150,7 @@ def wait(
 
     with open_client(where) as client:
         handle = client.job(client.find_job(job))
-        options = client.connection.options
+        options = client._connection.options
         with make_display() as display:
             outcome = follow_on_cluster(handle, display.show, cluster_options=options, timeout_s=timeout)
     _conclude(outcome, as_json=as_json)

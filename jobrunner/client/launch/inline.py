@@ -49,6 +49,7 @@ from jobrunner.support.errors import CommitRefused, Fatal, SpecError, StorageFai
 from jobrunner.support.ids import AttemptId, StageName
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import OutputTarget
+from jobrunner.support.spelling import option
 from jobrunner.support.system.clock import rfc3339
 
 logger = logging.getLogger(__name__)
@@ -71,7 +72,7 @@ class LocalJob:
         self.sealed: dict[AttemptId, OutputResult] = {}
         self.done: Counter[str] = Counter()  # Finished tasks, by stage.
         self.tasks: dict[str, int] = {}  # The number of tasks of each stage that has begun.
-        self.attempt: AttemptId | None = None  # The latest to start.
+        self.attempt: AttemptId | None = None  # The attempt that started last.
 
     @contextmanager
     def entered(self) -> Iterator[None]:
@@ -93,7 +94,7 @@ class LocalJob:
         with held_directory() as home:
             attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), home)
             if plan.is_small_query:  # Isolation would also undo what the user's other threads do meanwhile.
-                register_classes(())  # Those of an earlier job would change how rows are pickled.
+                register_classes(())  # The classes of an earlier job would change how rows are pickled.
                 with new_slot():
                     self._run_stages(attempts.run, attempts.tasks_of, plan)
                 return
@@ -119,26 +120,26 @@ class LocalJob:
 
         def run_and_seal(attempt: AttemptId) -> MapResult | OutputResult:
             self.attempt = attempt
-            done = run(attempt, schemas=schemas)
-            if isinstance(done, OutputResult):  # A writer either widens the given schema or raises.
-                self.sealed[msgspec.structs.replace(attempt, attempt=0)] = done
-                schemas.update({file.output: file.schema for file in done.files if file.schema})
-            return done
+            result = run(attempt, schemas=schemas)
+            if isinstance(result, OutputResult):  # A writer either widens the given schema or raises.
+                self.sealed[msgspec.structs.replace(attempt, attempt=0)] = result
+                schemas.update({file.output: file.schema for file in result.files if file.schema})
+            return result
 
         for stage in plan.stages:
             self.tasks[stage.name] = tasks_of(stage.name)
             for partition in range(self.tasks[stage.name]):
-                done = run_and_seal(AttemptId(plan.job, stage.name, partition, 0))
-                self.tally.add(done)
+                result = run_and_seal(AttemptId(plan.job, stage.name, partition, 0))
+                self.tally.add(result)
                 self.done[stage.name] += 1
                 self._check_bad_records(plan)
-            if found := self.tally.confirmed_error(_parents(plan), self.done):
-                self.attempt = AttemptId(plan.job, StageName(found[0]), 0, 0)
-                raise Fatal(found[1])
-        for attempt, done in list(self.sealed.items()):
-            own = {file.output: "" for file in done.files if file.records}
-            own |= {file.output: file.schema for file in done.files if file.schema}
-            if any(schema != schemas.get(output, "") for output, schema in own.items()):
+            if failure := self.tally.confirmed_error(_parents(plan), self.done):
+                self.attempt = AttemptId(plan.job, StageName(failure[0]), 0, 0)
+                raise Fatal(failure[1])
+        for attempt, result in list(self.sealed.items()):
+            written_schemas = {file.output: "" for file in result.files if file.records}
+            written_schemas |= {file.output: file.schema for file in result.files if file.schema}
+            if any(schema != schemas.get(output, "") for output, schema in written_schemas.items()):
                 self.tally.add(run_and_seal(msgspec.structs.replace(attempt, attempt=1)), is_rerun=True)
                 self._check_bad_records(plan)
         if message := self.tally.min_rows_error(self._job.min_rows):
@@ -168,16 +169,19 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
     """
     for name in _NEEDS_CLUSTER:
         if request.options.get(name):
-            raise SpecError(f"inline: given together with {name}, allowed: one of them")
+            raise SpecError(f"{option('inline')} cannot be combined with {option(name)}")
     if settings.output.external_lock:
-        raise SpecError("inline: found output.external_lock, which only masters can hold, allowed: one of them")
+        raise SpecError(
+            f"{option('inline')} cannot be combined with the setting output.external_lock, because only masters can "
+            "hold that lock"
+        )
     return run_planned(plan_in_process(request, settings, slots=slots), settings)
 
 
 def plan_in_process(
     request: JobRequest, settings: Settings, *, slots: int, target: OutputTarget | None = None
 ) -> BuiltJob:
-    """Plan the same tasks as a real run, which keep no finished work. `target` is as in `prepare`."""
+    """Plan the same tasks as a real run, but without keeping finished work. `target` is as in `prepare`."""
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
     with unless_repeated(request, settings), _sample_isolated(request.graph):
         return prepare(request, settings, slots=lambda: slots, one_host=True, in_place=True, target=target)
@@ -198,13 +202,13 @@ def run_planned(built: BuiltJob, settings: Settings) -> JobStatus:
         except BaseException:
             committer.clean_up()
             raise
-    end = error or _publish(committer, local, built.plan, retry)
+    outcome = error or _publish(committer, local, built.plan, retry)
     try:
         committer.clean_up()
     except StorageFailed as failure:  # As on a cluster, this does not change the job's outcome.
         logger.warning("job %s: cleanup was abandoned: %s", built.plan.job, failure.message)
     local.tally.traffic = traffic.since(traffic_before)
-    return _status(built, local, end)
+    return _status(built, local, outcome)
 
 
 @contextmanager
@@ -250,8 +254,8 @@ def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError |
 def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan, retry: RetryPolicy) -> RunReport | JobError:
     """Publish the output. If this is interrupted, the staged files stay for `jobrunner recover`."""
     winners = [
-        Winner(plan.output_partition(done.attempt), done.attempt.attempt, done.token, done.files)
-        for done in local.sealed.values()
+        Winner(plan.output_partition(result.attempt), result.attempt.attempt, result.token, result.files)
+        for result in local.sealed.values()
     ]
     decided = Winners(winners, local.tally.sorted_counters())
     try:
@@ -263,7 +267,7 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan, retry: 
         return JobError("commit_refused", str(error))
 
 
-def _status(built: BuiltJob, local: LocalJob, end: RunReport | JobError) -> JobStatus:
+def _status(built: BuiltJob, local: LocalJob, outcome: RunReport | JobError) -> JobStatus:
     submit = built.submit
     specs = [msgspec.structs.replace(spec, tasks=local.tasks.get(spec.name, spec.tasks)) for spec in submit.stages]
     stages = [base_stage_status(submit, spec, local.tally, done=local.done[spec.name]) for spec in specs]
@@ -274,9 +278,9 @@ def _status(built: BuiltJob, local: LocalJob, end: RunReport | JobError) -> JobS
         finished_at=rfc3339(time.time_ns() // 1_000_000),
         cleaned_up=True,
     )
-    if isinstance(end, JobError):
-        return msgspec.structs.replace(status, state=JobState.FAILED, error=end)
+    if isinstance(outcome, JobError):
+        return msgspec.structs.replace(status, state=JobState.FAILED, error=outcome)
     files = []
-    if end.outcome is RunOutcome.COMMITTED:
-        files = [file for done in local.sealed.values() for file in done.files]
-    return msgspec.structs.replace(status, report=end, written=OutputTotals().plus(files))
+    if outcome.outcome is RunOutcome.COMMITTED:
+        files = [file for result in local.sealed.values() for file in result.files]
+    return msgspec.structs.replace(status, report=outcome, written=OutputTotals().plus(files))

@@ -81,7 +81,7 @@ def _check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: i
         shapes.append((slots, capacity))
     for resources in requests:
         if not fits_any(resources, shapes):
-            raise SpecError(f"cpus, memory, gpus: found {resources} for each task, but {describe_workers(shapes)}")
+            raise SpecError(f"each task requests {resources}, but {describe_workers(shapes)}")
 
 
 def run_built(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus | None = None) -> Outcome:
@@ -108,9 +108,7 @@ def run_built(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus
 
 def _send_and_follow(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus | None) -> JobStatus:
     settings = cluster.settings
-    client = Client(
-        cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings, _is_validated=True
-    )
+    client = Client._with_valid_settings(cluster.addresses, cluster.token, cluster.cluster_id, settings)
     with client:
         handle = send(client, built)
         has_workers = True
@@ -160,8 +158,8 @@ def _outcome(cluster: "EmbeddedCluster", built: "BuiltJob", status: JobStatus) -
 
 
 def _is_resumable(cluster: "EmbeddedCluster", built: "BuiltJob") -> bool:
-    keeps = built.submit.keeps
-    return keeps is WorkRetention.CHECKPOINT or (keeps is WorkRetention.WORKERS and cluster.ray_workers is None)
+    retention = built.submit.keeps
+    return retention is WorkRetention.CHECKPOINT or (retention is WorkRetention.WORKERS and cluster.ray_workers is None)
 
 
 def follow_to_clean_up(handle: JobHandle, on_status: OnStatus | None, waits: Callable[[JobStatus], bool]) -> JobStatus:
@@ -170,19 +168,19 @@ def follow_to_clean_up(handle: JobHandle, on_status: OnStatus | None, waits: Cal
         status = wait_for_end(handle, on_status)
         if not waits(status):
             return status
-        return _wait_for_clean_up(handle, is_patient=True) or status
+        return _wait_for_clean_up(handle, while_busy=True) or status
     except SystemExit:  # Ray's handler for SIGTERM raises this.
         if waits(handle.kill("interrupted")):
             _wait_for_clean_up(handle)
         raise
     except KeyboardInterrupt as interrupt:
         killed = handle.kill("interrupted")
-        end = _wait_for_clean_up(handle) if waits(killed) else killed
-        if end is None or end.state is not JobState.COMMITTED:
+        final_status = _wait_for_clean_up(handle) if waits(killed) else killed
+        if final_status is None or final_status.state is not JobState.COMMITTED:
             raise
         reason = str(interrupt) or "interrupted"
         raise KeyboardInterrupt(
-            f"{reason}, {_TOO_LATE}: job {end.id} is committed, its output is {end.output}"
+            f"{reason}, {_TOO_LATE}: job {final_status.id} is committed, its output is {final_status.output}"
         ) from None
 
 
@@ -202,9 +200,9 @@ def _wait_for_notifications(handle: JobHandle) -> None:
         time.sleep(_POLL_S)
 
 
-def _wait_for_clean_up(handle: JobHandle, *, is_patient: bool = False) -> JobStatus | None:
+def _wait_for_clean_up(handle: JobHandle, *, while_busy: bool = False) -> JobStatus | None:
     try:
-        status = wait_while_cleaning_up(handle) if is_patient else handle.ended(CLEAN_UP_S, cleanup=True)
+        status = wait_while_cleaning_up(handle) if while_busy else handle.ended(CLEAN_UP_S, cleanup=True)
     except TimeoutError:
         logger.warning("job %s: cleanup did not finish; `jobrunner gc` on its output lists what is left", handle.id)
         return None

@@ -18,10 +18,10 @@ _STAGES_MAX = 4  # With more stages than this, the progress line shows only the 
 def _stages_text(stages: Sequence[StageStatus]) -> str:
     if len(stages) <= _STAGES_MAX:
         return ", ".join(map(stage_text, stages))
-    left = [stage for stage in stages if stage.done < stage.tasks]
-    started = [stage for stage in left if stage.attempts.get("started")]
-    shown = started[:_STAGES_MAX] or left[:1]
-    parts = [f"{len(stages) - len(left)} of {len(stages)} steps done", *map(stage_text, shown)]
+    unfinished = [stage for stage in stages if stage.done < stage.tasks]
+    started = [stage for stage in unfinished if stage.attempts.get("started")]
+    shown = started[:_STAGES_MAX] or unfinished[:1]
+    parts = [f"{len(stages) - len(unfinished)} of {len(stages)} steps done", *map(stage_text, shown)]
     return ", ".join(parts)
 
 

@@ -46,7 +46,7 @@ def _history(plan: JobPlan, stores: Iterable[WorkStore]) -> History | None:
     if plan.resume.checkpoint:
         stores = [*stores, checkpoint_store(plan.resume.checkpoint, plan.resume.checkpoint_key)]
     for store in stores:
-        with contextlib.suppress(OSError, JobrunnerError):  # Those tasks run instead.
+        with contextlib.suppress(OSError, JobrunnerError):  # Tasks whose work cannot be read run again.
             history.add(store)
     if not history.runs:
         return None
@@ -54,14 +54,14 @@ def _history(plan: JobPlan, stores: Iterable[WorkStore]) -> History | None:
 
 
 def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | None) -> tuple[JobPlan, bytes]:
-    for what, found, allowed in (
+    for aspect, given, expected in (
         ("stages", [stage.name for stage in job.stages], [stage.name for stage in plan.stages if not stage.is_side]),
         ("named outputs", list(job.named_outputs), list(plan.named_outputs)),
         ("input formats", _format_names(job.sources), _format_names(plan.sources)),
     ):
-        if found != allowed:
-            submitted = f"those of the submitted job: {', '.join(allowed) or 'none'}"
-            raise SpecError(f"--code: found a job with the {what} {', '.join(found) or 'none'}, allowed: {submitted}")
+        if given != expected:
+            submitted = f"the submitted job has {', '.join(expected) or 'none'}"
+            raise SpecError(f"the job in --code has the {aspect} {', '.join(given) or 'none'}, but {submitted}")
     # The shipped files stay as they were submitted, since they may have come from the command line.
     job = replace(job, files=(), archives=(), requirements=())
     before = open_code(code)

@@ -56,13 +56,13 @@ if TYPE_CHECKING:
 _ADDRESSES = re.compile(r"[^/]+:\d+")
 _S3_MODULES = ("jobrunner.data.storage.s3", "jobrunner.commit.object_store.committer")
 
-atexit.register(skip_last_collection)  # It would take a fifth of the time of a small query.
+atexit.register(skip_last_collection)  # Garbage collection at exit would take a fifth of a small query's time.
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
     """A job to run, and the place to run it."""
 
-    options: LaunchOptions  # Only those that were given. The next two fields stand for `settings` and `cluster`.
+    options: LaunchOptions  # Only the given options. The next two fields replace `settings` and `cluster`.
     load_settings: Callable[[], Settings]
     connect: "Callable[[], AbstractContextManager[Client]] | None"  # Set to use a running cluster and its settings.
     load_job: "Callable[[], JobRequest]"
@@ -105,7 +105,7 @@ def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
 def run_query(
     job: "JobDefinition", given: RunOptions, is_small: "Callable[[Sequence[PlannedInput]], bool]"
 ) -> "JobResult":
-    """Run a job without a user's function here if its input `is_small`, and otherwise on an embedded cluster."""
+    """Run a job that has no user functions: in this process if its input `is_small`, else on an embedded cluster."""
     from jobrunner.client.launch.inline import run_planned
     from jobrunner.client.submission.preparation import prepare
     from jobrunner.protocol.host import default_slots
@@ -146,13 +146,13 @@ def expecting_run(
 
 
 def open_cluster(given: LaunchOptions) -> "AbstractContextManager[Client]":
-    """Return the client for the option `cluster`. One that the user has passed stays open. Raises SpecError."""
+    """Return the client for the option `cluster`. A client that the user has passed stays open. Raises SpecError."""
     from jobrunner.client.remote.client import Client
 
     cluster = resolve_options(LaunchOptions, select_options(LaunchOptions, given))["cluster"]
     if not isinstance(cluster, str | os.PathLike):
         if given.get("settings") is not None:
-            raise SpecError("settings: given together with a Client, allowed: in Client(settings=...)")
+            raise SpecError("settings= cannot be combined with a Client; pass them as Client(settings=...)")
         return nullcontext(cast(Client, cluster))
     if isinstance(cluster, str) and _ADDRESSES.fullmatch(cluster):
         return Client(cluster, settings=given.get("settings"))
@@ -183,7 +183,7 @@ def _python_progress(started: RunStart) -> AbstractContextManager[OnStatus | Non
     if show is None and started.cluster is not None and started.cluster.ray_workers is not None:
         from jobrunner.client.launch.progress_lines import PlainDisplay
 
-        display = PlainDisplay(sys.stderr)  # A job on Ray may wait for long, and often has only a log.
+        display = PlainDisplay(sys.stderr)  # A job on Ray may wait a long time, and a log is often its only display.
         display.write(started.cluster.web_ui_line())
         show = display.show
     return nullcontext(show)
@@ -198,7 +198,7 @@ def _result(outcome: Outcome) -> "JobResult":
 def follow_on_cluster(
     handle: "JobHandle", on_status: OnStatus | None, *, cluster_options: str, timeout_s: float | None = None
 ) -> Outcome:
-    """Wait for a job on a running cluster. After Ctrl-C, or Unavailable for a timeout, the job goes on."""
+    """Wait for a job on a running cluster. Raises Unavailable at the timeout. Neither that nor Ctrl-C stops the job."""
     from jobrunner.client.remote.handle import wait_for_end
     from jobrunner.protocol.status import limit_note_of
 
@@ -222,9 +222,9 @@ def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Out
     request = launch.load_job()
     handle = submit(client, request)
     with progress(RunStart(request)) as on_status:
-        if is_temporary_output(request.output):  # The caller deletes it next, so no task of the job may be left.
+        if is_temporary_output(request.output):  # The caller deletes this output next, so all tasks must have ended.
             follow_to_clean_up(handle, on_status, waits=lambda _: True)
-        outcome = follow_on_cluster(handle, on_status, cluster_options=client.connection.options)
+        outcome = follow_on_cluster(handle, on_status, cluster_options=client._connection.options)
     return msgspec.structs.replace(outcome, output_format=request.graph.output_format)
 
 
@@ -245,7 +245,7 @@ def _run_on_ray(launch: Launch, options: LaunchOptions, progress: Progress) -> O
     from jobrunner.cluster.ray.placement import with_limits
 
     limited = with_limits(launch.load_settings(), workers=launch.options.get("workers"), slots=options["slots"])
-    request = launch.load_job()  # Its module may call `ray.init()`.
+    request = launch.load_job()  # The job's module may call `ray.init()`.
     with exclusive():  # Threads must not connect at the same time.
         settings = join_ray(_ray_address(options) or "", limited)
     launch = msgspec.structs.replace(
@@ -255,7 +255,7 @@ def _run_on_ray(launch: Launch, options: LaunchOptions, progress: Progress) -> O
 
 
 def _ray_address(options: LaunchOptions) -> str | None:
-    """Return `ClusterRecipe.ray`."""
+    """Return the address of Ray's head, "" for the default one, or None if the job does not run on Ray."""
     if options["ray"] is True:
         return ""
     return options["ray"] or None

@@ -19,8 +19,11 @@ class AsyncClient:
             async with client.lock("warehouse/orders", ttl=10) as lock:
                 await load_orders(token=lock.token)  # Cancelled when the lock is in doubt.
 
-    For all other operations, the `client` attribute holds a blocking Client. Call its methods in a thread: `await
-    asyncio.to_thread(client.client.jobs)`.
+    The arguments and errors are those of `Client`.
+
+    Attributes:
+        client: A blocking `Client` for all other operations. Call its methods in a thread, as in
+            `await asyncio.to_thread(client.client.jobs)`.
     """
 
     def __init__(
@@ -31,7 +34,6 @@ class AsyncClient:
         cluster_id: str = "",
         settings: Settings | Mapping[str, object] | None = None,
     ) -> None:
-        """Create a client. Arguments and errors are as for Client."""
         self.client = Client(addresses, token=token, cluster_id=cluster_id, settings=settings)
 
     @classmethod
@@ -44,9 +46,9 @@ class AsyncClient:
     @classmethod
     def of(cls, client: Client) -> "AsyncClient":
         """Wrap `client` in an AsyncClient, which takes ownership and closes it in `close`."""
-        made = cls.__new__(cls)
-        made.client = client
-        return made
+        wrapper = cls.__new__(cls)
+        wrapper.client = client
+        return wrapper
 
     async def __aenter__(self) -> Self:
         return self
@@ -73,7 +75,7 @@ class AsyncClient:
         With `interrupt`, the task is cancelled when the lock is in doubt or lost, and `async with` raises LockInDoubt
         or LockLost.
         """
-        sessions = self.client.lock_sessions
+        sessions = self.client._sessions
         handle = make_lock_handle(
             sessions, self.client.settings.locks, name, ttl=ttl, wait=wait, shared=shared, delay=delay
         )
@@ -90,4 +92,4 @@ class AsyncClient:
     @property
     def kv(self) -> AsyncKv:
         """The cluster's key-value store: `await client.kv.put("config/rate", "5")`."""
-        return AsyncKv(self.client.lock_sessions, self.client.settings.locks.ttl_ms)
+        return AsyncKv(self.client._sessions, self.client.settings.locks.ttl_ms)

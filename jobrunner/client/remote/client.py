@@ -47,6 +47,7 @@ from jobrunner.protocol.cluster import (
 )
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.protocol.rpc.tokens import claims_of
 from jobrunner.protocol.run_options import SubmitOptions, check_names
 from jobrunner.protocol.status import (
@@ -60,8 +61,8 @@ from jobrunner.protocol.status import (
 )
 from jobrunner.support.errors import Refused, SpecError, Unavailable, UnknownJob
 from jobrunner.support.ids import JobId, is_job_prefix, parse_job_id
-from jobrunner.support.public_calls import public_call
-from jobrunner.support.settings.loader import checked_settings, resolve_settings
+from jobrunner.support.public_calls import public_call, public_methods
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.clock import parse_rfc3339
 
@@ -74,6 +75,7 @@ _BACKUP_S = 600.0
 _PAUSE_S = 0.2
 
 
+@public_methods
 class Client:
     """A connection to a running cluster. Use it as a context manager, or call `close`.
 
@@ -83,8 +85,22 @@ class Client:
 
     The client connects on first use. Its methods raise Unavailable if no master responds within
     `limits.connect_timeout_ms` (one minute by default), and Unknown if a request may or may not have been applied.
+
+    Args:
+        addresses: The masters, as "host:port,host:port" or as a list.
+        token: A personal token or the cluster's. By default it is read from the file named by JOBRUNNER_TOKEN_FILE, or
+            from ./.jobrunner.
+        cluster_id: The id that the cluster must have. By default, any id is accepted.
+        settings: A dict {"section.key": value}, for this client and the jobs that it submits.
+
+    Attributes:
+        grant: The `user` and `role` of a personal token, or None with the cluster's token.
+
+    Raises:
+        SpecError: An address or a setting is invalid, or no token was found.
     """
 
+    @public_call
     def __init__(
         self,
         addresses: str | Sequence[str],
@@ -92,39 +108,45 @@ class Client:
         token: str | None = None,
         cluster_id: str = "",
         settings: Settings | Mapping[str, object] | None = None,
-        _is_validated: bool = False,  # Spares our own callers the slow import of the validator.
     ) -> None:
-        """Create a client for the masters at `addresses`, given as "host:port,host:port" or as a list.
-
-        `token` is a personal token or the cluster's. By default it is read from the file named by JOBRUNNER_TOKEN_FILE,
-        or from ./.jobrunner. `settings` is a Settings object or a dict {"section.key": value}.
-
-        Raises SpecError if an address or setting is invalid, or if no token is found.
-        """
-        self.addresses = parse_addresses(addresses)
-        if _is_validated:
-            self.settings = resolve_settings(settings)
-        else:
-            self.settings = checked_settings(settings)
-        if token is None:
-            token = default_token()
-            self.settings = with_ca_beside(os.environ.get(TOKEN_FILE), token, self.settings)
-        self.grant = claims_of(token)  # None with the cluster token.
-        self._token = token
-        self._cluster_id = cluster_id
-        self.connection = ClusterConnection(
-            self._connect, self.settings.limits, f"--cluster {','.join(self.addresses)}"
-        )
-        self.lock_sessions = Sessions(self.connection)
+        self._set_up(parse_addresses(addresses), token, cluster_id, checked_settings(settings))
 
     @classmethod
+    def _with_valid_settings(
+        cls, addresses: str | Sequence[str], token: str | None, cluster_id: str, settings: Settings
+    ) -> Self:
+        """Return a client without validating its settings again, because the validator is slow to import."""
+        client = cls.__new__(cls)
+        client._set_up(parse_addresses(addresses), token, cluster_id, settings)
+        return client
+
+    def _set_up(self, addresses: tuple[str, ...], token: str | None, cluster_id: str, settings: Settings) -> None:
+        if token is None:
+            token = default_token()
+            settings = with_ca_beside(os.environ.get(TOKEN_FILE), token, settings)
+        self.addresses = addresses
+        self.settings = settings
+        self.grant = claims_of(token)
+        self._token = token
+        self._cluster_id = cluster_id
+        self._connection = ClusterConnection(
+            self._connect, self.settings.limits, f"--cluster {','.join(self.addresses)}"
+        )
+        self._sessions = Sessions(self._connection)
+
+    @classmethod
+    @public_call
     def from_dir(
         cls, directory: str | PathLike[str], *, settings: Settings | Mapping[str, object] | None = None
     ) -> "Client":
         """Return a client for the cluster started by `jobrunner cluster up --dir DIRECTORY`.
 
-        `settings` defaults to the cluster's settings; a dict {"section.key": value} overrides individual keys.
-        Raises SpecError if `directory` contains no cluster.
+        Args:
+            directory: The cluster's directory, which holds its addresses, token and settings.
+            settings: A dict {"section.key": value} that overrides some of the cluster's settings.
+
+        Raises:
+            SpecError: The directory contains no cluster.
         """
         from jobrunner.cluster.directory import SETTINGS_FILE, ClusterDir  # Slow to import.
 
@@ -133,10 +155,8 @@ class Client:
             settings = cluster.settings()
         else:
             settings = checked_settings(settings, cluster.path / SETTINGS_FILE)
-        client = cls(
-            cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings, _is_validated=True
-        )
-        client.connection.options = f"--dir {quote(str(directory))}"
+        client = cls._with_valid_settings(cluster.addresses, cluster.token, cluster.cluster_id, settings)
+        client._connection.options = f"--dir {quote(str(directory))}"
         return client
 
     def __enter__(self) -> Self:
@@ -147,17 +167,22 @@ class Client:
 
     def close(self) -> None:
         """Close the connections, release this client's locks and delete its ephemeral keys. Jobs keep running."""
-        if self.lock_sessions:
-            self.connection.run(self.lock_sessions.close())
-        self.connection.close()
+        if self._sessions:
+            self._connection.run(self._sessions.close())
+        self._connection.close()
 
-    @public_call
     def submit(self, job: JobDefinition, **options: Unpack[SubmitOptions]) -> JobHandle:
         """Validate, plan and submit a job, and return its handle. Once this returns, the job survives master crashes.
 
-        Raises SpecError before anything is sent if the job is invalid, and OutputBusy if another job is writing the
-        same output. With `job_id`, it is safe to submit again, also after Unknown: the handle is then that of the
-        earlier run if that is still going on, or that of a finished run if the job has committed.
+        Args:
+            job: A `Job`, or the result of `Dataset.to_job`.
+            **options: See `RunOptions`, without the options that choose or start a cluster. With `job_id`, it is safe
+                to submit again, even after Unknown: the handle then refers to the earlier run if that is still in
+                progress, or to a finished run if the job has committed.
+
+        Raises:
+            SpecError: The job is invalid. Nothing was sent.
+            OutputBusy: Another job is writing the same output.
         """
         check_names(SubmitOptions, options)
         return submit(self, make_request(job, **options))
@@ -168,7 +193,7 @@ class Client:
         `id` is that of a run, as in `JobHandle.id`. Raises SpecError if it is malformed.
         """
         try:
-            return JobHandle(self.connection, parse_job_id(id))
+            return JobHandle(self._connection, parse_job_id(id))
         except ValueError as error:
             raise SpecError(str(error)) from error
 
@@ -180,8 +205,8 @@ class Client:
         """
         if not is_job_prefix(text):
             return self.job(text).id
-        found = self.connection.call(FindJobs(text.lower(), stale), JobMatches)
-        return only_job(text, found.jobs, found.count)
+        matches = self._connection.call(FindJobs(text.lower(), stale), JobMatches)
+        return only_job(text, matches.jobs, matches.count)
 
     def jobs(
         self,
@@ -195,65 +220,75 @@ class Client:
     ) -> list[JobStatus]:
         """Return the status of each retained job that matches all filters, newest first.
 
-        user:         Owner of the job.
-        name:         Glob pattern for the job name, such as "etl-*".
-        states:       Job states to include, such as "running".
-        since, until: Range of submission times; `since` is inclusive and `until` exclusive.
-        stale:        Allow any master to respond. The response may be out of date, but does not require a leader.
+        Args:
+            user: Owner of the job.
+            name: Glob pattern for the job name, such as "etl-*".
+            states: Job states to include, such as "running".
+            since: Only jobs submitted at or after this time.
+            until: Only jobs submitted before this time.
+            stale: Allow any master to respond. The response may be out of date, but does not require a leader.
         """
         request = ListJobs(stale, user=user, name=name, states=tuple(map(JobState, states)))
         if since is not None:
             request = msgspec.structs.replace(request, since_ms=round(since.timestamp() * 1000))
         if until is not None:
             request = msgspec.structs.replace(request, until_ms=round(until.timestamp() * 1000))
-        page = self.connection.call(request, JobList)
+        page = self._connection.call(request, JobList)
         jobs = [*page.jobs]
         while page.next is not None:
-            page = self.connection.call(msgspec.structs.replace(request, after=page.next), JobList)
+            page = self._connection.call(msgspec.structs.replace(request, after=page.next), JobList)
             jobs += page.jobs
         return jobs
 
     def cluster(self, *, stale: bool = False) -> ClusterInfo:
         """Return the status of the masters and workers, and job counts by state. See `jobs` for `stale`."""
-        pages = whole_cluster(lambda request: self.connection.request(request, ClusterInfo), stale=stale)
-        return self.connection.run(pages)
+        pages = whole_cluster(lambda request: self._connection.request(request, ClusterInfo), stale=stale)
+        return self._connection.run(pages)
 
-    def kept_work(self, user: str, output: str) -> "KeptWork":
-        """Return the workers' stores of finished work, for resuming a job of this user and output. Internal."""
+    def _kept_work(self, user: str, output: str) -> "KeptWork":
+        """Return the workers' stores of finished work, for resuming a job of this user and output."""
         from jobrunner.engine.resume.stores import WorkerStore
         from jobrunner.engine.resume.submitter.resumption import KeptWork
-        from jobrunner.protocol.rpc.tls import client_certificates
 
         certificates = client_certificates(self.settings.cluster)
         workers = self.cluster().workers
         stores = [
-            WorkerStore(one.address, self._token, certificates) for one in workers if one.state != WorkerState.LOST
+            WorkerStore(worker.address, self._token, certificates)
+            for worker in workers
+            if worker.state != WorkerState.LOST
         ]
         jobs = self.jobs(user=user, states=[JobState.COMMITTED])
-        ran = (one for one in jobs if one.stages and not limit_note_of(one))  # Idle runs and trials do not count.
-        committed = (one for one in ran if one.output == output)
-        return KeptWork(stores, max((parse_rfc3339(one.submitted_at) for one in committed), default=-1))
+        ran = (job for job in jobs if job.stages and not limit_note_of(job))  # Idle runs and trials do not count.
+        committed = (job for job in ran if job.output == output)
+        return KeptWork(stores, max((parse_rfc3339(job.submitted_at) for job in committed), default=-1))
 
     def cluster_history(self) -> ClusterHistory:
         """Return the cluster event log: the retained worker and master events, oldest first."""
-        found = self.connection.call(GetClusterEvents(), ClusterHistory)
-        events = [*found.events]
-        while found.next is not None:
-            found = self.connection.call(GetClusterEvents(found.next), ClusterHistory)
-            events += found.events
-        return ClusterHistory(events, found.dropped)
+        page = self._connection.call(GetClusterEvents(), ClusterHistory)
+        events = [*page.events]
+        while page.next is not None:
+            page = self._connection.call(GetClusterEvents(page.next), ClusterHistory)
+            events += page.events
+        return ClusterHistory(events, page.dropped)
 
     def drain_worker(self, number: int, *, on: bool = True, reason: str = "") -> DrainStatus:
-        """Stop scheduling new attempts on a worker, or resume with `on=False`.
+        """Stop scheduling new attempts on a worker, and return the work that remains on it.
 
-        Returns the work remaining on the worker. Repeat the call until the worker is drained; it can then be stopped
-        without any task being rerun. Raises Refused if no live worker has this number.
+        Repeat the call until the worker is drained; it can then be stopped without any task being rerun.
+
+        Args:
+            number: The worker's number, as `cluster()` shows it.
+            on: False lets the worker accept attempts again.
+            reason: A note for other operators.
+
+        Raises:
+            Refused: No live worker has this number.
         """
-        return self.connection.call(DrainWorker(number, on, reason), DrainStatus)
+        return self._connection.call(DrainWorker(number, on, reason), DrainStatus)
 
     def forget_worker(self, number: int) -> None:
-        """Remove a permanently lost worker from the worker list. Raises Refused if the worker is live."""
-        self.connection.call(ForgetWorker(number), Ack)
+        """Remove the permanently lost worker with this `number` from the worker list. Raises Refused if it is live."""
+        self._connection.call(ForgetWorker(number), Ack)
 
     def transfer(self, master: int | None = None) -> int:
         """Transfer leadership to `master`, by default the follower with the most complete log. Return the leader's id.
@@ -262,24 +297,24 @@ class Client:
         """
         if master is None:  # Choose on the client, so that a retried request does not transfer leadership twice.
             info = self.cluster()
-            others = [one for one in info.masters if one.id != info.leader and one.role != "down"]
+            others = [member for member in info.masters if member.id != info.leader and member.role != "down"]
             if not others:
                 raise Refused("no other master is running")
-            master = max(others, key=lambda one: (one.commit_index, -one.id)).id
-        return self.connection.call(TransferLeadership(master), TransferResponse).leader
+            master = max(others, key=lambda member: (member.commit_index, -member.id)).id
+        return self._connection.call(TransferLeadership(master), TransferResponse).leader
 
     # --- master membership -------------------------------------------------------------------------------------------
 
     def masters(self) -> list[MasterMember]:
         """Return the members of the master group. Use `cluster` for their current status."""
-        return self.connection.call(GetMasters(), MasterList).masters
+        return self._connection.call(GetMasters(), MasterList).masters
 
     def remove_master(self, member: str) -> list[MasterMember]:
         """Permanently remove the master whose UUID is `member`, and return the remaining members.
 
         Idempotent. Raises MemberRefused if the membership change is not allowed.
         """
-        return self.connection.call(RemoveMaster(member), MasterList).masters
+        return self._connection.call(RemoveMaster(member), MasterList).masters
 
     def backup(self) -> bytes:
         """Return a backup of the masters' state, in the file format that `jobrunner masters restore` reads.
@@ -291,7 +326,7 @@ class Client:
         while True:
             self.cluster()  # Locate the leader, since only it serves backups.
             try:
-                return self.connection.fetch("/backup", bytes_max=_BACKUP_BYTES_MAX, timeout_s=_BACKUP_S)
+                return self._connection.fetch("/backup", bytes_max=_BACKUP_BYTES_MAX, timeout_s=_BACKUP_S)
             except Unavailable:
                 if time.monotonic() >= deadline:
                     raise
@@ -299,7 +334,7 @@ class Client:
 
     def slots(self) -> int:
         """Return the total number of slots on workers that accept new attempts."""
-        return self.connection.call(GetSlots(), SlotCount).count
+        return self._connection.call(GetSlots(), SlotCount).count
 
     # --- locks and the key-value store -------------------------------------------------------------------------------
 
@@ -314,44 +349,51 @@ class Client:
         on_doubt: "OnDoubt | None" = None,
         interrupt: bool = False,
     ) -> "Lock":
-        """Return a context manager that acquires and releases the lock `name`.
+        """Return a context manager that acquires and releases a lock.
 
             with client.lock("warehouse/orders", ttl=10, wait=60) as lock:
                 load_orders(token=lock.token)
 
-        ttl:       Lease duration in seconds: without a response from the masters for this long, the lock is no longer
-                   safely held. Defaults to `locks.ttl_ms`.
-        wait:      Seconds to wait for the lock before raising LockBusy. None waits indefinitely; 0 does not wait.
-        shared:    Acquire in shared mode, which excludes only exclusive holders.
-        delay:     Seconds for which the lock stays unavailable if this process dies. Does not apply after a release.
-        on_doubt:  Called with the lock, in another thread, when it is in doubt or lost. Must not use this client.
-        interrupt: Also raise LockInDoubt or LockLost in the `with` body at that point. Main thread only.
+        Args:
+            name: The lock's name. A running job holds "output:URL", where URL is the canonical URL of its output.
+            ttl: Lease duration in seconds: without a response from the masters for this long, the lock is no longer
+                safely held. Defaults to `locks.ttl_ms`.
+            wait: Seconds to wait for the lock before raising LockBusy. None waits indefinitely; 0 does not wait.
+            shared: Acquire in shared mode, which excludes only exclusive holders.
+            delay: Seconds for which the lock stays unavailable if this process dies. Does not apply after a release.
+            on_doubt: Called with the lock, in another thread, when it is lost or in doubt, which means that no master
+                has confirmed it within `ttl`. Must not use this client.
+            interrupt: Also raise LockInDoubt or LockLost in the `with` body at that point. Main thread only.
 
-        A running job holds the lock "output:URL", where URL is the canonical URL of its output.
-        Raises SpecError if `ttl`, `wait` or `delay` is out of range.
+        Raises:
+            SpecError: `ttl`, `wait` or `delay` is out of range.
         """
         handle = make_lock_handle(
-            self.lock_sessions, self.settings.locks, name, ttl=ttl, wait=wait, shared=shared, delay=delay
+            self._sessions, self.settings.locks, name, ttl=ttl, wait=wait, shared=shared, delay=delay
         )
-        return Lock(self.connection, handle, on_doubt=on_doubt, interrupt=interrupt)
+        return Lock(self._connection, handle, on_doubt=on_doubt, interrupt=interrupt)
 
     def locks(self, prefix: str = "") -> "LockList":
         """List the locks whose names start with `prefix` and that are held, awaited, or within their lock delay.
 
         The result also lists the locks that operators recently force-released.
         """
-        page = self.connection.call(ListLocks(prefix), LockList)
+        page = self._connection.call(ListLocks(prefix), LockList)
         locks = [*page.locks]
         while page.next is not None:
-            page = self.connection.call(ListLocks(prefix, after=page.next), LockList)
+            page = self._connection.call(ListLocks(prefix, after=page.next), LockList)
             locks += page.locks
         return LockList(locks, page.forced)
 
     def release_lock(self, name: str, *, reason: str) -> "list[LockOwner]":
         """Force-release a lock and return its former holders, which find out at their next keepalive.
 
-        One call releases at most 1,000 holders of a shared lock. Raises Refused if the lock is not held, or is held by
-        a job.
+        Args:
+            name: The lock's name. One call releases at most 1,000 holders of a shared lock.
+            reason: A note that `locks()` shows with the release.
+
+        Raises:
+            Refused: The lock is not held, or is held by a job.
         """
         lock = next((info for info in self.locks(name).locks if info.name == name), None)
         if lock is None or not (lock.holders or lock.job):
@@ -360,13 +402,13 @@ class Client:
             raise Refused(f"lock {name} is held by job {lock.job}: kill the job")
         for holder in lock.holders:
             assert holder.token is not None
-            self.connection.call(ForceRelease(name, holder.token, reason), Ack)
+            self._connection.call(ForceRelease(name, holder.token, reason), Ack)
         return lock.holders
 
     @property
     def kv(self) -> "Kv":
         """The cluster's key-value store: `client.kv.put("config/rate", "5")`."""
-        return Kv(self.lock_sessions, self.settings.locks.ttl_ms)
+        return Kv(self._sessions, self.settings.locks.ttl_ms)
 
     def _connect(self) -> MasterCalls:
         from jobrunner.protocol.discovery import connect_masters  # Imports aiohttp, which is slow.
@@ -383,11 +425,11 @@ def parse_addresses(text: str | Sequence[str]) -> tuple[str, ...]:
     for address in addresses:
         host, _, port = address.rpartition(":")
         if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
-            raise SpecError(f"cluster address: found {address!r}, allowed: host:port,host:port,...")
+            raise SpecError(f"a cluster address must have the form host:port,host:port,..., not {address!r}")
         if ":" in host and not host.startswith("["):
-            raise SpecError(f"cluster address: found {address!r}, allowed: an IPv6 address in brackets, as [::1]:7100")
+            raise SpecError(f"the IPv6 host of the cluster address {address!r} must be in brackets, as in [::1]:7100")
     if not addresses:
-        raise SpecError(f"cluster address: found {text!r}, allowed: host:port,host:port,...")
+        raise SpecError(f"a cluster address must have the form host:port,host:port,..., not {text!r}")
     return addresses
 
 
@@ -402,5 +444,5 @@ def only_job(text: str, jobs: Sequence[JobId], count: int) -> JobId:
         names = ", ".join(sorted(jobs))
         if count > len(jobs):
             names += f" and {count - len(jobs)} more"
-        raise SpecError(f"job: found {text}, which may be {names}; allowed: an unambiguous job id prefix")
+        raise SpecError(f"the job id prefix {text} is ambiguous: it may be {names}")
     return jobs[0]

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+from jobrunner.client.remote.notebook import notebook_progress, output_html
 from jobrunner.commit.open_output import open_output
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.urls import compression_of
@@ -33,6 +34,7 @@ from jobrunner.protocol.values import TaskKind, parse_priority
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
 from jobrunner.support.ids import JobId, RecordPosition, StageName, TaskId
+from jobrunner.support.public_calls import public_methods
 from jobrunner.support.spec.file_counts import BAD_RECORDS, closing_lines
 from jobrunner.support.spec.params import unread_warnings
 
@@ -61,6 +63,9 @@ class JobResult:
             print(line)
 
     Use `jobrunner.open_output(result.output)` to read the output as pairs or as an Arrow table.
+
+    Attributes:
+        status: The final status of the job, with its stages and their timings.
     """
 
     status: JobStatus
@@ -70,12 +75,11 @@ class JobResult:
 
     def _repr_html_(self) -> str | None:
         """Render the first output rows as HTML for a notebook."""
-        from jobrunner.client.remote.notebook import output_html
-
         return output_html(self.status)
 
     @property
     def id(self) -> JobId:
+        """The id of this run, which `Client.job` and `jobrunner status` accept."""
         return self.status.id
 
     @property
@@ -102,13 +106,14 @@ class JobResult:
         return output_lines(self.status)
 
 
+@public_methods
 class JobHandle:
     """A handle to a job on a running cluster.
 
         handle = client.submit(job, input="books/", output="counts")
         result = handle.wait()
 
-    Use `client.job(ID)` to get a handle for a previously submitted job.
+    Use `client.job(ID)` to get a handle for a previously submitted job. The attribute `id` holds that id.
     """
 
     def __init__(self, connection: "ClusterConnection", job: JobId) -> None:
@@ -131,11 +136,14 @@ class JobHandle:
     def wait(self, timeout: float | None = None) -> JobResult:
         """Wait for the job to finish and return its result.
 
-        Raises TaskError if the job failed, JobKilled if it was killed, and TimeoutError if it has not finished after
-        `timeout` seconds. A timeout does not stop the job.
-        """
-        from jobrunner.client.remote.notebook import notebook_progress  # Imported lazily: the CLI does not need it.
+        Args:
+            timeout: Seconds to wait. None waits indefinitely.
 
+        Raises:
+            TaskError: The job failed.
+            JobKilled: The job was killed.
+            TimeoutError: The job has not finished in time. It keeps running.
+        """
         status = wait_for_end(self, notebook_progress(), timeout)
         return result_for_python(status, self._connection.options, is_resumable=not limit_note_of(status))
 
@@ -166,13 +174,13 @@ class JobHandle:
         """
         deadline = _deadline(timeout)
         request = WaitJob(self.id, _NO_VERSION, _WAIT_MS)
-        end = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
+        long_poll = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
         seen: object = None
         try:
             while True:
-                is_answered = end.is_done
-                status = end.result() if is_answered else self.status()
-                if (version := (status.version, status.waiting_for, [one.kind for one in status.advice])) != seen:
+                is_answered = long_poll.is_done
+                status = long_poll.result() if is_answered else self.status()
+                if (version := (status.version, status.waiting_for, [advice.kind for advice in status.advice])) != seen:
                     seen = version
                     _delete_unseen_sentinel(status)
                     yield status
@@ -181,14 +189,14 @@ class JobHandle:
                 if time.monotonic() >= deadline:
                     raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
                 if is_answered:
-                    end = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
+                    long_poll = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
                 left_s = max(0.0, deadline - time.monotonic())
-                end.wait(min(_POLL_S, left_s))
+                long_poll.wait(min(_POLL_S, left_s))
         finally:
-            end.cancel()
+            long_poll.cancel()
 
     def kill(self, reason: str = "killed by its owner") -> JobStatus:
-        """Kill the job and return its status.
+        """Kill the job and return its status. `reason` appears in the status and in JobKilled.
 
         Has no effect if the job has finished or is already publishing its output. If publication is still waiting for
         an external lock, it is aborted, and the job is killed unless its output was already published.
@@ -253,7 +261,7 @@ def _deadline(timeout_s: float | None) -> float:
 def wait_while_cleaning_up(handle: JobHandle) -> JobStatus:
     """Wait for the cleanup of an ended job for as long as a worker is busy with it. Raises TimeoutError.
 
-    An attempt fails if its store stops answering, so one that is still running is making progress.
+    A cleanup attempt fails if its store stops responding, so a running attempt is making progress.
     """
     for interval in range(_CLEAN_UP_INTERVALS_MAX):
         with contextlib.suppress(TimeoutError):

@@ -21,6 +21,7 @@ from jobrunner.protocol.locks import (
     TransactionResult,
     WatchKeys,
 )
+from jobrunner.support.public_calls import public_methods
 
 __all__ = ["AsyncKv", "Compare", "Delete", "Get", "KeyChange", "KeyValue", "Kv", "Put"]
 
@@ -42,10 +43,10 @@ class _KvRequests:
         self._ttl_ms = ttl_ms
 
     async def get(self, key: str) -> KeyValue | None:
-        found = await self.connection.request(ReadKeys(key, exact=True), KeyPage)
-        if not found.items:
+        page = await self.connection.request(ReadKeys(key, exact=True), KeyPage)
+        if not page.items:
             return None
-        return found.items[0]
+        return page.items[0]
 
     async def list(self, prefix: str) -> "list[KeyValue]":
         items: list[KeyValue] = []
@@ -59,14 +60,14 @@ class _KvRequests:
     async def put(self, key: str, value: bytes | str, *, ephemeral: bool, if_modified: int | None) -> KeyValue | None:
         if isinstance(value, str):
             value = value.encode()
-        done = await self.transact(_conditions(key, if_modified), then=[Put(key, value, ephemeral)], otherwise=[])
-        if not done.succeeded:
+        result = await self.transact(_conditions(key, if_modified), then=[Put(key, value, ephemeral)], otherwise=[])
+        if not result.succeeded:
             return None
-        return done.found[0]
+        return result.found[0]
 
     async def delete(self, key: str, *, if_modified: int | None) -> bool:
-        done = await self.transact(_conditions(key, if_modified), then=[Delete(key)], otherwise=[])
-        return done.succeeded and done.found[0] is not None
+        result = await self.transact(_conditions(key, if_modified), then=[Delete(key)], otherwise=[])
+        return result.succeeded and result.found[0] is not None
 
     async def transact(
         self, compares: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep]
@@ -77,13 +78,14 @@ class _KvRequests:
         return outcome
 
     async def next_revision(self, prefix: str) -> int:
-        found = await self.connection.request(ReadKeys(prefix, exact=True), KeyPage)
-        return found.revision + 1
+        page = await self.connection.request(ReadKeys(prefix, exact=True), KeyPage)
+        return page.revision + 1
 
     async def changes(self, prefix: str, revision: int) -> KeyChanges:
         return await self.connection.request(WatchKeys(prefix, revision, _POLL_MS), KeyChanges, long_poll_ms=_POLL_MS)
 
 
+@public_methods
 class Kv:
     """The cluster's key-value store. Keys are strings and values are bytes.
 
@@ -110,10 +112,13 @@ class Kv:
     def put(
         self, key: str, value: bytes | str, *, ephemeral: bool = False, if_modified: int | None = None
     ) -> KeyValue | None:
-        """Write a value and return the new entry, or None if `if_modified` does not match the key's revision.
+        """Write a value and return the new entry, or None if `if_modified` does not match. Raises as `transact` does.
 
-        A str value is encoded as UTF-8. An `ephemeral` key is deleted when this client closes or its session expires
-        (`locks.ttl_ms`). See `transact` for errors.
+        Args:
+            key: The key to create or replace.
+            value: Bytes, or a str, which is encoded as UTF-8.
+            ephemeral: Delete the key when this client closes or its session expires (`locks.ttl_ms`).
+            if_modified: Write only if the key has this revision. 0 requires that the key does not exist.
         """
         return self._run(self._requests.put(key, value, ephemeral=ephemeral, if_modified=if_modified))
 
@@ -155,22 +160,27 @@ class AsyncKv:
         self._awaited = sessions.connection.awaited
 
     async def get(self, key: str) -> KeyValue | None:
+        """Return the entry for `key`, or None if it does not exist."""
         return await self._awaited(self._requests.get(key))
 
     async def list(self, prefix: str = "") -> "list[KeyValue]":
+        """Return the entries whose keys start with `prefix`, sorted by key. See `Kv.list`."""
         return await self._awaited(self._requests.list(prefix))
 
     async def put(
         self, key: str, value: bytes | str, *, ephemeral: bool = False, if_modified: int | None = None
     ) -> KeyValue | None:
+        """Write a value and return the new entry, or None if `if_modified` does not match. See `Kv.put`."""
         return await self._awaited(self._requests.put(key, value, ephemeral=ephemeral, if_modified=if_modified))
 
     async def delete(self, key: str, *, if_modified: int | None = None) -> bool:
+        """Delete a key. Return False if it did not exist or `if_modified` did not match its revision."""
         return await self._awaited(self._requests.delete(key, if_modified=if_modified))
 
     async def transact(
         self, compares: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep] = ()
     ) -> TransactionResult:
+        """Atomically apply `then` if all `compares` hold, and `otherwise` if not. See `Kv.transact`."""
         return await self._awaited(self._requests.transact(compares, then, otherwise))
 
     async def watch(self, prefix: str = "", *, revision: int | None = None) -> AsyncIterator[KeyChange]:

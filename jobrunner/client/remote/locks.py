@@ -37,7 +37,9 @@ from jobrunner.protocol.locks import (
 )
 from jobrunner.support.errors import LockBusy, LockInDoubt, LockLost, Refused, SessionEnded, SpecError, Unavailable
 from jobrunner.support.ids import Token
+from jobrunner.support.public_calls import public_methods
 from jobrunner.support.settings.structs import LocksSection
+from jobrunner.support.spelling import option
 
 logger = logging.getLogger(__name__)
 
@@ -224,11 +226,11 @@ def make_lock_handle(
     if not TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
         low = TTL_MS_MIN / 1000
         high = TTL_MS_MAX / 1000
-        raise SpecError(f"ttl: found {ttl_ms / 1000:g}, allowed: seconds from {low:g} to {high:g}")
+        raise SpecError(f"{option('ttl')} must be from {low:g} to {high:g} seconds, not {ttl_ms / 1000:g}")
     if not 0 <= delay_ms <= DELAY_MS_MAX:
-        raise SpecError(f"delay: found {delay_ms / 1000:g}, allowed: seconds from 0 to {DELAY_MS_MAX / 1000:g}")
+        raise SpecError(f"{option('delay')} must be from 0 to {DELAY_MS_MAX / 1000:g} seconds, not {delay_ms / 1000:g}")
     if wait is not None and not wait >= 0:
-        raise SpecError(f"wait: found {wait!r}, allowed: seconds from 0, or None")
+        raise SpecError(f"{option('wait')} must be at least 0 seconds, not {wait!r}")
     return LockHandle(sessions, name, ttl_ms=ttl_ms, shared=shared, wait_s=wait, delay_ms=delay_ms)
 
 
@@ -256,6 +258,7 @@ class _LockBase:
         self._handle.check()
 
 
+@public_methods
 class Lock(_LockBase):
     """A named lock, created by `Client.lock`. Use it as a context manager.
 
@@ -275,10 +278,13 @@ class Lock(_LockBase):
             self._interrupter = _Interrupter(handle)
 
     def acquire(self) -> None:
-        """Acquire the lock, blocking for up to `wait` seconds.
+        """Acquire the lock, blocking for up to the `wait` seconds given to `Client.lock`.
 
-        Raises LockBusy if the wait times out, LockLost if the session expires, Refused if the request is rejected, and
-        Unavailable or Unknown if no master responds.
+        Raises:
+            LockBusy: The wait timed out.
+            LockLost: The session expired.
+            Refused: The masters rejected the request.
+            Unavailable: No master responded.
         """
         try:
             self._connection.run(self._handle.acquire(self._on_change))
@@ -342,7 +348,7 @@ class _Interrupter:
     def check_thread(self) -> None:
         """Raise SpecError outside the main thread, since Python runs signal handlers only there."""
         if threading.current_thread() is not threading.main_thread():
-            raise SpecError("interrupt: found True in a thread; allowed: only in the main thread")
+            raise SpecError("interrupt=True works only in the main thread")
 
     def begin(self) -> None:
         self._handler_before = signal.signal(self._SIGNAL, self._on_signal)
@@ -384,7 +390,7 @@ class AsyncLock(_LockBase):
         self._body: asyncio.Task[object] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._cancelled_before = 0
-        self._doubt: LockLost | None = None  # The reason for cancelling the body.
+        self._lock_error: LockLost | None = None  # The reason for cancelling the body.
 
     async def acquire(self) -> None:
         """Acquire the lock as `Lock.acquire` does. Cancellation removes the request from the wait queue."""
@@ -407,19 +413,19 @@ class AsyncLock(_LockBase):
             pass  # The loop is closed, so the body is not running.
 
     def _cancel_body(self) -> None:
-        if self._body is None or self._doubt is not None:
+        if self._body is None or self._lock_error is not None:
             return
         try:
             self.check()
         except LockLost as error:
-            self._doubt = error
+            self._lock_error = error
             self._body.cancel()
 
     async def __aenter__(self) -> Self:
         await self.acquire()
         if self._interrupt:
             self._body = asyncio.current_task()
-            self._doubt = None
+            self._lock_error = None
             if self._body is not None:
                 self._cancelled_before = self._body.cancelling()
             self._cancel_body()  # The lock may have been in doubt before `_body` was set.
@@ -434,15 +440,15 @@ class AsyncLock(_LockBase):
         """
         body = self._body
         self._body = None
-        doubt = self._doubt
-        self._doubt = None
+        lock_error = self._lock_error
+        self._lock_error = None
         cancelled_by_others = False
-        if doubt is not None and body is not None:
+        if lock_error is not None and body is not None:
             cancelled_by_others = body.uncancel() > self._cancelled_before
-        if doubt is None:
+        if lock_error is None:
             if not await self.release() and kind is None:
                 raise self._handle.lost_in_use()
             return
         self._connection.spawn(self._handle.release())  # Not awaited: the masters are unresponsive.
         if not cancelled_by_others and (kind is None or issubclass(kind, asyncio.CancelledError)):
-            raise doubt from error
+            raise lock_error from error

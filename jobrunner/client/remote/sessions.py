@@ -206,7 +206,7 @@ class LockSession:
                 await self._wait_for_next_keepalive(sent_at)
 
     async def _wait_for_next_keepalive(self, sent_at: float) -> None:
-        """Count from the last request, as the lease does: after a slow response, little of it is left."""
+        """Measure from the last request, as the lease does, because a slow response has used up much of the lease."""
         await asyncio.sleep(sent_at + self._lease.keepalive_s - lease_now())
 
     def _revoke(self, tokens: list[Token]) -> None:
@@ -224,9 +224,9 @@ class LockSession:
                 await asyncio.sleep(_POLL_S)
             else:
                 await asyncio.sleep(min(0.1, self._lease.ttl_s / 20))
-            now = self.state
-            if now is not before:
-                before = now
+            state = self.state
+            if state is not before:
+                before = state
                 self._notify_locks()
 
 

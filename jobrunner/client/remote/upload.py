@@ -52,20 +52,20 @@ class Destination(Protocol):
     """The cluster that receives a job. `Client` implements this."""
 
     addresses: tuple[str, ...]
-    connection: ClusterConnection
+    _connection: ClusterConnection
     settings: Settings
     grant: Grant | None
 
     def slots(self) -> int: ...
-    def kept_work(self, user: str, output: str) -> "KeptWork": ...
+    def _kept_work(self, user: str, output: str) -> "KeptWork": ...
 
 
 def submit(cluster: Destination, request: JobRequest) -> JobHandle:
-    """Submit a job to a running cluster, unless that is running it already. Raises as `prepare` and `send` do."""
+    """Submit a job to a cluster, or return its run that is in progress there. Raises as `prepare` and `send` do."""
 
     def is_active(other: JobId) -> bool:
         try:
-            return not cluster.connection.call(GetJob(other), JobStatus).cleaned_up
+            return not cluster._connection.call(GetJob(other), JobStatus).cleaned_up
         except UnknownJob:
             return False
 
@@ -77,14 +77,14 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
         return running
     try:
         with unless_repeated(request, cluster.settings, is_active):
-            built = prepare(request, cluster.settings, slots=cluster.slots, one_host=one_host, kept=cluster.kept_work)
+            built = prepare(request, cluster.settings, slots=cluster.slots, one_host=one_host, kept=cluster._kept_work)
     except IdleRun as idle:
-        cluster.connection.call(idle.submission(), SubmitResponse)
-        return JobHandle(cluster.connection, request.job)
+        cluster._connection.call(idle.submission(), SubmitResponse)
+        return JobHandle(cluster._connection, request.job)
     try:
         return send(cluster, built)
     except OutputBusy:
-        if running := _find_running(cluster, request):  # It was submitted while this one was planned.
+        if running := _find_running(cluster, request):  # Another run was submitted during the planning.
             return running
         raise
 
@@ -95,11 +95,11 @@ def _find_running(cluster: Destination, request: JobRequest) -> JobHandle | None
         return None
     query = ListJobs(states=tuple(state for state in JobState if state not in ENDED), repeated_by=request.key)
     while True:
-        page = cluster.connection.call(query, JobList)
+        page = cluster._connection.call(query, JobList)
         for status in page.jobs:
             if status.output == locate_output(request, cluster.settings):
                 logger.warning("job_id %r is already running as job %s", request.key.text, status.id)
-                return JobHandle(cluster.connection, status.id)
+                return JobHandle(cluster._connection, status.id)
         if page.next is None:
             return None
         query = msgspec.structs.replace(query, after=page.next)
@@ -125,7 +125,7 @@ def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
             advice = "submitting again with the same job_id is safe"
         raise Unknown(f"{error}; {advice}", job=job) from error
     failpoint("client.submit.after")
-    return JobHandle(cluster.connection, response.job)
+    return JobHandle(cluster._connection, response.job)
 
 
 # --- upload -----------------------------------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ def _upload_large(cluster: Destination, built: "BuiltJob") -> None:
     """Store the blobs that bypass the log on a commit quorum of the masters."""
     for large in built.submit.large_blobs:
         with _open_large(built, large.hash) as file:
-            cluster.connection.upload_blob(BlobId(built.submit.job, large.hash), file, large.bytes)
+            cluster._connection.upload_blob(BlobId(built.submit.job, large.hash), file, large.bytes)
 
 
 def _open_large(built: "BuiltJob", name: Hash) -> BinaryIO:
@@ -153,11 +153,11 @@ def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWith
     others = [name for name in dict.fromkeys(built.submit.blobs) if name not in message.blobs]
     if not others:
         return False
-    missing = cluster.connection.call(HaveBlobs(others), MissingBlobs).missing
+    missing = cluster._connection.call(HaveBlobs(others), MissingBlobs).missing
     for name in missing:
         data = built.blobs[name]
         for offset in range(0, len(data), _CHUNK_BYTES):
-            cluster.connection.call(PutBlob(name, offset, len(data), data[offset : offset + _CHUNK_BYTES]), Ack)
+            cluster._connection.call(PutBlob(name, offset, len(data), data[offset : offset + _CHUNK_BYTES]), Ack)
     return bool(missing)
 
 
@@ -168,20 +168,20 @@ def _submit_uploaded(cluster: Destination, built: "BuiltJob", message: SubmitWit
     """Submit the job, retrying a limited number of times after transient refusals."""
     for _ in range(_SUBMIT_TRIES - 1):
         try:
-            return cluster.connection.call(message, SubmitResponse)
+            return cluster._connection.call(message, SubmitResponse)
         except Refused as refusal:
             # Order matters: cleaning up a finished job also deletes its code, which this job may share.
             output_is_free = _wait_for_clean_up(cluster, refusal)
             if not (_upload_missing(cluster, built, message) or output_is_free):
                 raise
-    return cluster.connection.call(message, SubmitResponse)
+    return cluster._connection.call(message, SubmitResponse)
 
 
 def _wait_for_clean_up(cluster: Destination, refusal: Refused) -> bool:
     """Wait for the cleanup of a finished job that still holds the output. Return True if the output is now free."""
     if not (isinstance(refusal, OutputBusy) and refusal.fields["job"]):
         return False
-    holder = JobHandle(cluster.connection, JobId(refusal.fields["job"]))
+    holder = JobHandle(cluster._connection, JobId(refusal.fields["job"]))
     try:
         return holder.status().state in ENDED and bool(wait_while_cleaning_up(holder))
     except (TimeoutError, UnknownJob):

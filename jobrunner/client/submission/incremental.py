@@ -45,6 +45,7 @@ from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import CommitRefused, SpecError, StorageFailed
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import InputFile, NewFiles
+from jobrunner.support.spelling import option
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +56,7 @@ _WILDCARD = re.compile(r"[*?\[]")
 
 
 class _ListingArguments(msgspec.Struct, frozen=True):
-    """The arguments of a listing, which sources with the same ones share."""
+    """The arguments of a listing. Sources with equal arguments share one listing."""
 
     urls: tuple[str, ...]
     as_records: bool
@@ -80,7 +81,7 @@ class _Difference(msgspec.Struct, frozen=True):
     """The result of comparing a listing with the record."""
 
     new: list[InputFile]
-    changed: dict[str, str]  # How each has changed, by URL.
+    changed: dict[str, str]  # A description of each file's change, by URL.
 
 
 def _check_request(request: JobRequest) -> None:
@@ -88,25 +89,30 @@ def _check_request(request: JobRequest) -> None:
     format = request.graph.output_format
     if not isinstance(format, LakehouseFormat):
         raise SpecError(
-            "incremental: found an output that cannot record what it has loaded, allowed: a Delta or Iceberg table; "
+            f"{option('incremental', True)} needs a Delta or Iceberg table as the output, to record what it has "
+            "loaded; "
             'for a database, read all rows and write them with mode="merge"'
         )
     if format.mode not in _MODES:
         raise SpecError(
-            f"incremental: found the mode {format.mode}, allowed: append, merge, or overwrite to start again"
+            f"{option('incremental', True)} needs the mode append or merge, or overwrite to start again, not "
+            f"{format.mode}"
         )
     if request.limit:
-        raise SpecError("incremental: given together with limit, which would record files that are not read in full")
+        raise SpecError(
+            f"{option('incremental', True)} cannot be combined with {option('limit')}, which would record files that "
+            "are not read in full"
+        )
     for source, urls in zip(request.graph.sources, request.input, strict=True):
         if source.incremental is None:
             continue
         if not isinstance(source.format, FileInputFormat | LakehouseFormat):
-            found = type(source.format._underlying).__name__
-            raise SpecError(f"incremental: found {found}, allowed: a format of files, Delta or Iceberg")
+            format_name = type(source.format._underlying).__name__
+            raise SpecError(f"an incremental source must be files, Delta or Iceberg, not {format_name}")
         if isinstance(source.format, LakehouseFormat) and source.format.pinned is not None:
-            raise SpecError("incremental: given together with a version or snapshot, allowed: one of them")
+            raise SpecError("an incremental source cannot have a fixed version or snapshot")
         for name in filter(None, map(pipe_name, urls)):
-            raise SpecError(f"incremental: found the pipe {name}, allowed: files, directories, globs or URLs")
+            raise SpecError(f"an incremental source must be files, directories, globs or URLs, not the pipe {name}")
 
 
 def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
@@ -119,8 +125,10 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     format = graph.output_format
     assert isinstance(format, LakehouseFormat)
     address = format.address(request.output)
-    of_files = [source for source in graph.sources if source.incremental and isinstance(source.format, FileInputFormat)]
-    listings = _list_together(map(_ListingArguments.of, of_files), settings)
+    file_sources = [
+        source for source in graph.sources if source.incremental and isinstance(source.format, FileInputFormat)
+    ]
+    listings = _list_together(map(_ListingArguments.of, file_sources), settings)
     with table_errors("write to", address):
         snapshot = planned_snapshot(address)
     loaded = LoadedFiles()
@@ -134,7 +142,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         for url, paths in listing.links.items():
             links.setdefault(url, set()).update(paths)
     differences = {selection: _compare(listing, loaded, links) for selection, listing in listings.items()}
-    _check_changes(of_files, differences, address)
+    _check_changes(file_sources, differences, address)
 
     def with_files(source: Source) -> Source:
         if source.incremental is None:
@@ -178,7 +186,7 @@ def _record_versions(job: TableJob, new_files: NewFiles) -> None:
 
 
 def _warn_if_empty(address: TableAddress, snapshot: TableSnapshot) -> None:
-    """The record outlives the rows of a table that another program has replaced."""
+    """Warn if another program has emptied the table, because its record of loaded files still applies."""
     with suppress(SpecError), table_errors("read", address):  # A load may append to a table that it cannot read.
         if not snapshot.scan().files:
             logger.warning("%s is empty, but the files of earlier runs still count as loaded; %s", address, _RELOAD)
@@ -201,7 +209,7 @@ def _has_data(source: Source) -> bool:
 
 
 def _list_together(selections: Iterable[_ListingArguments], settings: Settings) -> dict[_ListingArguments, Listing]:
-    """List the sources so that a file which arrives meanwhile is in the listings of all that select it, or in none.
+    """List the sources consistently: a file that arrives meanwhile is listed for all sources that match it, or none.
 
     Otherwise one source would record the file, and another would never read it.
     """
@@ -211,13 +219,13 @@ def _list_together(selections: Iterable[_ListingArguments], settings: Settings) 
         return listings
     seen = {file.url for listing in listings.values() for file in listing.files}
     for selection in stale:
-        again = selection.list_files(settings, warns=False)
-        listings[selection] = replace(again, files=tuple(file for file in again.files if file.url in seen))
+        relisted = selection.list_files(settings, warns=False)
+        listings[selection] = replace(relisted, files=tuple(file for file in relisted.files if file.url in seen))
     return listings
 
 
 def _compare(listing: Listing, loaded: LoadedFiles, links: Mapping[str, set[str]]) -> _Difference:
-    """Raise SpecError for a path that does not exist, unless files were loaded from it."""
+    """Return the new and the changed files. Raises SpecError for a missing path, unless files were loaded from it."""
     unloaded = {file_key(file.url): file for file in listing.files}
     missing = {file_key(url): problem for url, problem in listing.missing.items()}
     changed = {}
@@ -237,7 +245,7 @@ def _compare(listing: Listing, loaded: LoadedFiles, links: Mapping[str, set[str]
 
 
 def _moved(files: Iterable[InputFile], loaded: LoadedFiles, links: Mapping[str, set[str]]) -> set[str]:
-    """Return the URLs of the files that were loaded under the same path, when that led to another place."""
+    """Return the URLs of the files that were loaded under the same path while a symbolic link resolved it elsewhere."""
     by_path = {path: file for file in files if is_local(file.url) for path in (file.url, *links.get(file.url, ()))}
     moved = set[str]()
     if not by_path:
@@ -248,21 +256,21 @@ def _moved(files: Iterable[InputFile], loaded: LoadedFiles, links: Mapping[str, 
             file = by_path[path]
             if not block[key].change_in(file):
                 moved.add(file.url)
-            elif key == path or not exists(key):  # Otherwise a link such as `latest` has gone on to the next file.
+            elif key == path or not exists(key):  # Otherwise a link such as `latest` now points to a new file.
                 copied.add(file.url)
-    if doubtful := sorted(copied - moved):
+    if replaced := sorted(copied - moved):
         reason = "have taken the paths of loaded files, but count as new because their sizes or times differ"
-        logger.warning("input: these files %s: %s", reason, first_few(doubtful, _NAMED_MAX))
+        logger.warning("input: these files %s: %s", reason, first_few(replaced, _NAMED_MAX))
     return moved
 
 
 def _with_parents(urls: Iterable[str]) -> set[str]:
-    found = set[str]()
+    paths = set[str]()
     for url in urls:
-        while url and url not in found:
-            found.add(url)
+        while url and url not in paths:
+            paths.add(url)
             url = url.rpartition("/")[0]
-    return found
+    return paths
 
 
 def _check_changes(

@@ -1,6 +1,6 @@
 """Validation of input files and directories before a job starts.
 
-Each input format validates its own files. Directories are checked here, for being a complete data set.
+Each input format validates its own files. This module also checks that each directory is a complete data set.
 """
 
 import contextlib
@@ -99,8 +99,10 @@ def list_splits(
     with _errors_of(format):
         for split in format.splits(urls, context):
             if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
-                found = f"{type(format).__name__}.splits() returned {split!r:.200}"
-                raise SpecError(f"input_format: {found}, allowed: InputSplit(name: str, data: bytes)")
+                raise SpecError(
+                    f"{type(format).__name__}.splits() must yield InputSplit(name: str, data: bytes), not "
+                    f"{split!r:.200}"
+                )
             bytes_max -= len(split.data)
             if bytes_max < 0:
                 spool = spool or spools.create(f"<input {source + 1}>")
@@ -127,10 +129,10 @@ def _errors_of(format: InputFormat) -> Iterator[None]:
         if isinstance(error, JobrunnerError) or is_built_in(format._underlying):
             raise
         frames = traceback.extract_tb(error.__traceback__)
-        own = [frame for frame in frames if not frame.filename.startswith((_PACKAGE, contextlib.__file__))]
+        user_frames = [frame for frame in frames if not frame.filename.startswith((_PACKAGE, contextlib.__file__))]
         where = ""
-        if own:
-            where = f" ({own[0].filename}, line {own[0].lineno})"
+        if user_frames:
+            where = f" ({user_frames[0].filename}, line {user_frames[0].lineno})"
         text = shown_url(f"{type(error).__name__}: {error}")
         raise SpecError(f"input_format: {type(format._underlying).__name__} failed{where}: {text}") from error
 
@@ -178,7 +180,7 @@ _LOG_FILES = {
     "iceberg": re.compile(r"v?\d+(-.+)?(\.gz)?\.metadata\.json(\.gz)?"),
     "paimon": re.compile(r"snapshot-\d+"),
 }
-# Also Paimon's buckets, Iceberg's hashes, and the directories of our jobs in a table.
+# Besides key=value, this matches Paimon's buckets, Iceberg's hashes, and the directories of our jobs in a table.
 _PARTITION = re.compile(r".+=.*|bucket-\d+|[01]{4}|[01]{8}|" + JOB_ID_PATTERN)
 _OUR_MANIFEST = re.compile(rb'\s*\{\s*"job":\s*"j-')
 
@@ -193,15 +195,15 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
 
     That adds parts that only a manifest lists and the types of partition columns, and removes named outputs.
 
-    Problems raise SpecError if `refuses` is true and are otherwise logged, if `warns` is. Individually named files
-    only cause warnings, unless they cover their whole directories: a shell then probably expanded a glob, so they are
-    treated as one.
+    With `refuses`, a problem raises SpecError. Otherwise it is logged if `warns` is true. Individually named files only
+    cause warnings, unless they cover their whole directories: a shell has then probably expanded a glob, so they are
+    treated as a glob.
     """
     checker = _Checker(listing)
     directories = _with_tables(checker.expanded(listing.directories))
-    results = list(map_urls(checker.check, directories, urls=[one.url for one in directories]))
-    findings = [finding for some, _ in results for finding in some]
-    problems = list(dict.fromkeys(one.text for one in findings if one.is_certain))
+    results = list(map_urls(checker.check, directories, urls=[directory.url for directory in directories]))
+    findings = [finding for directory_findings, _ in results for finding in directory_findings]
+    problems = list(dict.fromkeys(finding.text for finding in findings if finding.is_certain))
     if refuses and problems:
         refuse_inputs([f"{problems[0]} ({_OVERRIDE})", *problems[1:]])
     warnings = [*listing.warnings, *(finding.text for finding in findings)]
@@ -211,10 +213,10 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
         warnings.append(f"skips names that start with _, such as {examples}; {fix}")
     if warns:
         _log_warnings(list(dict.fromkeys(warnings)))
-    kept = [file for _, some in results for file in some]
-    if not (kept or checker.skipped or checker.partition_types):
+    hidden_parts = [file for _, parts in results for file in parts]
+    if not (hidden_parts or checker.skipped or checker.partition_types):
         return replace(listing, warnings=warnings)
-    files = {(file.source, file.url, file.link): file for file in (*listing.files, *kept)}
+    files = {(file.source, file.url, file.link): file for file in (*listing.files, *hidden_parts)}
     read = []
     for file in files.values():
         skipped = tuple(checker.skipped.get(file.source, ()))
@@ -231,7 +233,7 @@ def _unread(listing: Listing) -> list[str]:
     if not listing.skipped:
         return []
     listed = {file.url for file in listing.files}
-    listed.update(one.url for one in listing.directories if one.names is not None)
+    listed.update(directory.url for directory in listing.directories if directory.names is not None)
     return [url for url in listing.skipped if listed.isdisjoint((url, os.path.realpath(url)))]
 
 
@@ -245,7 +247,7 @@ def _log_warnings(warnings: Sequence[str]) -> None:
 def _with_tables(directories: Sequence[InputDirectory]) -> list[InputDirectory]:
     """Add the parent directories of partitions."""
     result = list(directories)
-    seen = {(one.url, bool(one.named)) for one in directories if one.has_input}
+    seen = {(directory.url, bool(directory.named)) for directory in directories if directory.has_input}
     for directory in result:  # Also visits what this loop appends.
         parent, _, name = directory.url.rpartition("/")
         key = (parent, bool(directory.named))
@@ -259,10 +261,12 @@ class _Checker:
     """Checker for the directories of one listing. Thread-safe."""
 
     def __init__(self, listing: Listing) -> None:
-        self._known = {one.url: one.seen for one in listing.directories if one.seen is not None}
-        self._known |= {one.url: one.names for one in listing.directories if one.names is not None}
+        self._known = {directory.url: directory.seen for directory in listing.directories if directory.seen is not None}
+        self._known |= {
+            directory.url: directory.names for directory in listing.directories if directory.names is not None
+        }
         self._files = cache(lambda: {file.url: file for file in listing.files})
-        self._visits = cache(lambda: Counter((one.source, one.url) for one in listing.directories))
+        self._visits = cache(lambda: Counter((directory.source, directory.url) for directory in listing.directories))
         self.skipped: dict[int, list[str]] = {}  # By source, the directories of named outputs, with a trailing slash.
         self.partition_types: dict[str, tuple[tuple[str, str], ...]] = {}  # By the URL of a part.
 
@@ -280,8 +284,8 @@ class _Checker:
 
     def expanded(self, directories: Sequence[InputDirectory]) -> list[InputDirectory]:
         """Treat individually named files as a glob if there are several and they cover their directories."""
-        named = [one for one in directories if one.named]
-        if sum(len(one.named) for one in named) < 2 or any(map(self._omits_files, named)):
+        named = [directory for directory in directories if directory.named]
+        if sum(len(directory.named) for directory in named) < 2 or any(map(self._omits_files, named)):
             return list(directories)
         expanded = []
         for directory in directories:
@@ -297,7 +301,7 @@ class _Checker:
 
     def check(self, directory: InputDirectory) -> tuple[list[_Finding], list[InputFile]]:
         """Return a directory's problems, and the parts that only its manifest lists."""
-        kept: list[InputFile] = []
+        hidden_parts: list[InputFile] = []
         with storage_errors(f"input: {directory.url} could not be checked"):
             names = self._relevant_names(directory)
             markers = {str(match.lastgroup): match[0] for match in map(_MARKER.fullmatch, names) if match}
@@ -308,12 +312,12 @@ class _Checker:
                 markers.pop("ours", None)  # Our directory in a table does not indicate an unfinished output.
             findings += _unfinished(directory, names, markers)
             if "success" in markers and (directory.pattern or directory.named):
-                findings += self._output(directory, names, kept)
+                findings += self._output(directory, names, hidden_parts)
             elif directory.has_input and any("=" in name for name in names):
                 self._find_partition_types(directory.url, is_root="success" in markers)
         if directory.named:  # The user has chosen these files one by one.
             findings = [replace(finding, is_certain=False) for finding in findings]
-        return findings, kept
+        return findings, hidden_parts
 
     def _tables(self, directory: InputDirectory, markers: dict[str, str]) -> Iterator[_Finding]:
         logs = [(kind, directory.url, name) for kind, name in markers.items() if kind in _TABLES]
@@ -327,8 +331,10 @@ class _Checker:
                     f"replaced or uncommitted rows: {_TABLE_FIXES.get(kind, _EXPORT)}"
                 )
 
-    def _output(self, directory: InputDirectory, names: Sequence[str], kept: list[InputFile]) -> Iterator[_Finding]:
-        """Compare a jobrunner output with its manifest, and append parts stored under hidden paths to `kept`."""
+    def _output(
+        self, directory: InputDirectory, names: Sequence[str], hidden_parts: list[InputFile]
+    ) -> Iterator[_Finding]:
+        """Compare a jobrunner output with its manifest. Append the parts under hidden paths to `hidden_parts`."""
         url = directory.url
         shown = shown_url(directory.url)
         with open_input(f"{url}/{SUCCESS}") as file:
@@ -355,19 +361,22 @@ class _Checker:
             link = ""
             if "=" in part.name:  # Partition columns are read from the visible name.
                 link = f"{url}/{part.name}"
-            kept.append(replace(files[part.name], source=directory.source, link=link))
-        wrong = [*_compare_parts(url, parts, files)]
-        wrong += (f"{name} is not listed" for name in sorted(wanted - listed) if self._is_read(f"{url}/{name}"))
+            hidden_parts.append(replace(files[part.name], source=directory.source, link=link))
+        mismatches = [*_compare_parts(url, parts, files)]
+        mismatches += (f"{name} is not listed" for name in sorted(wanted - listed) if self._is_read(f"{url}/{name}"))
         if any("/" in part.name for part in parts):
             below = (file.removeprefix(f"{url}/") for file in self._files() if file.startswith(f"{url}/"))
             nested = wanted & listed
-            wrong += (f"{one} is not listed" for one in below if one.partition("/")[0] in nested and one not in files)
-        if wrong:
+            mismatches += (
+                f"{name} is not listed" for name in below if name.partition("/")[0] in nested and name not in files
+            )
+        if mismatches:
             more = ""
-            if len(wrong) > 1:
-                more = f", and {len(wrong) - 1} more"
+            if len(mismatches) > 1:
+                more = f", and {len(mismatches) - 1} more"
             yield _Finding(
-                f"{shown} disagrees with its manifest {SUCCESS} ({wrong[0]}{more}): restore the output, or run its "
+                f"{shown} disagrees with its manifest {SUCCESS} ({mismatches[0]}{more}): restore the output, or run "
+                "its "
                 f"job again; delete {SUCCESS} if the change is intended"
             )
 
@@ -414,8 +423,8 @@ class _Checker:
         urls = {part.name: f"{url}/{part.path or part.name}" for part in parts}
         files = {name: self._files().get(path) for name, path in urls.items()}
         unlisted = [name for name, file in files.items() if file is None]  # Hidden, missing, or links.
-        found = map_urls(_stat_if_present, [urls[name] for name in unlisted], urls=[url])
-        files.update(zip(unlisted, found, strict=True))
+        stats = map_urls(_stat_if_present, [urls[name] for name in unlisted], urls=[url])
+        files.update(zip(unlisted, stats, strict=True))
         return {name: file for name, file in files.items() if file is not None}
 
 

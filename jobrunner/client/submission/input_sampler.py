@@ -35,14 +35,15 @@ from jobrunner.support.spec.plan_values import (
     file_bytes,
 )
 
-SAMPLES = 128  # At least. With more reducers, there is one for each.
+SAMPLES = 128  # The minimum. With more reducers, there is one sample for each reducer.
 SAMPLE_BYTES = 16_384
 SAMPLE_ROWS_MAX = 2_000  # Records per sample, unless there are few samples for many reducers.
-_KEYS_MAX = 200_000  # At least. With many reducers, the limit is `_PART_KEYS` for each.
+_KEYS_MAX = 200_000  # With many reducers, the limit grows to `_PART_KEYS` for each reducer.
 _PART_KEYS = 2 * PART_KEYS
 _KEY_BYTES_MAX = 256 << 20  # For all keys, which are thinned evenly to fit.
 _KEY_OVERHEAD_BYTES = 48
-_PARTS_PER_FILE = SAMPLE_ROWS_MAX // _PART_KEYS  # Opening a file that cannot be cut is worth more rows.
+# An unsplittable file is costly to open, so its sample serves this many partitions.
+_PARTS_PER_FILE = SAMPLE_ROWS_MAX // _PART_KEYS
 
 
 def sample_cuts(
@@ -112,13 +113,13 @@ def plan_samples(sizes: Sequence[int], *, whole_files: bool, reducers: int = 1) 
     length = max(1, min(SAMPLE_BYTES, total // samples))
     ranges = []
     file = 0
-    before = 0
+    file_offset = 0
     for number in range(samples):
-        at = total * number // samples
-        while at >= before + sizes[file]:
-            before += sizes[file]
+        offset = total * number // samples
+        while offset >= file_offset + sizes[file]:
+            file_offset += sizes[file]
             file += 1
-        start = at - before
+        start = offset - file_offset
         ranges.append(FileRange(file, start, min(length, sizes[file] - start)))
     return ranges
 

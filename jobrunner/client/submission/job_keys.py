@@ -1,4 +1,4 @@
-"""The digests that tell a repeat of a job from another job with the same `job_id`."""
+"""The digests that distinguish a repeat of a job from another job with the same `job_id`."""
 
 import hashlib
 from collections.abc import Sequence
@@ -24,7 +24,7 @@ def make_key(text: str, request: JobRequest) -> JobKey:
 
 
 def _input_names(urls: Sequence[str], format: InputFormat) -> Sequence[str]:
-    """The URL and the query of a database tell one input from another, as a path does."""
+    """Return the names that identify an input: its paths, or the URL and the query of a database."""
     if isinstance(format, Database):
         return [f"{format.url} {relation.sql}" for relation in input_relations(format, urls)]
     return urls
@@ -36,7 +36,8 @@ def _code_digest(graph: JobGraph) -> str:
     functions = list(graph.user_functions())
     snapshot = JobSnapshot(functions, graph.module)
     parts = {snapshot.fingerprint(part).hex() for part in (*snapshot.codes, *snapshot.values())}
-    # Names stand for the functions of installed packages. A dataset has built-in ones that depend on its input.
+    # Functions of installed packages are identified by name. A dataset is identified by its recipe, because its
+    # built-in functions depend on its input.
     names = graph.recipe or [getattr(function, "__qualname__", type(function).__name__) for function in functions]
     return _digest([sorted(parts), names])
 

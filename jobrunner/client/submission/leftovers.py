@@ -56,21 +56,21 @@ def clean_up_leftovers(
                 output = canonical_url(url)
             location = choose_committer(output, settings.output.commit).open_location(output)
         _discard_killed(location, output)
-        leftovers = [one for one in location.leftovers() if one.job != job]
-        active = {one.job for one in leftovers if one.job and is_active(one.job)}
-        others = [one.job for one in leftovers if one.job and one.job not in active]
+        leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
+        active = {leftover.job for leftover in leftovers if leftover.job and is_active(leftover.job)}
+        others = [leftover.job for leftover in leftovers if leftover.job and leftover.job not in active]
         deleted = [other for other in others if _delete_if_over(location, other)]
         if deleted:  # Their unfinished uploads are gone too.
-            leftovers = [one for one in location.leftovers() if one.job != job]
+            leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
     except (JobrunnerError, OSError) as error:
         logger.debug("output %s: cannot look for leftovers: %s", shown_url(url), error)
         return
     shown = shown_url(output)
     only_probes = all(PROBE in upload.target for leftover in leftovers for upload in leftover.uploads)
-    if active or only_probes:  # Unfinished uploads carry no job id, and may be theirs or this job's.
-        leftovers = [one for one in leftovers if one.job and one.job not in active]
-    for one in leftovers[:_NAMED_MAX]:
-        logger.warning("output %s: %s", shown, _describe(one, shlex.quote(shown)))
+    if active or only_probes:  # Unfinished uploads have no job id, and may belong to a running job.
+        leftovers = [leftover for leftover in leftovers if leftover.job and leftover.job not in active]
+    for leftover in leftovers[:_NAMED_MAX]:
+        logger.warning("output %s: %s", shown, _describe(leftover, shlex.quote(shown)))
     if len(leftovers) > _NAMED_MAX:
         logger.warning("output %s: `jobrunner gc` lists %d more", shown, len(leftovers) - _NAMED_MAX)
 

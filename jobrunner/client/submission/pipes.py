@@ -76,7 +76,9 @@ def _open_pipe(url: str, *, is_stdin: bool) -> AbstractContextManager[BinaryIO]:
     if not is_stdin:
         return open(local_path(url), "rb")
     if not hasattr(sys.stdin, "buffer"):
-        raise SpecError(f"input: found {url}, but this program has no standard input; pass a list as items=")
+        raise SpecError(
+            f"cannot read the input {url}, because this program has no standard input; pass a list as items="
+        )
     return nullcontext(sys.stdin.buffer)  # It stays open.
 
 

@@ -29,11 +29,14 @@ import msgspec
 from jobrunner.client.submission.pipes import pipe_name, store_pipe
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.trial import check_trial_output, trial_division
+from jobrunner.commit.directory.paths import SUCCESS
+from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
 from jobrunner.data.formats.registry import is_database, is_table, require_extras
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import ABSENT, open_input, storage_errors, use_config_dir
+from jobrunner.data.storage.partition_columns import path_columns
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.data.storage.urls import canonical_url, refuse_ray_working_directory, shown_url
 from jobrunner.engine.functions.random_numbers import draw_seeds
@@ -42,6 +45,7 @@ from jobrunner.engine.graph.stages import IncrementalOptions, JobDefinition, Job
 from jobrunner.engine.planner.request import JobRequest, job_settings
 from jobrunner.engine.planner.splits import InputDivision, SplitRequest, plan_splits, read_context
 from jobrunner.engine.planner.workloads import workloads_of
+from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.loading.importing import refuse_during_import
 from jobrunner.engine.shipping.packing.pickling import pack_job, snapshot_of
 from jobrunner.protocol.client import SOURCES_MAX
@@ -82,7 +86,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
     """
     refuse_during_import()
     if not isinstance(job, JobDefinition):
-        raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
+        raise SpecError(f"the job must be a Job, such as Job(map=...), not {job!r}")
     options = resolve_options(SubmitOptions, given)
     refuse_read_outside(options["params"] or ())
     if "mode" in given:
@@ -92,7 +96,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
     _check_reducers(graph, options["reducers"])
     output = os.fspath(options["output"])
     if not output:
-        raise SpecError("output: found '', allowed: a path or URL of a directory")
+        raise SpecError(f"{option('output')} must be the path or URL of a directory, not ''")
     if command is None:
         command = program_command(sys.argv)
     request = JobRequest(
@@ -225,28 +229,28 @@ def _with_mode(job: JobDefinition, mode: str) -> JobDefinition:
 def _with_given_input(graph: JobGraph, options: SubmitOptions) -> JobGraph:
     """Return the graph that reads the option `input` or `items`, if one is given. Raises SpecError."""
     urls = cast(tuple[str, ...], options["input"])
-    own = graph.sources[0]
+    own_source = graph.sources[0]
     if options["items"] is not None:
         if urls or not graph.has_uniform_inputs:
-            other = "input" if urls else "the job's own inputs"
-            raise SpecError(f"items: given together with {other}, allowed: Job(inputs=[Input.from_items(...), ...])")
-        return graph.with_source(Source(ITEMS_URL, Items(options["items"]), own.map))
+            other = "input=" if urls else "the job's own inputs"
+            raise SpecError(f"items= cannot be combined with {other}; use Job(inputs=[Input.from_items(...), ...])")
+        return graph.with_source(Source(ITEMS_URL, Items(options["items"]), own_source.map))
     if not urls:
         return graph
     if not graph.has_uniform_inputs:
         reason = "because the job's own inputs have several formats or map functions"
-        raise SpecError(f"input: found {urls[0]}, allowed: none, {reason}")
-    if isinstance(own.format, Items):
-        raise SpecError(f"input: found {urls[0]}, allowed: none, because the job reads its own items")
-    return graph.with_source(msgspec.structs.replace(own, urls=urls))
+        raise SpecError(f"the input {urls[0]} cannot be used, {reason}")
+    if isinstance(own_source.format, Items):
+        raise SpecError(f"the input {urls[0]} cannot be used, because the job reads its own items")
+    return graph.with_source(msgspec.structs.replace(own_source, urls=urls))
 
 
 def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
     """Return the graph with the options `incremental` and `on_changed` applied to its sources. Raises SpecError."""
     if options["incremental"]:
         if len(graph.sources) > 1:
-            allowed = "incremental=True on those that it applies to"
-            raise SpecError(f"incremental: given for a job with several inputs of its own, allowed: {allowed}")
+            fix = "pass incremental=True to the inputs that it applies to"
+            raise SpecError(f"{option('incremental', True)} is ambiguous for a job with several inputs; {fix}")
         (source,) = graph.sources
         graph = graph.with_source(
             msgspec.structs.replace(source, incremental=source.incremental or IncrementalOptions())
@@ -255,7 +259,7 @@ def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
     if on_changed is None:
         return graph
     if not graph.is_incremental:
-        raise SpecError("on_changed: given without incremental, allowed: only with it")
+        raise SpecError(f"{option('on_changed')} needs {option('incremental', True)}")
 
     def change(source: Source) -> Source:
         if source.incremental is None:
@@ -268,9 +272,9 @@ def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
 def _urls_of(source: Source) -> tuple[str, ...]:
     urls = parse_urls("input", source.urls) or source.format._own_urls
     if not urls:
-        raise SpecError("input: found none, allowed: at least one file, glob, directory or URL, or items")
+        raise SpecError("the job has no input; give at least one file, glob, directory or URL, or items")
     if "" in urls:
-        raise SpecError(f"inputs.{urls.index('')}: found '', allowed: at least one file, glob, directory or URL")
+        raise SpecError(f"input {urls.index('') + 1} is an empty string; give a file, glob, directory or URL")
     return urls
 
 
@@ -278,12 +282,11 @@ def _check_reducers(graph: JobGraph, reducers: int | None) -> None:
     if reducers is None:
         return
     if reducers > _REDUCERS_MAX:
-        allowed = f"an integer from 1 to {_REDUCERS_MAX} (with a reduce; a map-only job has none)"
-        raise SpecError(f"reducers: found {reducers}, allowed: {allowed}")
+        raise SpecError(f"{option('reducers')} must be an integer from 1 to {_REDUCERS_MAX}, not {reducers}")
     if graph.has_reduce and not reducers:
-        raise SpecError("reducers: found 0, allowed: at least 1, because the job has a reduce function")
+        raise SpecError(f"{option('reducers')} must be at least 1, because the job has a reduce function")
     if reducers and not graph.has_reduce and graph.logical_plan is None:
-        raise SpecError(f"reducers: found {reducers}, allowed: none, because the job has no reduce function")
+        raise SpecError(f"{option('reducers', reducers)} cannot be used, because the job has no reduce function")
 
 
 def _dataset_name(graph: JobGraph, output: str) -> str:
@@ -304,7 +307,7 @@ def _job_name(graph: JobGraph, given: str) -> str:
     name = graph.name or given or str(function_name).strip("<>")
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         allowed = "text of 1 to 200 characters without control characters"
-        raise SpecError(f"name: found {shown_value(name)}, allowed: {allowed}")
+        raise SpecError(f"a job's name must be {allowed}, not {shown_value(name)}")
     check_utf8("name", [name])
     return name
 
@@ -316,7 +319,6 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
     """Return the committer of a job's output, and what the job asks of it. Raises SpecError."""
     from jobrunner.commit.committer import OutputRequest
     from jobrunner.commit.registry import DATABASE, TABLE, choose_committer, committer_named
-    from jobrunner.data.formats.database.address import is_database_url
 
     graph = request.graph
     use_config_dir(settings.storage.config_dir)
@@ -326,7 +328,7 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
     elif is_database(graph.output_format):
         committer = committer_named(DATABASE)
     elif is_database_url(request.output):
-        raise SpecError("output: found the URL of a database, allowed only with write_database or the format Database")
+        raise SpecError("the output is the URL of a database, which needs write_database or the format Database")
     else:
         committer = choose_committer(request.output, settings.output.commit)
     by_source = zip(graph.sources, _file_urls(request), strict=True)
@@ -335,7 +337,7 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
     for urls, format in request.sources():
         if not isinstance(format, FileInputFormat):
             others += [(url, format) for url in urls]
-    wanted = OutputRequest(
+    output_request = OutputRequest(
         url=request.output,
         mode=request.file_mode,
         inputs=files,
@@ -345,7 +347,7 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
         needs_lock=bool(settings.output.external_lock),
         schema=graph.schemas.get(MAIN_OUTPUT, ""),
     )
-    return committer, wanted
+    return committer, output_request
 
 
 def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
@@ -356,10 +358,10 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
         parse_external_lock(settings.output.external_lock)
     graph = request.graph
     _check_table_is_alone(graph, settings)
-    committer, wanted = choose_output(request, settings)
-    target = committer.validate(wanted)
+    committer, output_request = choose_output(request, settings)
+    target = committer.validate(output_request)
     refuse_ray_working_directory("output", target.url)
-    if wanted.mode == "overwrite":
+    if output_request.mode == "overwrite":
         _check_partitioning(graph, target.url)
     return target
 
@@ -368,28 +370,26 @@ def _check_table_is_alone(graph: JobGraph, settings: Settings) -> None:
     """Reject other outputs beside a table, since no transaction would cover both."""
     formats = {**graph.outputs, **graph.named_outputs}
     if len(formats) > 1 and any(map(is_table, formats.values())):
-        found = ", ".join(formats)
-        raise SpecError(f"outputs: found {found}, allowed: no named outputs together with a Delta or Iceberg table")
+        raise SpecError(f"a job that writes a Delta or Iceberg table cannot have named outputs: {', '.join(formats)}")
     if not any(map(is_database, formats.values())):
         return
     if len(formats) > 1:
-        raise SpecError(f"outputs: found {', '.join(formats)}, allowed: no named outputs together with a database")
+        raise SpecError(f"a job that writes to a database cannot have named outputs: {', '.join(formats)}")
     if graph.keeps_bad_records or graph.keeps_unreadable_records(settings.input.bad_records):
-        allowed = "fail or skip, because a database has no place for kept records"
-        raise SpecError(f"input.bad_records, on_error: found keep, allowed: {allowed}")
+        raise SpecError(
+            'a database has no place for kept records; set on_error and input.bad_records to "fail" or "skip"'
+        )
 
 
 def _check_partitioning(graph: JobGraph, url: str) -> None:
     """Refuse to replace partitions that the job cannot write again. The publisher checks their values."""
-    from jobrunner.commit.directory.paths import SUCCESS
     from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
-    from jobrunner.data.storage.partition_columns import path_columns
 
     try:
         with open_input(f"{url}/{SUCCESS}") as file:
             manifest = decode_manifest(file.read(), where=url)
         old = partitions_of((part.output, part.name) for part in manifest.files)
-    except (*ABSENT, JobrunnerError):  # There is no output, or not one of a committer that writes a manifest.
+    except (*ABSENT, JobrunnerError):  # There is no output, or it has no manifest.
         return
     formats = {**graph.outputs, **graph.named_outputs}
     columns = {name: list(format.partitioning()) for name, format in formats.items()}
@@ -429,12 +429,12 @@ def _resumption(
 
     options = request.options
     if request.limit and (options["resume"] or options["checkpoint"]):
-        raise SpecError("limit: given together with resume or checkpoint, allowed: one of them")
+        raise SpecError(f"{option('limit')} cannot be combined with {option('resume')} or {option('checkpoint')}")
     if options["ignore_code_changes"] and not options["resume"]:
-        raise SpecError("ignore_code_changes: given without resume, allowed: only with it")
-    keeping = settings.resume
+        raise SpecError(f"{option('ignore_code_changes', True)} needs {option('resume', True)}")
+    retention = settings.resume
     if request.limit:  # No later run can use the work of a trial.
-        keeping = msgspec.structs.replace(keeping, bytes_max=0)
+        retention = msgspec.structs.replace(retention, bytes_max=0)
     checkpoint = ""
     if options["checkpoint"]:
         checkpoint = check_checkpoint(os.fspath(options["checkpoint"]), output)
@@ -442,7 +442,7 @@ def _resumption(
     if options["resume"]:
         work = kept(request.user, output) if kept else KeptWork()
     scope = scope_for(request.user, output, request.name)
-    return Resumption(scope, keeping, checkpoint, work, ignores_code=options["ignore_code_changes"])
+    return Resumption(scope, retention, checkpoint, work, ignores_code=options["ignore_code_changes"])
 
 
 # --- the input --------------------------------------------------------------------------------------------------------
@@ -536,7 +536,6 @@ def _sample_cuts(request: JobRequest, division: InputDivision, bundle: bytes, re
         return cut_points((), reducers)
     from jobrunner.client.submission.input_sampler import sample_cuts
     from jobrunner.engine.planner.build import input_plans
-    from jobrunner.engine.shipping.bundle import open_code
     from jobrunner.engine.shipping.loading.side_files import files_here
 
     with files_here(open_code(bundle).files):

@@ -1,4 +1,4 @@
-"""The check for an earlier run of a job with a `job_id`, which comes before any other.
+"""The check for an earlier run with the same `job_id`. It precedes all other checks of a submission.
 
     finish a decided commit with the key ─► clean up leftovers ─► is the key committed? ─► no: plan the job
                                                                                         └► yes: IdleRun
@@ -33,10 +33,10 @@ logger = logging.getLogger(__name__)
 def unless_repeated(
     request: JobRequest, settings: Settings, is_active: Callable[[JobId], bool] = lambda job: False
 ) -> Iterator[None]:
-    """Settle what earlier runs have left at the output, and enter the block that plans the job.
+    """Finish or delete what earlier runs have left at the output, and enter the block that plans the job.
 
-    Raises IdleRun if the job's key is committed, and SpecError if that was another job. `is_active` tells which
-    jobs clean up after themselves.
+    Raises IdleRun if the job's key is committed, and SpecError if a different job has committed it. Jobs for which
+    `is_active` is true clean up after themselves.
     """
     from jobrunner.client.submission.leftovers import clean_up_leftovers
 
@@ -55,29 +55,30 @@ def unless_repeated(
 
 
 def _begin_requests(request: JobRequest, settings: Settings, stack: ExitStack) -> None:
-    """Begin together what planning would request in sequence. It finds the results and errors in `planning_cache`."""
-    committer, wanted = choose_output(request, settings)
-    preload([request.output, *wanted.inputs])
-    for call in committer.early_calls(wanted):
+    """Start in parallel the requests that planning would make in sequence. Their results go to `planning_cache`."""
+    committer, output_request = choose_output(request, settings)
+    preload([request.output, *output_request.inputs])
+    for call in committer.early_calls(output_request):
         stack.enter_context(BackgroundCall(call))
     for urls, format in request.sources():
         if isinstance(format, FileInputFormat) and all(map(is_object_store, urls)):
-            BackgroundCall(partial(list_inputs, urls, as_records=format._shows_file_names))  # An error need not wait.
+            # Not joined, so that an error elsewhere is reported without waiting for the listing.
+            BackgroundCall(partial(list_inputs, urls, as_records=format._shows_file_names))
 
 
 def locate_output(request: JobRequest, settings: Settings) -> str:
     """Return the canonical URL of a request's output, without checking that it can be written. Raises SpecError."""
-    committer, wanted = choose_output(request, settings)
-    return committer.locate(wanted)
+    committer, output_request = choose_output(request, settings)
+    return committer.locate(output_request)
 
 
 @exclusive()
 def _find_commit(request: JobRequest, settings: Settings) -> Commit | None:
     if request.key is None:
         return None
-    committer, wanted = choose_output(request, settings)
+    committer, output_request = choose_output(request, settings)
     try:
-        return committer.find_commit(wanted, request.key.text)
+        return committer.find_commit(output_request, request.key.text)
     except OSError as error:
         reason = shown_url(error.strerror or str(error))
         raise SpecError(f"output: cannot look for the job_id at {shown_url(request.output)}: {reason}") from error

@@ -66,14 +66,16 @@ def positions_to_record(increments: Iterable[TableIncrement]) -> dict[str, tuple
                 "another version; write one of them to a new table"
             )
     advanced = [increment for increment in by_id.values() if increment.end != increment.start]
-    return {one.table_id: (one.start, one.end) for one in advanced if one.end.version >= 0}
+    return {
+        increment.table_id: (increment.start, increment.end) for increment in advanced if increment.end.version >= 0
+    }
 
 
 def _names(url: str, address: TableAddress, snapshot: TableSnapshot) -> tuple[str, ...]:
     if address.kind == "iceberg":  # Some catalogs give each table a new location.
         catalog = [address.catalog.get(key, "") for key in ("name", "uri", "warehouse")]
         return snapshot.location, " ".join([*catalog, address.name])
-    if is_local(url):  # A symbolic link may come to lead to another table.
+    if is_local(url):  # A symbolic link may later point to another table.
         return snapshot.location, os.path.abspath(url)
     return (snapshot.location,)
 

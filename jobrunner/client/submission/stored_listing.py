@@ -1,4 +1,4 @@
-"""The move of a long listing from the plan to large blobs. See `planner.plan.StoredListing`."""
+"""Moving a long listing from the plan to large blobs. See `planner.plan.StoredListing`."""
 
 from collections.abc import Iterable
 

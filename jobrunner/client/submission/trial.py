@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from jobrunner.data.formats.limit import RecordBudget
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.functions.decorators import takes_of
 from jobrunner.engine.planner.request import JobRequest
@@ -25,7 +26,7 @@ def check_trial_output(request: JobRequest, target: OutputTarget) -> None:
     """Raise SpecError if a trial would replace the result of a full run."""
     from jobrunner.commit.reader import NoOutput, open_output
 
-    if request.file_mode == "error":  # Also for a table, whose committer lets a trial only create one.
+    if request.file_mode == "error":  # This includes tables, whose committer lets a trial only create a new table.
         return
     try:
         is_trial = bool(open_output(target.url).manifest.limit)
@@ -47,24 +48,23 @@ def trial_division(request: JobRequest, division: InputDivision) -> InputDivisio
     plans = input_plans(request.graph, division.section)
     for source, plan, splits in zip(request.graph.sources, plans, division.splits, strict=True):
         batches = takes_of(source.map) not in ("records", "lists")
-        kept = 1
+        split_count = 1
         left = request.limit
         for split in splits[:-1]:
             count = _count(plan, division.files, split, left, batches=batches)
             if count >= left:
                 break
-            kept += 1
+            split_count += 1
             left -= count
-        first_splits.append(splits[:kept])
+        first_splits.append(splits[:split_count])
         last_records.append(left)
     return replace(division, splits=first_splits, last_records=last_records)
 
 
-def _count(plan: InputPlan, files: Sequence[PlannedInput], split: list[FileRange], most: int, *, batches: bool) -> int:
-    from jobrunner.data.formats.limit import RecordBudget
+def _count(plan: InputPlan, files: Sequence[PlannedInput], split: list[FileRange], limit: int, *, batches: bool) -> int:
     from jobrunner.engine.runtime.user_code import summary
 
-    budget = RecordBudget(most)
+    budget = RecordBudget(limit)
     try:
         for file_range in split:
             if budget.left:
@@ -78,4 +78,4 @@ def _count(plan: InputPlan, files: Sequence[PlannedInput], split: list[FileRange
         else:
             reason = summary(error)
         raise SpecError(f"limit: cannot count the first records of the input: {reason}") from error
-    return most - budget.left
+    return limit - budget.left

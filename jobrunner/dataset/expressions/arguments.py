@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from uuid import UUID
 
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
-from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.support.error_text import AMBIGUOUS_FLOAT
+from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:
     import pyarrow
@@ -25,33 +25,33 @@ _SHOWN_ITEMS = 10
 
 
 def checked(method: str, value: object, kind: type[_Option]) -> _Option:
-    """Return a constant argument of a method. Raises ExpressionError if it is not of the class `kind`."""
+    """Return a constant argument of a method. Raises SpecError if it is not of the class `kind`."""
     if isinstance(value, Integral | str):
         value = literal_value(value)
     if type(value) is not kind:
-        raise ExpressionError(f"{method}: found {value!r:.200}, allowed: {_OPTION_KINDS[kind]}")
+        raise SpecError(f"{method}() takes {_OPTION_KINDS[kind]}, not {value!r:.200}")
     return value
 
 
 def parse_type(method: str, kind: object) -> "pyarrow.DataType":
-    """Convert a pyarrow type or its alias. Raises ExpressionError."""
+    """Convert a pyarrow type or its alias. Raises SpecError."""
     if isinstance(kind, pa.DataType):
         return kind
     if isinstance(kind, str):
         if kind.lower() == "float":
-            raise ExpressionError(f"{method}: {AMBIGUOUS_FLOAT}")
+            raise SpecError(f"{method}: {AMBIGUOUS_FLOAT}")
         with suppress(ValueError):
             return value_texts.named_type(kind)
     allowed = 'a pyarrow type, or an alias such as "int64", "float64", "string", "bool", "date32" or "timestamp[us]"'
-    raise ExpressionError(f"{method}: found the type {kind!r:.200}, allowed: {allowed}")
+    raise SpecError(f"{method}: unknown type {kind!r:.200}; use {allowed}")
 
 
 def literal_value(value: Any) -> object:
-    """Convert a constant to exactly one of the classes in `_PLAIN`, or a list of those. Raises ExpressionError."""
+    """Convert a constant to exactly one of the classes in `_PLAIN`, or a list of those. Raises SpecError."""
     if isinstance(value, Decimal) and not value.is_finite():
-        raise ExpressionError(f"found the constant {value!r}, allowed: a finite Decimal, or a float")
+        raise SpecError(f"the constant {value!r} is not finite; use a float instead")
     if isinstance(value, time) and value.tzinfo is not None:
-        raise ExpressionError(f"found the constant {value!r}, allowed: a time of day without a zone")
+        raise SpecError(f"the constant {value!r} must be a time of day without a zone")
     if type(value) in _PLAIN:
         return value
     if isinstance(value, list | tuple):
@@ -67,7 +67,7 @@ def literal_value(value: Any) -> object:
         if library == "pyarrow" and isinstance(value, pa.Scalar):
             return literal_value(arrow.python_values(pa.repeat(value, 1))[0])
     except arrow.NoPythonValue as error:
-        raise ExpressionError(f"found the constant {value!r:.200}: {error}") from None
+        raise SpecError(f"cannot use the constant {value!r:.200}: {error}") from None
     if library == "pandas":
         if type(value).__name__ in ("NaTType", "NAType"):
             return None
@@ -76,7 +76,7 @@ def literal_value(value: Any) -> object:
         if isinstance(value, timedelta) and not getattr(value, "nanoseconds", 0):
             return timedelta(value.days, value.seconds, value.microseconds)
     allowed = "None, a bool, number, Decimal, string, bytes, date, time, datetime or timedelta, or a list of those"
-    raise ExpressionError(f"found {value!r:.200} of type {type(value).__name__} as a constant, allowed: {allowed}")
+    raise SpecError(f"{value!r:.200} of type {type(value).__name__} cannot be a constant; use {allowed}")
 
 
 def shown_value(value: object) -> str:

@@ -42,9 +42,9 @@ _ARROW = {"+": "add", "-": "subtract", "*": "multiply"}
 _DIVISIONS = ("/", "//", "%")
 _BY_ZERO = "division by zero; protect it with jr.when() or an earlier filter()"
 _COUNTABLE = NUMBERS | {Family.BOOL}
-_EXPONENT_MAX = 128  # With a greater one, no base but -1, 0 and 1 has a power that fits 38 digits.
-_PRODUCT_SCALE_MAX = 20  # It leaves 18 digits before the point.
-_PLACES_MAX = 400  # Beyond the digits of any float or decimal.
+_EXPONENT_MAX = 128  # Above this, only the powers of -1, 0 and 1 fit in 38 digits.
+_PRODUCT_SCALE_MAX = 20  # This leaves 18 digits before the point.
+_PLACES_MAX = 400  # More decimal places than any float or decimal has.
 
 
 def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
@@ -125,7 +125,8 @@ def _wide_bound(operand: Operand) -> int | None:
 def _calculate_wide(symbol: str, left: Operand, right: Operand) -> pa.Array:
     """Calculate in Arrow, which is faster than Python's integers. Raises ArrowInvalid.
 
-    Arrow judges by precisions whether a result fits, so each operand gets the least that its values allow.
+    Arrow decides from the precisions whether a result fits, so each operand gets the smallest precision that holds its
+    values.
     """
     operands = []
     for operand in (left, right):
@@ -195,10 +196,10 @@ def decimal_power(base: Operand, exponent: int) -> Operand:
 def _exact_power(bases: ScaledIntegers, exponents: ScaledIntegers, scale: int) -> ScaledIntegers:
     valid = _valid_in_both(bases, exponents)
     fail_where(exponents.units < 0, valid, "an integer has no negative power; write the exponent as a float")
-    small = np.where(exponents.units > _EXPONENT_MAX, _EXPONENT_MAX + exponents.units % 2, exponents.units)
-    small = np.maximum(small, 0).astype(np.int64)
-    bound = max(bases.bound, 1) ** int(small.max(initial=1))
-    return ScaledIntegers(bases.units_up_to(bound) ** small, scale, bound, valid)
+    capped = np.where(exponents.units > _EXPONENT_MAX, _EXPONENT_MAX + exponents.units % 2, exponents.units)
+    capped = np.maximum(capped, 0).astype(np.int64)
+    bound = max(bases.bound, 1) ** int(capped.max(initial=1))
+    return ScaledIntegers(bases.units_up_to(bound) ** capped, scale, bound, valid)
 
 
 def _concatenate(left: pa.Array, right: pa.Array) -> pa.Array:
@@ -276,32 +277,32 @@ def absolute(operand: Operand) -> Operand:
 
 
 def _change_sign(operand: Operand, change: Callable[[Numbers], Numbers]) -> Operand:
-    found = family(operand.type)
-    if found is Family.NULL:
+    operand_family = family(operand.type)
+    if operand_family is Family.NULL:
         return operand
-    if found is Family.FLOAT:
+    if operand_family is Family.FLOAT:
         floats, valid = floats_of(operand)
         return array_of(change(floats), pa.float64(), valid)
-    if found not in EXACT and found is not Family.DURATION:
+    if operand_family not in EXACT and operand_family is not Family.DURATION:
         raise Mismatch("the operand must be a number or a duration; to negate a condition write ~")
     numbers = exact_of(operand)
     changed = ScaledIntegers(change(numbers.units), numbers.scale, numbers.bound, numbers.valid)
-    if found is Family.DURATION:
+    if operand_family is Family.DURATION:
         return fitted(changed, operand.type)
-    return _typed(changed, {found})
+    return _typed(changed, {operand_family})
 
 
 def round_to(operand: Operand, *, decimals: int) -> Operand:
-    found = family(operand.type)
+    operand_family = family(operand.type)
     places = max(-_PLACES_MAX, min(decimals, _PLACES_MAX))
-    if found is Family.NULL:
+    if operand_family is Family.NULL:
         return operand
-    if found is Family.FLOAT:
+    if operand_family is Family.FLOAT:
         floats, valid = floats_of(operand)
         return array_of(_round_floats(floats, valid, places), pa.float64(), valid)
-    if found not in EXACT:
+    if operand_family not in EXACT:
         raise Mismatch("the operand must be a number; for times there is .dt.truncate()")
-    return _typed(_round_exactly(exact_of(operand), places), {found})
+    return _typed(_round_exactly(exact_of(operand), places), {operand_family})
 
 
 def _halves_to_even(dividends: Numbers, divisors: Numbers | int) -> Numbers:

@@ -1,4 +1,4 @@
-"""Arrow arrays as operands: their plain layouts, and the way to and from NumPy and Python.
+"""Arrow arrays as operands: their plain layouts, and conversions to and from NumPy and Python.
 
 An operand has one value for each row, or a single value that stands for all rows. Without rows, it is empty.
 """
@@ -123,8 +123,8 @@ def fail_where(is_bad: Mask, valid: Mask | None, reason: str) -> None:
         raise NoResult(int(is_bad.argmax()), reason, is_bad=is_bad)
 
 
-def locating(convert: Callable[[Any], Any], values: pa.Array | list[object]) -> Any:
-    """Call a conversion that does not tell which value it has failed on. Raises NoResult, Mismatch."""
+def convert_rows(convert: Callable[[Any], Any], values: pa.Array | list[object]) -> Any:
+    """Call a conversion, and if it fails, search for the row that causes it. Raises NoResult or Mismatch."""
     try:
         return convert(values)
     except _CONVERSION_ERRORS as error:

@@ -12,14 +12,14 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import python_values
 from jobrunner.data.columns.object_reuse import copy_if_mutable
 from jobrunner.data.columns.rows import column_of
-from jobrunner.dataset.expressions.arrays import locating, repeated
+from jobrunner.dataset.expressions.arrays import convert_rows, repeated
 from jobrunner.dataset.expressions.errors import NoResult
 from jobrunner.engine.functions.context import OutsideTask, task
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import AWAIT_IT, UserFunction
 
-_RUN_CALLS_MAX = 64  # Between two reports of progress.
-_RUN_S = 0.001  # A longer run of calls is followed by single calls.
+_RUN_CALLS_MAX = 64  # The most calls between two reports of progress.
+_RUN_S = 0.001  # After a run of calls that takes longer, progress is reported after each call.
 
 
 def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: int, kind: pa.DataType) -> pa.Array:
@@ -27,7 +27,7 @@ def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: i
 
     Raises NoResult, whose `__cause__` is the function's exception if it has raised one.
     """
-    arguments = [locating(python_values, repeated(column, length)) for column in columns]
+    arguments = [convert_rows(python_values, repeated(column, length)) for column in columns]
     if arguments:
         calls: Iterator[object] = map(function.call, *arguments)
     else:
@@ -40,7 +40,7 @@ def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: i
     except Exception as error:
         raise NoResult(len(results), f"the function raised {type(error).__name__}: {error}") from error
     try:
-        array: pa.Array = locating(partial(column_of, target=kind), results)
+        array: pa.Array = convert_rows(partial(column_of, target=kind), results)
     except NoResult as failure:
         result = results[failure.row]
         if inspect.iscoroutine(result):
@@ -51,7 +51,7 @@ def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: i
 
 
 def _collect(calls: Iterator[object], results: list[object], length: int) -> None:
-    """Append the results in runs, which are free of Python code, and report progress between them."""
+    """Append the results in short runs, each without a Python loop, and report progress between the runs."""
     current = None
     with suppress(OutsideTask):
         current = task()

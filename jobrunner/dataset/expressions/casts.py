@@ -28,7 +28,7 @@ from jobrunner.data.columns.types import (
     is_list,
     wider_type,
 )
-from jobrunner.dataset.expressions.arrays import Numbers, fail_where, locating, map_distinct, plain
+from jobrunner.dataset.expressions.arrays import Numbers, convert_rows, fail_where, map_distinct, plain
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.dataset.expressions.exact_numbers import (
     FLOAT_SCALE_MAX,
@@ -47,8 +47,8 @@ from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, in_ticks, tic
 from jobrunner.dataset.expressions.zones import zone_named
 
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
-_SURE_DIGITS = {16: 3, 32: 6, 64: 15}  # A float of this many bits keeps any number with this many digits.
-_PLAUSIBLE = {  # Every text that can be cast matches.
+_EXACT_DIGITS = {16: 3, 32: 6, 64: 15}  # A float of this many bits keeps any number with this many digits.
+_PLAUSIBLE = {  # Every text that can be cast to a family matches its pattern.
     **dict.fromkeys(NUMBERS, r"[+-]?((\d+\.?\d*|\.\d+)(e[+-]?\d+)?|nan.*|inf.*)"),
     **dict.fromkeys(MOMENTS, r"\d{4}.*"),
     Family.BOOL: "true|false|0|1",
@@ -60,30 +60,30 @@ def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array
     """Convert a plain array. Unless `strict`, a value that cannot be converted becomes null."""
     if not strict:
         return _cast_or_null(array, type)
-    found = family(array.type)
-    wanted = family(type)
+    source = family(array.type)
+    target = family(type)
     if array.type == type:
         return array
     if pa.types.is_timestamp(type) and type.tz:
         zone_named(type.tz)  # Arrow accepts any name, and would write a misspelled one to the output.
-    if found is Family.NULL:
+    if source is Family.NULL:
         return pa.nulls(len(array), type)
     if pa.types.is_dictionary(type):
         array = cast(array, type=type.value_type)
-    elif wanted is Family.TEXT and found not in _NESTED:
+    elif target is Family.TEXT and source not in _NESTED:
         return cast_bytes(_to_text(array), type)
-    elif found is Family.TEXT and wanted not in _NESTED:
+    elif source is Family.TEXT and target not in _NESTED:
         return _from_text(array, type)
-    elif (found in NUMBERS or found is Family.BOOL) and (wanted in NUMBERS or wanted is Family.BOOL):
+    elif (source in NUMBERS or source is Family.BOOL) and (target in NUMBERS or target is Family.BOOL):
         return _convert_numbers(array, type)
-    elif found in TEMPORAL or wanted in TEMPORAL:
+    elif source in TEMPORAL or target in TEMPORAL:
         return _convert_times(array, type)
-    converted: pa.Array = locating(partial(conform, target=type), array)
+    converted: pa.Array = convert_rows(partial(conform, target=type), array)
     return converted
 
 
 def _cast_or_null(array: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Each failure is slow, so rule out many values at once, and try each other value only once."""
+    """Cast, with null for failures. Failures are slow, so rule out values in bulk and try the others only once."""
     try:
         return cast(array, type=kind)
     except NoResult as failure:
@@ -137,16 +137,16 @@ def _convert_numbers(array: pa.Array, kind: pa.DataType) -> pa.Array:
 
 
 def _to_floats(array: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Round floats to a narrower type. An integer or decimal must equal its float, or what that float spells."""
+    """Convert numbers to floats. An integer or decimal must equal its float, or the `repr` of that float."""
     floats, valid = floats_of(array)
     with np.errstate(all="ignore"):
         narrow = floats.astype(f"f{kind.byte_width}")
     fail_where(np.isinf(narrow) & np.isfinite(floats), valid, f"the value is too large for a {kind}")
     if family(array.type) in EXACT:
         numbers = exact_of(array)
-        is_doubtful = np.abs(numbers.units) >= 10 ** _SURE_DIGITS[kind.bit_width]
-        is_doubtful |= (np.abs(narrow) < np.finfo(narrow.dtype).smallest_normal) & (numbers.units != 0)
-        for row in np.flatnonzero(is_doubtful).tolist():
+        may_be_inexact = np.abs(numbers.units) >= 10 ** _EXACT_DIGITS[kind.bit_width]
+        may_be_inexact |= (np.abs(narrow) < np.finfo(narrow.dtype).smallest_normal) & (numbers.units != 0)
+        for row in np.flatnonzero(may_be_inexact).tolist():
             number = Fraction(int(numbers.units[row]), 10**numbers.scale)
             if number != float(narrow[row]) and number != Decimal(str(narrow[row])):
                 raise NoResult(row, f"the value has more digits than a {kind}; divide by 1 to get the nearest float64")
@@ -154,7 +154,7 @@ def _to_floats(array: pa.Array, kind: pa.DataType) -> pa.Array:
 
 
 def _from_floats(array: pa.Array, scale: int) -> ScaledIntegers:
-    """Convert whole floats to their own value, and others to the decimal that they spell."""
+    """Convert whole floats exactly, and other floats to the decimal number of their `repr`."""
     floats, valid = floats_of(array)
     if valid is not None:
         floats = np.where(valid, floats, 0.0)
@@ -162,8 +162,8 @@ def _from_floats(array: pa.Array, scale: int) -> ScaledIntegers:
         factor = float(10**scale)
         with np.errstate(all="ignore"):
             units = np.rint(floats * factor)
-            is_sure = (np.abs(units) < 10.0 ** _SURE_DIGITS[64]) & (units / factor == floats)
-        if is_sure.all():
+            is_exact = (np.abs(units) < 10.0 ** _EXACT_DIGITS[64]) & (units / factor == floats)
+        if is_exact.all():
             return measured(units.astype(np.int64), scale, valid)
     return measured(map_distinct(array, partial(_units_of_float, scale=scale), object), scale, valid)
 
@@ -188,47 +188,47 @@ def _units_of_text(text: str, *, scale: int) -> int:
 
 
 def _to_text(array: pa.Array) -> pa.Array:
-    found = family(array.type)
-    if found is Family.TEXT:
+    source = family(array.type)
+    if source is Family.TEXT:
         return array
-    if found in (Family.BOOL, Family.INTEGER, Family.BYTES):
-        texts: pa.Array = locating(lambda part: part.cast(pa.string()), array)
+    if source in (Family.BOOL, Family.INTEGER, Family.BYTES):
+        texts: pa.Array = convert_rows(lambda part: part.cast(pa.string()), array)
         return texts
-    values = locating(python_values, array)
-    if found is Family.DECIMAL:
+    values = convert_rows(python_values, array)
+    if source is Family.DECIMAL:
         return text_column([None if value is None else f"{value:f}" for value in values])
     return text_column([None if value is None else str(value) for value in values])
 
 
 def _from_text(texts: pa.Array, kind: pa.DataType) -> pa.Array:
-    wanted = family(kind)
+    target = family(kind)
     valid = validity(texts)
-    if wanted in EXACT:
+    if target in EXACT:
         return as_array(fitted(_parse_numbers(texts, max(scale_of(kind), 0)), kind))
-    if wanted is Family.FLOAT:
-        floats = locating(lambda part: part.cast(pa.float64()), texts)
+    if target is Family.FLOAT:
+        floats = convert_rows(lambda part: part.cast(pa.float64()), texts)
         is_infinite = np.isinf(floats_of(floats)[0])
         if is_infinite.any():
             has_digits = exact_of(pc.match_substring_regex(texts, r"\d")).units == 1
             fail_where(is_infinite & has_digits, valid, f"the value is too large for a {kind}")
         return _to_floats(floats, kind)
-    if wanted is Family.DATE:
+    if target is Family.DATE:
         return cast(to_date(texts, format=None), type=kind)
-    if wanted in MOMENTS:
+    if target in MOMENTS:
         return parse_timestamps(texts, kind)
-    if wanted is Family.TIME:
+    if target is Family.TIME:
         nanoseconds = measured(map_distinct(texts, _nanoseconds_of_day, np.int64), 0, valid)
         return as_array(fitted(in_ticks(nanoseconds, source_ns=1, target_ns=tick_ns(kind)), kind))
-    if wanted is Family.BYTES:
+    if target is Family.BYTES:
         texts = texts.cast(pa.large_binary())
-    elif wanted is not Family.BOOL:
+    elif target is not Family.BOOL:
         raise Mismatch(f"text cannot be cast to {kind}; use jr.apply()")
-    converted: pa.Array = locating(partial(cast_bytes, kind=kind), texts)
+    converted: pa.Array = convert_rows(partial(cast_bytes, kind=kind), texts)
     return converted
 
 
 def _parse_numbers(texts: pa.Array, scale: int) -> ScaledIntegers:
-    """Arrow parses only the plainest numbers, because it also accepts hexadecimal and misses some overflows."""
+    """Parse numbers. Arrow gets only the simplest, because it also accepts hexadecimal and misses some overflows."""
     if scale == 0 and all_match(texts, rf"-?\d{{1,{WORD_DIGITS}}}"):
         return exact_of(texts.cast(pa.int64()))
     if 0 < scale <= WORD_DIGITS and all_match(texts, rf"-?\d{{1,{WORD_DIGITS}}}(\.\d{{1,{scale}}})?"):
@@ -250,25 +250,25 @@ def _nanoseconds_of_day(text: str) -> int:
 
 
 def _convert_times(array: pa.Array, kind: pa.DataType) -> pa.Array:
-    found = family(array.type)
-    wanted = family(kind)
-    families = {found, wanted}
+    source = family(array.type)
+    target = family(kind)
+    families = {source, target}
     if families == {Family.DATE, Family.INSTANT}:
         raise Mismatch('a date has no time zone; use .dt.date(), or .cast("string").str.to_datetime(time_zone=)')
-    if wanted is Family.DATE and kind != pa.date32():
+    if target is Family.DATE and kind != pa.date32():
         return cast(array, type=pa.date32()).cast(kind)
     if len(families) == 1 or families <= MOMENTS:
         ticks = in_ticks(exact_of(array), source_ns=tick_ns(array.type), target_ns=tick_ns(kind))
         return as_array(fitted(ticks, kind))
-    if found is Family.INTEGER or (found is Family.DATE and wanted is Family.INTEGER):
+    if source is Family.INTEGER or (source is Family.DATE and target is Family.INTEGER):
         ticks = exact_of(array)
-        if wanted is Family.TIME:
+        if target is Family.TIME:
             is_outside = (ticks.units < 0) | (ticks.units >= DAY_NS // tick_ns(kind))
             fail_where(is_outside, ticks.valid, "the value is not a time of day")
         return as_array(fitted(ticks, kind))
-    if wanted in NUMBERS:
+    if target in NUMBERS:
         raise Mismatch("name the unit by dividing a duration, as in (end - start) / timedelta(seconds=1)")
-    raise Mismatch(f"{found.value} cannot be cast to {kind}; use jr.apply()")
+    raise Mismatch(f"{source.value} cannot be cast to {kind}; use jr.apply()")
 
 
 # --- branches --------------------------------------------------------------------------------------------------------

@@ -1,4 +1,5 @@
-"""Comparisons, `is_in` and three-valued logic. They are exact for any two types of a kind, and fail on no value."""
+"""Comparisons, `is_in` and three-valued logic. They are exact for all comparable types, and no value makes them
+fail."""
 
 import math
 import operator
@@ -18,7 +19,7 @@ from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.types import EXACT, MOMENTS, NUMBERS, TEMPORAL, WALL_CLOCK, Family, family
 from jobrunner.dataset.expressions.arguments import shown_value
 from jobrunner.dataset.expressions.arrays import boolean, both_valid, broadcast
-from jobrunner.dataset.expressions.constants import constant_array, meaning_beside
+from jobrunner.dataset.expressions.constants import adapt_constant, constant_array
 from jobrunner.dataset.expressions.errors import Mismatch
 from jobrunner.dataset.expressions.exact_numbers import (
     FLOAT_INTEGER_MAX,
@@ -38,9 +39,10 @@ _PYTHON: dict[str, Callable[[Any, Any], Any]] = {
     "==": operator.eq, "!=": operator.ne, "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
 }  # fmt: skip
 _MIRRORED = {"==": "==", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
-_INEXACT = {"<": "<=", "<=": "<=", ">": ">", ">=": ">"}  # With a constant that was rounded down to the column's type.
+# The operator to use if the constant was rounded down to the column's type.
+_INEXACT = {"<": "<=", "<=": "<=", ">": ">", ">=": ">"}
 _UNORDERED = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
-_COUNTED = EXACT | TEMPORAL  # Stored as integers.
+_INTEGER_BACKED = EXACT | TEMPORAL
 
 
 def _check_comparable(families: set[Family]) -> None:
@@ -70,7 +72,7 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
         return pa.nulls(length, pa.bool_())
     if families == {Family.BOOL}:
         return _compare_alike(symbol, left.cast(pa.int8()), right.cast(pa.int8()))
-    if left.type == right.type or not families & _COUNTED:
+    if left.type == right.type or not families & _INTEGER_BACKED:
         return _compare_alike(symbol, left, right)
     if len(right) == 1:
         return _with_constant(symbol, left, _number(right))
@@ -95,7 +97,7 @@ def _compare_alike(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     if family(left.type) is Family.DECIMAL and left.type.precision <= WORD_DIGITS:  # Arrow compares all 128 bits.
         answers = _PYTHON[symbol](decimal_words(left)[:, 0], decimal_words(right)[:, 0])
         return array_of(answers, pa.bool_(), both_valid(validity(left), validity(right), len(answers)))
-    if scale_of(left.type) < 0:  # Arrow refuses these, but both sides have the same scale.
+    if scale_of(left.type) < 0:  # Arrow refuses negative scales. Both sides have the same scale, so drop it.
         unscaled = pa.decimal256(left.type.precision)
         if pa.types.is_decimal128(left.type):
             unscaled = pa.decimal128(left.type.precision)
@@ -112,7 +114,7 @@ def _unit(kind: pa.DataType) -> Fraction:
 
 
 def _number(constant: pa.Array) -> Fraction | float:
-    """Return the only value of an array, like `_unit`. The result is a float only if it is not finite."""
+    """Return the only value of an array, in nanoseconds for a temporal type. It is a float only if it is not finite."""
     kind = constant.type
     if family(kind) is Family.FLOAT:
         return _fraction(float(stored(constant, np.float64)[0]))
@@ -160,7 +162,7 @@ def _rounded_down(number: Fraction | float, kind: pa.DataType) -> tuple[pa.Array
 
 
 def _with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
-    """Compare integers or decimals with floats. Rounding keeps the order, so only ties need a second look."""
+    """Compare integers or decimals with floats. Rounding keeps the order, so only ties need an exact check."""
     numbers = exact_of(exact)
     nearest = nearest_floats(numbers)
     others = stored(floats, np.float64)
@@ -185,33 +187,33 @@ class ValueSet(msgspec.Struct, frozen=True, eq=False):
     def test(self, column: pa.Array) -> pa.Array:
         if family(column.type) is Family.NULL:
             return pa.nulls(len(column), pa.bool_())
-        found = pc.is_in(column, value_set=self.values)
+        is_member = pc.is_in(column, value_set=self.values)
         unknown = pa.nulls(1, pa.bool_())[0]
         if self.has_null:
-            return pc.if_else(found, boolean(True), unknown)
+            return pc.if_else(is_member, boolean(True), unknown)
         if column.null_count:
-            return pc.if_else(column.is_valid(), found, unknown)
-        return found
+            return pc.if_else(column.is_valid(), is_member, unknown)
+        return is_member
 
 
 def members_of(constants: Sequence[object], kind: pa.DataType) -> ValueSet:
     """Prepare `is_in` for a column of a plain type. Raises Mismatch."""
     present = [value for value in constants if value is not None]
     has_null = len(present) < len(constants)
-    wanted = family(kind)
-    if wanted is Family.NULL:
+    column_family = family(kind)
+    if column_family is Family.NULL:
         return ValueSet(pa.nulls(0), has_null)
-    _check_comparable({wanted})
+    _check_comparable({column_family})
     examples = {(type(value), getattr(value, "tzinfo", None) is None): value for value in present}
     for example in examples.values():
         try:
-            _check_comparable({wanted, family(constant_array(example).type)})
+            _check_comparable({column_family, family(constant_array(example).type)})
         except Mismatch as error:
             raise Mismatch(f"the list has {shown_value(example)}: {error}") from None
-    if wanted not in _COUNTED and wanted is not Family.FLOAT:
+    if column_family not in _INTEGER_BACKED and column_family is not Family.FLOAT:
         return ValueSet(column_of(present).cast(kind), has_null)
-    numbers = [_constant_number(meaning_beside(value, [kind])) for value in present]
-    if wanted is Family.FLOAT:
+    numbers = [_constant_number(adapt_constant(value, [kind])) for value in present]
+    if column_family is Family.FLOAT:
         floats = [float(number) for number in numbers if float(number) == number]  # Without NaN.
         if 0.0 in floats:
             floats.append(-0.0)  # Arrow compares the bits.

@@ -14,19 +14,19 @@ from jobrunner.data.columns.types import DIGITS_MAX, ColumnTypeError, Family, fa
 from jobrunner.dataset.expressions.errors import Mismatch
 
 
-def meaning_beside(value: object, neighbours: Collection[pa.DataType]) -> object:
-    """Return what a constant means beside operands of these types: a float beside a decimal is what it spells."""
+def adapt_constant(value: object, neighbours: Collection[pa.DataType]) -> object:
+    """Adapt a constant to the types of the other operands: next to a decimal, the float 0.1 becomes Decimal("0.1")."""
     if not isinstance(value, float) or not math.isfinite(value):
         return value
     families = set(map(family, neighbours))
     if Family.FLOAT in families or not families & {Family.DECIMAL, Family.DURATION}:
         return value
-    spelled = Decimal(repr(value).removesuffix(".0"))
+    decimal = Decimal(repr(value).removesuffix(".0"))
     try:
-        type_as_written(spelled)
+        type_as_written(decimal)
     except ColumnTypeError:
         return value
-    return spelled
+    return decimal
 
 
 def compared_with(value: object, kind: pa.DataType) -> object:

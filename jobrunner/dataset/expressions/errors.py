@@ -16,7 +16,7 @@ class RowError(Fatal):
 class Mismatch(Exception):
     """An operation does not accept its operands' types or its options. The evaluator makes it an ExpressionError.
 
-    The message is the fix.
+    The message tells the user how to fix the expression.
     """
 
 

@@ -29,7 +29,7 @@ from jobrunner.dataset.expressions.arguments import shown_value
 from jobrunner.dataset.expressions.arrays import Numbers, is_true, plain, repeated, take_rows
 from jobrunner.dataset.expressions.calls import call_for_rows
 from jobrunner.dataset.expressions.casts import to_float64
-from jobrunner.dataset.expressions.constants import compared_with, constant_array, meaning_beside
+from jobrunner.dataset.expressions.constants import adapt_constant, compared_with, constant_array
 from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch, NoResult, RowError
 from jobrunner.dataset.expressions.exact_numbers import DeferredArray, Operand, as_array, exact_of
 from jobrunner.dataset.expressions.tree import (
@@ -40,6 +40,7 @@ from jobrunner.dataset.expressions.tree import (
     Expression,
     FunctionCall,
     Literal,
+    columns_in,
     walk,
 )
 from jobrunner.engine.functions.context import OutsideTask, dismiss, fail_provisionally
@@ -122,7 +123,7 @@ def result_type(expression: Expression, schema: pa.Schema) -> pa.DataType:
 
     The null type is accepted everywhere, so a schema of null columns checks all but the names and types of columns.
     """
-    names = set(expression.columns)
+    names = set(columns_in(expression))
     columns = [pa.nulls(0, field.type if field.name in names else pa.null()) for field in schema]
     batch = pa.RecordBatch.from_arrays(columns, names=schema.names)
     (result,) = Evaluator([expression]).evaluate(batch)
@@ -137,7 +138,7 @@ class _RowSelection:
     ) -> None:
         self.batch = batch
         self.length = len(batch if in_batch is None else in_batch)
-        self.results: dict[int, Operand] = {}  # Of the nodes that are needed again, by their number.
+        self.results: dict[int, Operand] = {}  # The values of the nodes that are needed again, by node number.
         self._columns: dict[int, pa.Array] = {}
         self._parent = parent
         self._in_batch = in_batch  # The ascending positions of the rows.
@@ -150,7 +151,7 @@ class _RowSelection:
         return _RowSelection(self.batch, self, positions)
 
     def known(self, number: int) -> Operand | None:
-        """Return a node's values if they have been computed for these rows, or for more."""
+        """Return a node's values if they have been computed for these rows, or for a superset of them."""
         owner = self
         while number not in owner.results:
             if owner._parent is None:
@@ -289,7 +290,7 @@ class Evaluator:
         if len(operands) == 2:
             for position, node in enumerate(call.operands):
                 if isinstance(node, Literal) and isinstance(node.value, float):
-                    value = meaning_beside(node.value, [operands[1 - position].type])
+                    value = adapt_constant(node.value, [operands[1 - position].type])
                     if call.name in COMPARISONS:
                         value = compared_with(value, given[1 - position].type)
                     operands[position] = self._constant(value, rows)
@@ -348,7 +349,7 @@ class Evaluator:
         merged = self._merge(call, branches, rows)
         columns = [array for node, _, array in branches if not isinstance(node, Literal)]
         if categories := [array.dictionary for array in columns if is_ordered_categorical(array.type)]:
-            known = pa.concat_arrays([casts.to_branch_type(some, merged.type) for some in categories])
+            known = pa.concat_arrays([casts.to_branch_type(dictionary, merged.type) for dictionary in categories])
             encoded = pa.concat_arrays([known, merged]).dictionary_encode()
             return pa.DictionaryArray.from_arrays(encoded.indices[len(known) :], encoded.dictionary, ordered=True)
         kinds = [array.type for array in columns if family(array.type) is not Family.NULL]
@@ -420,7 +421,7 @@ class Evaluator:
         return branches
 
     def _adapt_constants(self, branches: list["_Branch"], rows: _RowSelection) -> list[pa.Array]:
-        """Return the values of the branches, with each number in the type that it has beside the others."""
+        """Return the values of the branches, with each numeric constant adapted to the types of the other branches."""
         neighbours = [
             plain(array.slice(0, 0)).type
             for node, _, array in branches
@@ -433,7 +434,7 @@ class Evaluator:
                 value = node.value
             adapted = array
             if isinstance(value, float):
-                adapted = self._constant(meaning_beside(value, neighbours), rows.subset(positions))
+                adapted = self._constant(adapt_constant(value, neighbours), rows.subset(positions))
             elif type(value) is int and 0 <= value < 2**64 and pa.uint64() in neighbours:
                 adapted = array.cast(pa.uint64())
             arrays.append(adapted)
@@ -498,7 +499,7 @@ def _type_error(call: Call, operands: Sequence[Operand], fix: Mismatch) -> Expre
     kinds = [str(operand.type) for operand in operands if family(operand.type) is not Family.NULL]
     if not kinds:
         return ExpressionError(f"{call}: {fix}")
-    return ExpressionError(f"{call}: found {' and '.join(kinds):.300}: {fix}")
+    return ExpressionError(f"{call} cannot be computed for {' and '.join(kinds):.300}: {fix}")
 
 
 def _row_error(call: Call, operands: Sequence[Operand], rows: _RowSelection, failure: NoResult) -> RowError:

@@ -16,7 +16,7 @@ from jobrunner.dataset.expressions.arrays import Numbers, fail_where, is_true
 
 INT64_MAX = 2**63 - 1
 FLOAT_INTEGER_MAX = 2**53  # A float64 holds every integer up to this one.
-FLOAT_SCALE_MAX = 22  # And every power of ten up to this one.
+FLOAT_SCALE_MAX = 22  # A float64 holds every power of ten up to this exponent.
 WORD_DIGITS = 18  # An int64 holds any number with this many digits.
 
 _WORD_BITS = 64
@@ -24,7 +24,7 @@ _WORD_MASK = 2**64 - 1
 
 
 class ScaledIntegers(msgspec.Struct, frozen=True, eq=False):
-    """The numbers `units / 10**scale`. No unit exceeds `bound` in magnitude, not even under a null.
+    """The numbers `units / 10**scale`. No unit exceeds `bound` in magnitude, even in a null row.
 
     `units` has the dtype int64 or object, and is object if `bound` exceeds INT64_MAX.
     """
@@ -82,7 +82,7 @@ Operand: TypeAlias = pa.Array | DeferredArray
 
 
 def measured(units: Numbers, scale: int, valid: Mask | None) -> ScaledIntegers:
-    """Return integers of any dtype with their least bound, and with zeros under the nulls."""
+    """Wrap integers of any dtype, with their tightest bound and with zeros in the null rows."""
     if valid is not None:
         units = np.where(valid, units, units.dtype.type(0))
     bound = max(int(units.max(initial=0)), -int(units.min(initial=0)))

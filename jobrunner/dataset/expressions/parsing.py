@@ -18,7 +18,7 @@ from jobrunner.dataset.expressions.errors import Mismatch
 from jobrunner.dataset.expressions.exact_numbers import ScaledIntegers, as_array, exact_of, fitted, measured
 from jobrunner.dataset.expressions.text import all_match, as_text
 from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, days_of_months, in_ticks, tick_ns
-from jobrunner.dataset.expressions.zones import DAY_S, only_offsets, zone_named
+from jobrunner.dataset.expressions.zones import DAY_S, unique_offsets, zone_named
 
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
@@ -68,7 +68,7 @@ def parse_timestamps(texts: pa.Array, kind: pa.TimestampType, format: str | None
     ticks, source_ns, is_local = _parse(texts, format, allows_offsets=bool(kind.tz))
     if kind.tz and is_local.any():
         per_second = SECOND_NS // source_ns
-        offsets = only_offsets(ticks.units // per_second, is_local, zone_named(kind.tz))
+        offsets = unique_offsets(ticks.units // per_second, is_local, zone_named(kind.tz))
         shifts = np.where(is_local, offsets * per_second, 0)
         ticks = measured(ticks.units_up_to(ticks.bound + DAY_NS) - shifts, 0, ticks.valid)
     return as_array(fitted(in_ticks(ticks, source_ns=source_ns, target_ns=tick_ns(kind)), kind))
@@ -139,40 +139,43 @@ def _day_number(day: date) -> int:
 
 @lru_cache(maxsize=256)
 def _tokens(format: str) -> tuple[str, ...]:
-    """Split a format into directives and characters. Refuse one of which Python would ignore or invent a part."""
+    """Split a format into directives and characters. Refuse it if Python would ignore or guess part of the date."""
     expanded = "".join(_SHORTHANDS.get(token, token) for token in _TOKEN.findall(format))
     tokens = tuple(_TOKEN.findall(expanded))
     directives = [token for token in tokens if token.startswith("%") and token != "%%"]
     for directive in directives:
         if directive not in _DIRECTIVES:
-            raise Mismatch(f"the format has {directive}, allowed: {' '.join(sorted([*_DIRECTIVES, *_SHORTHANDS]))}")
+            raise Mismatch(
+                f"the format has the unknown directive {directive}; "
+                f"use {' '.join(sorted([*_DIRECTIVES, *_SHORTHANDS]))}"
+            )
         if directives.count(directive) > 1:
             raise Mismatch(f"the format has {directive} twice; %m is the month, and %M the minute")
-    found = set(directives)
-    if not found & {"%Y", "%y", "%G"}:
+    used = set(directives)
+    if not used & {"%Y", "%y", "%G"}:
         raise Mismatch("the format has no year; add %Y")
-    if ("%I" in found) != ("%p" in found):
+    if ("%I" in used) != ("%p" in used):
         raise Mismatch("the format needs %I and %p together, or else %H")
-    if ("%G" in found) != ("%V" in found):
+    if ("%G" in used) != ("%V" in used):
         raise Mismatch("the format needs %G and %V together for an ISO week")
-    if found & {"%U", "%W", "%V"} and not found & _WEEKDAYS:
+    if used & {"%U", "%W", "%V"} and not used & _WEEKDAYS:
         raise Mismatch("the format has a week but no weekday; add %u, and a day to the text")
-    if "%d" in found and not found & {"%m", "%b", "%B"}:
+    if "%d" in used and not used & {"%m", "%b", "%B"}:
         raise Mismatch("the format has a day but no month; %m is the month, and %M the minute")
     return tokens
 
 
 def _strptime(text: str, tokens: tuple[str, ...]) -> datetime:
-    """Raises ValueError, also for a day or a week that its year lacks, which Python would move to another year."""
+    """Parse a time. Raises ValueError, also for a day or week beyond its year, which Python would roll over."""
     moment = datetime.strptime(text, "".join(tokens))
-    for counted in ("%j", "%V", "%U", "%W"):
-        if counted in tokens:
+    for directive in ("%j", "%V", "%U", "%W"):
+        if directive in tokens:
             numbers = [number.lstrip("0") for number in re.findall(r"\d+", text)]
-            found = moment.strftime(counted)
-            year = str(moment.isocalendar().year if counted == "%V" else moment.year)
+            formatted = moment.strftime(directive)
+            year = str(moment.isocalendar().year if directive == "%V" else moment.year)
             if "%y" in tokens:
                 year = year[-2:]
-            if year not in text or not (found in text or found.lstrip("0") in numbers):
+            if year not in text or not (formatted in text or formatted.lstrip("0") in numbers):
                 raise ValueError("the year has no such day or week")
     return moment
 
@@ -181,7 +184,9 @@ def _fixed_width_seconds(texts: pa.Array, tokens: tuple[str, ...]) -> Numbers | 
     """Parse a format of zero-padded numbers with NumPy. Return None unless all texts are of that shape, and valid."""
     if any(token.startswith("%") and token not in _FIXED_FIELDS for token in tokens):
         return None
-    template = b"".join(b"0" * _FIXED_FIELDS[t][0] if t in _FIXED_FIELDS else t.encode() for t in tokens)
+    template = b"".join(
+        b"0" * _FIXED_FIELDS[token][0] if token in _FIXED_FIELDS else token.encode() for token in tokens
+    )
     try:
         cells = texts.drop_null().cast(pa.binary()).cast(pa.binary(len(template)))
     except pa.ArrowInvalid:

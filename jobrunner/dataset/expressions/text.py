@@ -10,7 +10,7 @@ import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import array_of, number_column, python_values, text_column, text_scalar
 from jobrunner.data.columns.types import Family, family
-from jobrunner.dataset.expressions.arrays import is_true, locating
+from jobrunner.dataset.expressions.arrays import convert_rows, is_true
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 
 # The characters that Python's `str.strip` removes.
@@ -42,7 +42,7 @@ def all_match(texts: pa.Array, pattern: str) -> bool:
 
 @lru_cache(maxsize=256)
 def _check_pattern(pattern: str, replacement: str = "") -> None:
-    """Arrow compiles a pattern only when there is a row."""
+    """Raise Mismatch for an invalid pattern. This needs a dummy row, because Arrow otherwise compiles nothing."""
     try:
         pc.replace_substring_regex(text_column(["a"]), pattern, replacement)
     except pa.ArrowInvalid as error:
@@ -64,15 +64,15 @@ def extract(array: pa.Array, *, pattern: str, group_index: int) -> pa.Array:
     _check_pattern(pattern)
     texts = as_text(array)
     before, group, after = _around_group(pattern, group_index)
-    found = _captured(texts, f"{before}(?P<group>{group}){after}")
-    is_empty = is_true(pc.equal(found, text_scalar("")))
+    extracted = _captured(texts, f"{before}(?P<group>{group}){after}")
+    is_empty = is_true(pc.equal(extracted, text_scalar("")))
     if not is_empty.any():
-        return found
+        return extracted
     # Arrow gives empty text for a group that takes no part in the match. Then the match is the same without the group.
     whole = _captured(texts, f"(?P<whole>{before}(?:{group}){after})")
     without = _captured(texts, f"(?P<whole>{before}{_NOTHING}{after})")
     is_absent = is_empty & is_true(pc.equal(whole, without))
-    return found.take(array_of(np.arange(len(found)), pa.int64(), ~is_absent))
+    return extracted.take(array_of(np.arange(len(extracted)), pa.int64(), ~is_absent))
 
 
 def _captured(texts: pa.Array, pattern: str) -> pa.Array:
@@ -81,7 +81,7 @@ def _captured(texts: pa.Array, pattern: str) -> pa.Array:
 
 
 def _around_group(pattern: str, index: int) -> tuple[str, str, str]:
-    """Return a pattern before, in and after a group. No group captures there, since Arrow would need their names."""
+    """Return the parts of a pattern before, in and after a group, with non-capturing groups, as Arrow requires."""
     tokens = _TOKEN.findall(f"({pattern})")
     starts = [position for position, token in enumerate(tokens) if token[0] == "(" and token != "(?"]
     if not 0 <= index < len(starts):
@@ -111,13 +111,13 @@ def to_uppercase(array: pa.Array) -> pa.Array:
 
 
 def _change_case(texts: pa.Array, in_ascii: Callable[[pa.Array], pa.Array], change: Callable[[str], str]) -> pa.Array:
-    """Arrow maps one code point to one, which is wrong for such letters as the German sharp s and the final sigma."""
+    """Change case, in Python for non-ASCII text: Arrow is wrong for the German sharp s and the Greek final sigma."""
     rows = np.flatnonzero(is_true(pc.invert(pc.string_is_ascii(texts))))
     changed = in_ascii(texts)
     if not len(rows):
         return changed
     try:
-        others = locating(python_values, texts.take(number_column(rows)))
+        others = convert_rows(python_values, texts.take(number_column(rows)))
     except NoResult as failure:
         raise NoResult(int(rows[failure.row]), str(failure)) from None
     replacements = text_column(list(map(change, others))).cast(texts.type)
@@ -129,7 +129,7 @@ def _change_case(texts: pa.Array, in_ascii: Callable[[pa.Array], pa.Array], chan
 def strip_chars(array: pa.Array, *, characters: str | None) -> pa.Array:
     if characters is None:
         characters = _WHITE_SPACE
-    stripped: pa.Array = locating(lambda texts: pc.utf8_trim(texts, characters), as_text(array))
+    stripped: pa.Array = convert_rows(lambda texts: pc.utf8_trim(texts, characters), as_text(array))
     return stripped
 
 

@@ -34,7 +34,7 @@ def tick_ns(kind: pa.DataType) -> int:
 
 
 def common_unit(*kinds: pa.DataType) -> str:
-    """Return the unit of a result. It is never coarser than Python's, so that it holds the same values as a row."""
+    """Return the unit of a result. It is microseconds or finer, so that it holds any value of a Python row."""
     if any(getattr(kind, "unit", None) == "ns" for kind in kinds):
         return "ns"
     return "us"
@@ -99,7 +99,7 @@ def days_of_months(months: Numbers) -> Numbers:
 
 
 def _by_day(days: Numbers, function: Callable[[Numbers], Numbers]) -> Numbers:
-    """Call a slow function of days, through a table if the days span fewer values than there are rows."""
+    """Apply a slow function to days, through a lookup table if their range is smaller than the number of rows."""
     if not len(days):
         return days
     first = int(days.min())
@@ -169,7 +169,8 @@ def truncate(array: pa.Array, *, every: str) -> pa.Array:
         zone = zone_named(kind.tz)
         start_seconds = _seconds(starts, kind)
         offsets = first_offsets(start_seconds, zone)
-        if unit not in ("d", "w", *_PERIOD_MONTHS):  # An hour that the clocks repeat is two periods, but a day is one.
+        # When clocks are set back, the repeated hour is two periods, but its day is still one.
+        if unit not in ("d", "w", *_PERIOD_MONTHS):
             own_offsets = utc_offsets(_seconds(exact_of(array), kind), zone)
             keeps_offset = utc_offsets(start_seconds - own_offsets, zone) == own_offsets
             offsets = np.where(keeps_offset, own_offsets, offsets)

@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import msgspec
 
 from jobrunner.dataset.expressions.arguments import checked, literal_value, parse_type, shown_value
-from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.engine.functions.decorators import is_async
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.shipping.loop_variables import note_variables
+from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -43,7 +43,7 @@ _NEVER_FAILING = frozenset({
 })  # fmt: skip
 _BOUNDS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<="), "none": (">", "<")}
 _USE_APPLY = "for anything else, use jr.apply(function, *columns, type=)"
-_ZONE_METHODS = ("convert_time_zone", "tz_convert")  # Of Polars and pandas.
+_ZONE_METHODS = ("convert_time_zone", "tz_convert")  # Their names in Polars and pandas.
 _PANDAS_METHODS = {
     "astype": "cast(type)",
     "between": "is_between(lower_bound, upper_bound)",
@@ -60,69 +60,84 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
     """A value that is computed from the columns of each row. Start with `col`, `lit`, `when`, `coalesce` or `apply`.
 
     Combine expressions with `+ - * / // % **`, comparisons, and `&`, `|` and `~`. Nulls follow SQL, and arithmetic
-    follows Python. Integer and decimal results are exact, or the job fails and shows the row.
+    follows Python. Integer and decimal results are exact, or the job fails and shows the row. An invalid
+    argument raises SpecError at once, and a wrong column name or type does so before a job with a schema starts.
+
+    Examples:
+        >>> jr.from_items([{"n": 3}]).select(x=jr.col("n") * 2 + 1).collect()
+        [{'x': 7}]
     """
 
-    # --- for the planner ---------------------------------------------------------------------------------------------
-
-    @property
-    def columns(self) -> tuple[builtins.str, ...]:
-        """The names of the columns that the expression reads, in order of first use."""
-        names = [node.name for node in walk(self) if isinstance(node, Column)]
-        return tuple(dict.fromkeys(names))
-
-    @property
-    def functions(self) -> tuple[object, ...]:
-        """The user's functions that the expression calls."""
-        return tuple(node.function for node in walk(self) if isinstance(node, FunctionCall))
-
-    @property
-    def can_fail(self) -> bool:
-        """False only if no row can make the expression raise, whatever the types of the columns."""
-        return any(node.name not in _NEVER_FAILING for node in walk(self) if isinstance(node, Call))
-
-    # --- methods -----------------------------------------------------------------------------------------------------
-
     def is_null(self) -> Expression:
-        """Test for None. NaN is not null."""
+        """Test for None. NaN is not null.
+
+        Examples:
+            >>> jr.from_items([{"n": None}]).select(x=jr.col("n").is_null()).collect()
+            [{'x': True}]
+        """
         return Call("is_null", (self,))
 
     def is_not_null(self) -> Expression:
-        """Test for any value but None."""
+        """Test for any value but None.
+
+        Examples:
+            >>> jr.from_items([{"n": 3}]).select(x=jr.col("n").is_not_null()).collect()
+            [{'x': True}]
+        """
         return Call("is_not_null", (self,))
 
     def fill_null(self, value: object) -> Expression:
-        """Replace None with a value or an expression, which is computed only for those rows. A string is text."""
+        """Replace None with `value`: a constant, or an expression that is computed only for those rows.
+
+        A string is text, not a column name.
+
+        Examples:
+            >>> jr.from_items([{"n": None}]).select(x=jr.col("n").fill_null(0)).collect()
+            [{'x': 0}]
+        """
         return Call("fill_null", (self, _value(value)))
 
     def is_in(self, other: Iterable[object]) -> Expression:
-        """Test whether the value equals one of a collection of constants.
+        """Test whether the value equals one of the constants in the collection `other`.
 
         As in SQL, the result is None for None, and also for a value that is not found if the collection has a None.
+
+        Examples:
+            >>> jr.from_items([{"n": 3}]).select(x=jr.col("n").is_in([1, 3])).collect()
+            [{'x': True}]
         """
         if isinstance(other, str | bytes | Expression) or not isinstance(other, Iterable):
-            raise ExpressionError(f"is_in: found {other!r:.200}, allowed: a list or a set of constants")
+            raise SpecError(f"is_in() takes a list or a set of constants, not {other!r:.200}")
         values = [literal_value(value) for value in other]
         if isinstance(other, set | frozenset):  # The order of a set differs between processes.
             values.sort(key=repr)
         return Call("is_in", (self,), {"other": tuple(values)})
 
     def is_between(self, lower_bound: object, upper_bound: object, closed: builtins.str = "both") -> Expression:
-        """Test whether the value lies in a range. A string is a column name, so write `lit("a")` for text.
+        """Test whether the value lies between `lower_bound` and `upper_bound`.
 
-        `closed` names the bounds that belong to the range: "both", "left", "right" or "none".
+        A string is a column name, so write `lit("a")` for text. `closed` names the bounds that belong to the range:
+        "both", "left", "right" or "none".
+
+        Examples:
+            >>> jr.from_items([{"n": 3}]).select(x=jr.col("n").is_between(1, 3, closed="left")).collect()
+            [{'x': False}]
         """
         if checked("is_between", closed, str) not in _BOUNDS:
-            raise ExpressionError(f"is_between: found closed={closed!r}, allowed: {', '.join(map(repr, _BOUNDS))}")
+            raise SpecError(f"is_between: closed= must be 'both', 'left', 'right' or 'none', not {closed!r}")
         above, below = _BOUNDS[closed]
         lower = _compared(above, self, _column_or_value(lower_bound))
         upper = _compared(below, self, _column_or_value(upper_bound))
         return RangeCheck("&", (lower, upper), {"closed": closed})
 
     def cast(self, type: pa.DataType | builtins.str, *, strict: bool = True) -> Expression:
-        """Convert to a pyarrow type or its alias, such as "int32".
+        """Convert to a pyarrow `type` or its alias, such as "int32".
 
         A value that is invalid or would lose digits fails the job, or with `strict=False` becomes None.
+
+        Examples:
+            >>> jr.from_items([{"s": "42"}]).select(x=jr.col("s").cast("int32")).collect()
+            [{'x': 42}]
         """
         options = {"type": parse_type("cast", type)}
         if not checked("cast", strict, bool):
@@ -130,11 +145,21 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
         return Call("cast", (self,), options)
 
     def abs(self) -> Expression:
-        """Return the absolute value of a number or a duration."""
+        """Return the absolute value of a number or a duration.
+
+        Examples:
+            >>> jr.from_items([{"n": -3}]).select(x=jr.col("n").abs()).collect()
+            [{'x': 3}]
+        """
         return Call("abs", (self,))
 
     def round(self, decimals: int = 0) -> Expression:
-        """Round to `decimals` places, which may be negative, as Python's `round` does: halves go to the even digit."""
+        """Round to `decimals` places, which may be negative, as Python's `round` does: halves go to the even digit.
+
+        Examples:
+            >>> jr.from_items([{"n": 3.14159}]).select(x=jr.col("n").round(2)).collect()
+            [{'x': 3.14}]
+        """
         return Call("round", (self,), {"decimals": checked("round", decimals, int)})
 
     @property
@@ -251,13 +276,13 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
     # --- mistakes ----------------------------------------------------------------------------------------------------
 
     def __bool__(self) -> NoReturn:
-        raise ExpressionError(
+        raise SpecError(
             f"{self} has no truth value before the job runs: for `and`, `or` and `not` write &, | and ~ with each "
             "comparison in parentheses, for `in` .is_in(), for `a < x < b` .is_between(), and for `if` jr.when()"
         )
 
     def __contains__(self, item: object) -> NoReturn:
-        raise ExpressionError(f"`in` cannot look into {self}; for text write .str.contains(text, literal=True)")
+        raise SpecError(f"`in` cannot look into {self}; for text write .str.contains(text, literal=True)")
 
     if not TYPE_CHECKING:  # Type checkers would accept any name.
 
@@ -380,16 +405,27 @@ class CaseExpression(Call, frozen=True, eq=False):
     """
 
     def when(self, *predicates: Expression | str) -> WhenClause:
-        """Add a case for the rows that no earlier case has taken."""
+        """Add a case for the remaining rows for which all `predicates` are true.
+
+        Examples:
+            >>> value = jr.when(jr.col("n") > 0).then(1).when(jr.col("n") < 0).then(-1)
+            >>> jr.from_items([{"n": -3}]).select(x=value).collect()
+            [{'x': -1}]
+        """
         return WhenClause((*self._open_cases("when"), _all_of(predicates)))
 
     def otherwise(self, statement: object) -> Expression:
-        """Give the value for all remaining rows. A string is a column name, so write `lit("a")` for text."""
+        """Use `statement` for all remaining rows. A string is a column name, so write `lit("a")` for text.
+
+        Examples:
+            >>> jr.from_items([{"n": -3}]).select(x=jr.when(jr.col("n") > 0).then("n").otherwise(0)).collect()
+            [{'x': 0}]
+        """
         return CaseExpression("when", (*self._open_cases("otherwise"), _column_or_value(statement)))
 
     def _open_cases(self, method: str) -> tuple[Expression, ...]:
         if len(self.operands) % 2:
-            raise ExpressionError(f"{self}: {method}() cannot follow otherwise()")
+            raise SpecError(f"{self}: {method}() cannot follow otherwise()")
         return self.operands
 
     def _pieces(self) -> list[_Piece]:
@@ -410,23 +446,28 @@ class FunctionCall(Call, frozen=True, eq=False):
 
 
 class WhenClause(msgspec.Struct, frozen=True, eq=False):
-    """A condition that waits for its value."""
+    """The result of `when`: a condition that still needs its `then`."""
 
-    operands: tuple[Expression, ...]
+    _operands: tuple[Expression, ...]
 
     def then(self, statement: object) -> CaseExpression:
-        """Give the value for the rows where the condition is true. A string is a column name; `lit("a")` is text."""
-        return CaseExpression("when", (*self.operands, _column_or_value(statement)))
+        """Use `statement` as the value where the condition is true. A string is a column name; `lit("a")` is text.
+
+        Examples:
+            >>> jr.from_items([{"n": 3}]).select(x=jr.when(jr.col("n") > 0).then(jr.lit("gain"))).collect()
+            [{'x': 'gain'}]
+        """
+        return CaseExpression("when", (*self._operands, _column_or_value(statement)))
 
     def __repr__(self) -> str:
-        return f"when({self.operands[-1]}) without .then()"
+        return f"when({self._operands[-1]}) without .then()"
 
 
 class _Methods(msgspec.Struct, frozen=True, eq=False):
-    operand: Expression
+    _operand: Expression
 
     def _call(self, name: str, **options: object) -> Expression:
-        return Call(name, (self.operand,), options)
+        return Call(name, (self._operand,), options)
 
     if not TYPE_CHECKING:
 
@@ -435,73 +476,133 @@ class _Methods(msgspec.Struct, frozen=True, eq=False):
             fix = _USE_APPLY
             if name in _ZONE_METHODS:
                 fix = 'to change the zone, write col("name").cast("timestamp[us, tz=Europe/Oslo]")'
-            raise AttributeError(f"found the method {name!r}, allowed: {known}; {fix}", name=name, obj=self)
+            raise AttributeError(f"there is no method {name!r}; the methods are {known}; {fix}", name=name, obj=self)
 
 
 class TextMethods(_Methods, frozen=True, eq=False):
     """The methods of `expression.str`. Their arguments are constants, and positions count code points."""
 
     def contains(self, pattern: str, *, literal: bool = False) -> Expression:
-        """Test whether a regular expression, in RE2's syntax, matches anywhere. With `literal`, search for the text."""
+        """Test whether the regular expression `pattern` (RE2) matches anywhere. With `literal`, it is plain text.
+
+        Examples:
+            >>> jr.from_items([{"s": "room 12"}]).select(x=jr.col("s").str.contains("[0-9]+")).collect()
+            [{'x': True}]
+        """
         name = "str.contains"
         return self._call(name, pattern=checked(name, pattern, str), literal=checked(name, literal, bool))
 
     def extract(self, pattern: str, group_index: int = 1) -> Expression:
-        """Return a group of the first match of a regular expression, or None. Group 0 is the whole match."""
+        """Return the group `group_index` of the first match of `pattern` (RE2), or None. Group 0 is the whole match.
+
+        Examples:
+            >>> jr.from_items([{"s": "room 12"}]).select(x=jr.col("s").str.extract("room ([0-9]+)")).collect()
+            [{'x': '12'}]
+        """
         name = "str.extract"
         return self._call(name, pattern=checked(name, pattern, str), group_index=checked(name, group_index, int))
 
     def starts_with(self, prefix: str) -> Expression:
-        """Test whether the text starts with `prefix`."""
+        """Test whether the text starts with `prefix`.
+
+        Examples:
+            >>> jr.from_items([{"s": "a.csv"}]).select(x=jr.col("s").str.starts_with("a.")).collect()
+            [{'x': True}]
+        """
         return self._call("str.starts_with", prefix=checked("str.starts_with", prefix, str))
 
     def ends_with(self, suffix: str) -> Expression:
-        """Test whether the text ends with `suffix`."""
+        """Test whether the text ends with `suffix`.
+
+        Examples:
+            >>> jr.from_items([{"s": "a.csv"}]).select(x=jr.col("s").str.ends_with(".csv")).collect()
+            [{'x': True}]
+        """
         return self._call("str.ends_with", suffix=checked("str.ends_with", suffix, str))
 
     def to_lowercase(self) -> Expression:
-        """Convert as Python's `str.lower` does."""
+        """Convert as Python's `str.lower` does.
+
+        Examples:
+            >>> jr.from_items([{"s": "Ada"}]).select(x=jr.col("s").str.to_lowercase()).collect()
+            [{'x': 'ada'}]
+        """
         return self._call("str.to_lowercase")
 
     def to_uppercase(self) -> Expression:
-        """Convert as Python's `str.upper` does."""
+        """Convert as Python's `str.upper` does.
+
+        Examples:
+            >>> jr.from_items([{"s": "Ada"}]).select(x=jr.col("s").str.to_uppercase()).collect()
+            [{'x': 'ADA'}]
+        """
         return self._call("str.to_uppercase")
 
     def strip_chars(self, characters: str | None = None) -> Expression:
-        """Remove any of `characters`, or else white space, from both ends."""
+        """Remove any of `characters`, or else white space, from both ends.
+
+        Examples:
+            >>> jr.from_items([{"s": " Ada "}]).select(x=jr.col("s").str.strip_chars()).collect()
+            [{'x': 'Ada'}]
+        """
         if characters is not None:
             characters = checked("str.strip_chars", characters, str)
         return self._call("str.strip_chars", characters=characters)
 
     def len_chars(self) -> Expression:
-        """Return the number of code points."""
+        """Return the number of code points.
+
+        Examples:
+            >>> jr.from_items([{"s": "Ada"}]).select(x=jr.col("s").str.len_chars()).collect()
+            [{'x': 3}]
+        """
         return self._call("str.len_chars")
 
     def slice(self, offset: int, length: int | None = None) -> Expression:
-        """Return up to `length` characters from `offset`, which counts from the end if it is negative."""
+        """Return up to `length` characters from `offset`, which counts from the end if it is negative.
+
+        Examples:
+            >>> jr.from_items([{"s": "abcde"}]).select(x=jr.col("s").str.slice(1, 2)).collect()
+            [{'x': 'bc'}]
+        """
         if length is not None:
             length = checked("str.slice", length, int)
             if length < 0:
-                raise ExpressionError(f"str.slice: found the length {length}, allowed: 0 or more, or None for the rest")
+                raise SpecError(f"str.slice: length= must be at least 0, or None for the rest, not {length}")
         return self._call("str.slice", offset=checked("str.slice", offset, int), length=length)
 
     def replace_all(self, pattern: str, value: str, *, literal: bool = False) -> Expression:
-        """Replace each match of a regular expression. In `value`, `$1` or `${1}` is a group, and `$$` a dollar sign.
+        """Replace each match of `pattern` (RE2) with `value`, in which `$1` or `${1}` is a group, and `$$` a dollar
+        sign.
 
         With `literal`, both arguments are plain text.
+
+        Examples:
+            >>> jr.from_items([{"s": "a1b22"}]).select(x=jr.col("s").str.replace_all("[0-9]+", "<$0>")).collect()
+            [{'x': 'a<1>b<22>'}]
         """
         name = "str.replace_all"
         pattern = checked(name, pattern, str)
         return self._call(name, pattern=pattern, value=checked(name, value, str), literal=checked(name, literal, bool))
 
     def split(self, by: str) -> Expression:
-        """Split into a list at each occurrence of the text `by`, which must not be empty."""
+        """Split into a list at each occurrence of the text `by`, which must not be empty.
+
+        Examples:
+            >>> jr.from_items([{"s": "a,b"}]).select(x=jr.col("s").str.split(",")).collect()
+            [{'x': ['a', 'b']}]
+        """
         if not checked("str.split", by, str):
-            raise ExpressionError("str.split: found an empty separator, allowed: at least one character")
+            raise SpecError("str.split() cannot take an empty separator")
         return self._call("str.split", by=by)
 
     def to_date(self, format: str | None = None) -> Expression:
-        """Parse a date in ISO 8601, or in a `format` of Python's `strptime`. Text that does not match fails the job."""
+        """Parse a date in ISO 8601, or in a `format` of Python's `strptime`. Text that does not match fails the job.
+
+        Examples:
+            >>> jr.from_items([{"s": "25.12.2026"}]).select(x=jr.col("s").str.to_date("%d.%m.%Y")).collect()
+            [{'x': datetime.date(2026, 12, 25)}]
+        """
         if format is not None:
             format = checked("str.to_date", format, str)
         return self._call("str.to_date", format=format)
@@ -511,6 +612,10 @@ class TextMethods(_Methods, frozen=True, eq=False):
 
         The result has a zone if `time_zone` names one, or if `format` has `%z`, which gives UTC. Text without an offset
         is then a local time in `time_zone`. Text with an offset fails the job if the result has no zone.
+
+        Examples:
+            >>> jr.from_items([{"s": "2026-12-25 09:30"}]).select(x=jr.col("s").str.to_datetime()).collect()
+            [{'x': datetime.datetime(2026, 12, 25, 9, 30)}]
         """
         if format is not None:
             format = checked("str.to_datetime", format, str)
@@ -523,37 +628,76 @@ class TimeMethods(_Methods, frozen=True, eq=False):
     """The methods of `expression.dt`. For a timestamp with a zone, they use the local time in that zone."""
 
     def year(self) -> Expression:
-        """Return the year."""
+        """Return the year.
+
+        Examples:
+            >>> jr.from_items([{"s": "2026-12-25"}]).select(x=jr.col("s").str.to_date().dt.year()).collect()
+            [{'x': 2026}]
+        """
         return self._call("dt.year")
 
     def month(self) -> Expression:
-        """Return the month, from 1 to 12."""
+        """Return the month, from 1 to 12.
+
+        Examples:
+            >>> jr.from_items([{"s": "2026-12-25"}]).select(x=jr.col("s").str.to_date().dt.month()).collect()
+            [{'x': 12}]
+        """
         return self._call("dt.month")
 
     def day(self) -> Expression:
-        """Return the day of the month, from 1 to 31."""
+        """Return the day of the month, from 1 to 31.
+
+        Examples:
+            >>> jr.from_items([{"s": "2026-12-25"}]).select(x=jr.col("s").str.to_date().dt.day()).collect()
+            [{'x': 25}]
+        """
         return self._call("dt.day")
 
     def hour(self) -> Expression:
-        """Return the hour of a timestamp or a time of day, from 0 to 23."""
+        """Return the hour of a timestamp or a time of day, from 0 to 23.
+
+        Examples:
+            >>> jr.from_items([{"s": "2026-12-25 09:30"}]).select(x=jr.col("s").str.to_datetime().dt.hour()).collect()
+            [{'x': 9}]
+        """
         return self._call("dt.hour")
 
     def minute(self) -> Expression:
-        """Return the minute of a timestamp or a time of day, from 0 to 59."""
+        """Return the minute of a timestamp or a time of day, from 0 to 59.
+
+        Examples:
+            >>> jr.from_items([{"s": "2026-12-25 09:30"}]).select(x=jr.col("s").str.to_datetime().dt.minute()).collect()
+            [{'x': 30}]
+        """
         return self._call("dt.minute")
 
     def weekday(self) -> Expression:
-        """Return the day of the week, from 1 for Monday to 7 for Sunday."""
+        """Return the day of the week, from 1 for Monday to 7 for Sunday.
+
+        Examples:
+            >>> jr.from_items([{"s": "2026-12-25"}]).select(x=jr.col("s").str.to_date().dt.weekday()).collect()
+            [{'x': 5}]
+        """
         return self._call("dt.weekday")
 
     def date(self) -> Expression:
-        """Return the date of a timestamp."""
+        """Return the date of a timestamp.
+
+        Examples:
+            >>> jr.from_items([{"s": "2026-12-25 09:30"}]).select(x=jr.col("s").str.to_datetime().dt.date()).collect()
+            [{'x': datetime.date(2026, 12, 25)}]
+        """
         return self._call("dt.date")
 
     def truncate(self, every: str) -> Expression:
-        """Round down to the start of a period such as "15m", "1d" or "1mo".
+        """Round down to the start of a period of length `every`, such as "15m", "1d" or "1mo".
 
         The units are ns, us, ms, s, m, h, d, w, mo, q and y. Periods count from 1970, and weeks start on Monday.
+
+        Examples:
+            >>> jr.from_items([{"s": "2026-12-25"}]).select(x=jr.col("s").str.to_date().dt.truncate("1mo")).collect()
+            [{'x': datetime.date(2026, 12, 1)}]
         """
         return self._call("dt.truncate", every=checked("dt.truncate", every, str))
 
@@ -562,7 +706,12 @@ class StructMethods(_Methods, frozen=True, eq=False):
     """The methods of `expression.struct`."""
 
     def field(self, name: str) -> Expression:
-        """Return a field, which is None where the struct is None."""
+        """Return the field `name`, which is None where the struct is None.
+
+        Examples:
+            >>> jr.from_items([{"user": {"id": 7}}]).select(x=jr.col("user").struct.field("id")).collect()
+            [{'x': 7}]
+        """
         return self._call("struct.field", field=checked("struct.field", name, str))
 
 
@@ -570,11 +719,21 @@ class ListMethods(_Methods, frozen=True, eq=False):
     """The methods of `expression.list`."""
 
     def get(self, index: int) -> Expression:
-        """Return an item, or None beyond the end. A negative index counts from the end."""
+        """Return the item at `index`, or None beyond the end. A negative index counts from the end.
+
+        Examples:
+            >>> jr.from_items([{"tags": ["a", "b"]}]).select(x=jr.col("tags").list.get(-1)).collect()
+            [{'x': 'b'}]
+        """
         return self._call("list.get", index=checked("list.get", index, int))
 
     def len(self) -> Expression:
-        """Return the number of items, including those that are None."""
+        """Return the number of items, including those that are None.
+
+        Examples:
+            >>> jr.from_items([{"tags": ["a", "b"]}]).select(x=jr.col("tags").list.len()).collect()
+            [{'x': 2}]
+        """
         return self._call("list.len")
 
 
@@ -582,73 +741,102 @@ class ListMethods(_Methods, frozen=True, eq=False):
 
 
 def col(name: str) -> Expression:
-    """Return the expression for a column. The name is taken literally, not as a pattern."""
+    """Return the expression for the column `name`. The name is taken literally, not as a pattern.
+
+    Examples:
+        >>> jr.from_items([{"n": 3}]).select(x=jr.col("n") + 1).collect()
+        [{'x': 4}]
+    """
     return Column(checked("col", name, str))
 
 
 def lit(value: object) -> Expression:
-    """Return the expression for a constant.
+    """Return the expression for the constant `value`.
 
     It may be None, a bool, number, Decimal, string, bytes, date, time, datetime or timedelta, or a list of those.
+
+    Examples:
+        >>> jr.from_items([{"n": 3}]).select(x=jr.lit("text")).collect()
+        [{'x': 'text'}]
     """
     return Literal(literal_value(value))
 
 
 def coalesce(*expressions: object) -> Expression:
-    """Return the first value that is not None. Each is computed only for the rows that need it.
+    """Return the first of the `expressions` that is not None. Each is computed only for the rows that need it.
 
     A string is a column name, so write `lit("a")` for text.
+
+    Examples:
+        >>> jr.from_items([{"a": None, "b": 2}]).select(x=jr.coalesce("a", "b", 0)).collect()
+        [{'x': 2}]
     """
     if len(expressions) == 1 and isinstance(expressions[0], list | tuple):
         expressions = tuple(expressions[0])
     if not expressions:
-        raise ExpressionError("coalesce: found no arguments, allowed: column names, expressions and constants")
+        raise SpecError("coalesce() needs at least one column name, expression or constant")
     return Call("coalesce", tuple(map(_column_or_value, expressions)))
 
 
 def struct(*columns: Expression | str | Sequence[Expression | str], **named: object) -> Expression:
-    """Return a struct of columns, which keep their names, and of named expressions. A string is a column name."""
+    """Return a struct of `columns`, which keep their names, and `named` expressions. A string is a column name.
+
+    Examples:
+        >>> jr.from_items([{"n": 3}]).select(x=jr.struct("n", twice=jr.col("n") * 2)).collect()
+        [{'x': {'n': 3, 'twice': 6}}]
+    """
     if len(columns) == 1 and isinstance(columns[0], list | tuple):
         columns = tuple(columns[0])
     operands = tuple(map(_column_or_value, (*columns, *named.values())))
     names = (*map(_field_name, operands[: len(columns)]), *named)
     if not names or len(set(names)) < len(names):
-        raise ExpressionError(f"struct: found the fields {list(names)}, allowed: one or more, with different names")
+        raise SpecError(f"struct() needs one or more fields with different names, not {list(names)}")
     return Call("struct", operands, {"names": names})
 
 
 def _field_name(operand: Expression) -> str:
     if not isinstance(operand, Column):
-        raise ExpressionError(f"struct: {operand} needs a name, as in struct(name=expression)")
+        raise SpecError(f"struct: {operand} needs a name, as in struct(name=expression)")
     return operand.name
 
 
 def when(*predicates: Expression | str) -> WhenClause:
-    """Start `when(a).then(b).when(c).then(d).otherwise(e)`. Several predicates must all be true.
+    """Start `when(a).then(b).when(c).then(d).otherwise(e)`. Several `predicates` must all be true.
 
     Each row gets the value of the first true condition, or else of `otherwise`, or else None. Only that value is
     computed for the row, so a condition protects it from an overflow or a division by zero.
+
+    Examples:
+        >>> value = jr.when(jr.col("n") != 0).then(10 / jr.col("n")).otherwise(0.0)
+        >>> jr.from_items([{"n": 0}]).select(x=value).collect()
+        [{'x': 0.0}]
     """
     return WhenClause((_all_of(predicates),))
 
 
 def apply(fn: Callable[..., object], *columns: Expression | str, type: pa.DataType | str | None = None) -> Expression:
-    """Call a Python function for each row, with the values of `columns` as its arguments, including None.
+    """Call a Python function for each row.
 
-    `columns` are names or expressions, and only these are converted to Python. `type`, which is required, is the
-    pyarrow type of the results or its alias. A result that does not fit fails the job. `fn` may also be a callable
-    object or a class, with `setup_slot()`.
+    Args:
+        fn: A function, or a callable object or class, which may have `setup_slot()`. It must not be async or yield.
+        *columns: The names or expressions whose values, including None, are the arguments of `fn`. Only these are
+            converted to Python.
+        type: The pyarrow type of the results, or its alias. It is required. A result that does not fit fails the job.
+
+    Examples:
+        >>> jr.from_items([{"n": 255}]).select(x=jr.apply(hex, "n", type="string")).collect()
+        [{'x': '0xff'}]
     """
     if not callable(fn):
-        raise ExpressionError(f"apply: found {fn!r:.200}, allowed: a function, followed by its columns")
+        raise SpecError(f"apply() takes a function, followed by its columns, not {fn!r:.200}")
     if is_async(fn):
-        raise ExpressionError(f"apply: found {short_name(fn)}, which is async; pass it to map() instead")
+        raise SpecError(f"apply: {short_name(fn)} is async; pass it to map() instead")
     if inspect.isgeneratorfunction(fn):
-        raise ExpressionError(f"apply: found {short_name(fn)}, which yields; return a list, and explode() the column")
+        raise SpecError(f"apply: {short_name(fn)} yields; return a list, and explode() the column")
     if hasattr(fn, "setup") or hasattr(fn, "close"):
-        raise ExpressionError(f"apply: {short_name(fn)} has setup() or close(); use setup_slot(), or pass it to map()")
+        raise SpecError(f"apply: {short_name(fn)} has setup() or close(); use setup_slot(), or pass it to map()")
     if type is None:
-        raise ExpressionError(f'apply: name the type of the results of {short_name(fn)}, as in type="string"')
+        raise SpecError(f'apply: name the type of the results of {short_name(fn)}, as in type="string"')
     note_variables(fn)
     return FunctionCall("apply", tuple(map(_column_or_value, columns)), {"type": parse_type("apply", type)}, fn)
 
@@ -668,13 +856,13 @@ def _column_or_value(operand: object) -> Expression:
 def _compared(symbol: str, left: Expression, right: Expression) -> Expression:
     comparison = Call(symbol, (left, right))
     if isinstance(right, Literal) and right.value is None:
-        raise ExpressionError(f"{comparison} is never true, as in SQL; write .is_null() or .is_not_null()")
+        raise SpecError(f"{comparison} is never true, as in SQL; write .is_null() or .is_not_null()")
     return comparison
 
 
 def _all_of(predicates: tuple[object, ...]) -> Expression:
     if not predicates:
-        raise ExpressionError("when: found no arguments, allowed: one or more conditions")
+        raise SpecError("when() needs at least one condition")
     return reduce(and_, map(_column_or_value, predicates))
 
 
@@ -688,7 +876,7 @@ def operands_of(expression: Expression) -> tuple[Expression, ...]:
 
 
 def walk(expression: Expression, *, leaves: type[Call] | None = None) -> Iterator[Expression]:
-    """Yield each node once, after its operands, from left to right. Inner nodes of the class `leaves` have none."""
+    """Yield each node once, after its operands, from left to right. Do not descend into nodes of the class `leaves`."""
     seen: set[int] = set()
     waiting = [(expression, False)]
     while waiting:
@@ -700,6 +888,22 @@ def walk(expression: Expression, *, leaves: type[Call] | None = None) -> Iterato
             waiting.append((node, True))
             if node is expression or type(node) is not leaves:
                 waiting += [(operand, False) for operand in reversed(operands_of(node))]
+
+
+def columns_in(expression: Expression) -> tuple[str, ...]:
+    """Return the names of the columns that the expression reads, in order of first use."""
+    names = [node.name for node in walk(expression) if isinstance(node, Column)]
+    return tuple(dict.fromkeys(names))
+
+
+def functions_in(expression: Expression) -> tuple[object, ...]:
+    """Return the user's functions that the expression calls."""
+    return tuple(node.function for node in walk(expression) if isinstance(node, FunctionCall))
+
+
+def can_fail(expression: Expression) -> bool:
+    """Return False only if no row can make the expression raise, whatever the types of the columns."""
+    return any(node.name not in _NEVER_FAILING for node in walk(expression) if isinstance(node, Call))
 
 
 def is_method_of_expression(method: MethodType) -> bool:
@@ -747,7 +951,7 @@ def rewritten(expression: Expression, change: Callable[[Expression], Expression]
 # --- printing --------------------------------------------------------------------------------------------------------
 
 
-_Piece = str | Expression | list["_Piece"]  # Text, or what has yet to be printed in its place.
+_Piece = str | Expression | list["_Piece"]  # Text, or a node or list that has yet to be converted to text.
 
 
 def _joined(separator: str, pieces: Iterable[_Piece]) -> list[_Piece]:

@@ -83,7 +83,7 @@ def _offsets_around(local_seconds: Numbers, zone: tzinfo) -> tuple[Numbers, Numb
     return before, after, fits_before, fits_after
 
 
-def only_offsets(local_seconds: Numbers, valid: Mask | None, zone: tzinfo) -> Numbers:
+def unique_offsets(local_seconds: Numbers, valid: Mask | None, zone: tzinfo) -> Numbers:
     """Return the offset of each local time. Raises NoResult for one that the clocks skip or repeat."""
     before, after, fits_before, fits_after = _offsets_around(local_seconds, zone)
     is_unclear = (before != after) & (fits_before == fits_after)

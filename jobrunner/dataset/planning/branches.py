@@ -45,9 +45,9 @@ from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.protocol.client import EDGES_MAX
 from jobrunner.protocol.values import ResourceRequest
 
-_BRANCHES_MAX = (EDGES_MAX - 1) // 2  # Of one input of a stage, which may have two.
+_BRANCHES_MAX = (EDGES_MAX - 1) // 2  # For each input of a stage. A join has two inputs.
 _NAMED_CALLS_MAX = 4
-_NAME_CHARS_MAX = 22  # The stages that the graph adds have longer names.
+_NAME_CHARS_MAX = 22  # Leaves room for the suffixes of the stages that the graph adds.
 
 
 class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -78,7 +78,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     notes: tuple[str, ...] = ()  # Lines for `explain`.
     steps: tuple[FieldStep, ...] = ()
     tracks_fields: bool = False  # A later operation needs the fields that the `steps` give.
-    resources: StepResources | None = None  # Those of its user functions, or None if it has none yet.
+    resources: StepResources | None = None  # The request of its user functions, or None if it has none yet.
     knows_splits: bool = False  # It restores the `task().split` of an earlier stage.
 
     def then(self, operator: Operator, call: CallSite | None = None) -> "Branch":
@@ -100,14 +100,15 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         return replace(self, steps=(*self.steps, step), tracks_fields=True)
 
     def ended(self, last: Operator, call: CallSite | None = None) -> "Branch":
-        """Like `then`, for the last operator. If that passes whole records to the next stage, their fields follow."""
+        """Like `then`, for the last operator. If it passes whole records to the next stage, send the known fields
+        too."""
         branch = self.then(last, call)
         if self.tracks_fields and isinstance(last, Store | ByPosition | ByOrder | ByValue):
             return branch.then(SendFields(self.steps, has_keys=not isinstance(last, Store)))
         return branch
 
     def receiving(self, senders: Sequence["Branch"]) -> "Branch":
-        """Continue a new branch, which gives the records of others that have `ended`."""
+        """Make a new branch receive the known fields that the `senders` have sent in `ended`."""
         if any(sender.tracks_fields for sender in senders):
             return self.then(ReceiveFields()).with_step(FieldStep())
         return self
@@ -119,10 +120,11 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         from jobrunner.dataset.tables.columns import ProjectColumns
         from jobrunner.dataset.tables.exchange import HeadRows
 
-        at = len(self.operators)
-        while at and isinstance(self.operators[at - 1], ProjectColumns):  # They need not compute the other rows.
-            at -= 1
-        operators = (*self.operators[:at], HeadRows(count, offset), *self.operators[at:])
+        position = len(self.operators)
+        # Limit the rows before they are projected.
+        while position and isinstance(self.operators[position - 1], ProjectColumns):
+            position -= 1
+        operators = (*self.operators[:position], HeadRows(count, offset), *self.operators[position:])
         return replace(self, operators=operators).named(call)
 
     @property
@@ -168,7 +170,7 @@ class Stages:
 
     def __init__(self) -> None:
         self.builder = GraphBuilder()
-        self.notes: dict[str, tuple[str, ...]] = {}  # Those of the branch that became each stage.
+        self.notes: dict[str, tuple[str, ...]] = {}  # The notes of the branch that became each stage.
         self._calls: dict[str, Sequence[CallSite]] = {}
 
     def operations(self, graph: JobGraph) -> dict[str, str]:
@@ -176,9 +178,9 @@ class Stages:
         operations = dict[str, str]()
         for stage in reversed(graph.stages):
             calls = self._calls.get(stage.name, ())
-            own = [call for call in calls if not call.step]
-            if own or stage.name not in operations:
-                operations[stage.name] = _operation_name(own or calls)
+            main_calls = [call for call in calls if not call.step]
+            if main_calls or stage.name not in operations:
+                operations[stage.name] = _operation_name(main_calls or calls)
             operations.update(dict.fromkeys((*stage.parents, *stage.broadcasts), operations[stage.name]))
         return operations
 
@@ -199,7 +201,7 @@ class Stages:
         gives = branch.operators[-1].gives
         assert gives != "chunks"
         operators = branch.operators
-        last_limit = max((at for at, operator in enumerate(operators) if operator.stops_early), default=0)
+        last_limit = max((position for position, operator in enumerate(operators) if operator.stops_early), default=0)
         operators = (*(operator.before_limit() for operator in operators[:last_limit]), *operators[last_limit:])
         if branch.text_columns:
             from jobrunner.dataset.tables.dictionaries import with_late_decoding
@@ -253,7 +255,7 @@ class Stages:
         return list(map(self._stored_with_splits, branches))
 
     def ready_for(self, branch: Branch, resources: StepResources) -> Branch:
-        """Return a branch that a function with this request can continue. One with another request is closed."""
+        """Return a branch that a function with this request can continue, closing `branch` if its request differs."""
         if branch.resources in (None, resources):
             return branch
         if branch.source is not None or branch.knows_splits:
@@ -286,7 +288,7 @@ class Stages:
         if only_loads and not branch.broadcasts:
             return branch
         loading = Branch(parents=(self.close(branch.ended(store)),), operators=(load,))
-        if loading.gives_batches:  # They carry no notes, but the plan may know their columns.
+        if loading.gives_batches:  # Batches carry no known fields, but the plan may know their columns.
             return replace(loading, steps=branch.steps, tracks_fields=branch.tracks_fields)
         return loading.receiving([branch])
 
@@ -304,11 +306,13 @@ class Stages:
         """Return the same records in so few branches that one stage can read them. See `gather` for `tasks`."""
         step = EDGES_MAX - 1
         while len(branches) > _BRANCHES_MAX:
-            branches = [self.gather(branches[at : at + step], tasks=tasks) for at in range(0, len(branches), step)]
+            branches = [
+                self.gather(branches[start : start + step], tasks=tasks) for start in range(0, len(branches), step)
+            ]
         return branches
 
     def gather(self, branches: Sequence[Branch], *, tasks: int = 0, call: CallSite | None = None) -> Branch:
-        """Return one branch with the records of all, in order. Unless it has one task, it has one for each reducer."""
+        """Return one branch with the records of all, in order. By default, it has a task for each reducer."""
         if not all(branch.gives_batches for branch in branches):
             if tasks == 1:
                 parents = self.close_all(branches, Store(), call)

@@ -87,7 +87,7 @@ def compile_plan(
         from jobrunner.dataset.planning.merging import check_new_columns, merged  # Lazy: it imports pyarrow.
 
         check_new_columns(plan, rule, must_be_known=is_database(format))
-    if is_database(format):  # It merges the rows itself.
+    if is_database(format):  # A database merges the rows itself.
         rule = None
     if rule is None:
         branches = _in_parts(compiler, parts, is_collected=is_collected)
@@ -158,7 +158,7 @@ class Compiler:
         self._records = RecordPlanner(self.plan, self.stages)
         self._ordered = ordered_nodes(self.plan.root, is_ordered=is_ordered)
         self._tables: dict[Node, TypedBranches] = {}  # The results of the nodes with a schema.
-        self._branches: dict[Node, Branches] = {}  # Those of the others.
+        self._branches: dict[Node, Branches] = {}  # The results of the nodes without a schema.
 
     @cached_property
     def _on_tables(self) -> TablePlanner:
@@ -220,9 +220,9 @@ class Compiler:
             self._branches[node] = branches
 
     def _compile_with_resources(self, node: Node, *, is_before_limit: bool) -> None:
-        """Compile a node whose functions must share no stage with those that request other resources.
+        """Compile a node with user functions, in another stage than functions that request other resources.
 
-        Before a limit they do share one, since an earlier stage would process all records.
+        Before a limit, the functions do share a stage, because an earlier stage would process all records.
         """
         resources = node.resources if isinstance(node, MapNode | MapGroupsNode) else StepResources()
         first_resources = resources if isinstance(node, MapNode) else StepResources()
@@ -294,11 +294,11 @@ class Compiler:
 
 def _before_limits(nodes: Sequence[Node]) -> set[Node]:
     """Return the nodes whose records reach a limit without a shuffle. `nodes` are in topological order."""
-    found = set[Node]()
+    upstream = set[Node]()
     for node in reversed(nodes):
-        if isinstance(node, LimitNode) or node in found:
-            found.update(source for source in node.inputs if not isinstance(source, KeyedNode | JoinNode))
-    return found
+        if isinstance(node, LimitNode) or node in upstream:
+            upstream.update(source for source in node.inputs if not isinstance(source, KeyedNode | JoinNode))
+    return upstream
 
 
 def _scan_notes(node: ReadNode, narrowed: PrunedSource, columns: Sequence[str], *, all_columns: int) -> tuple[str, ...]:

@@ -21,7 +21,7 @@ from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.text import Lines, Text
 from jobrunner.data.storage.partition_columns import file_columns
-from jobrunner.dataset.expressions.tree import Expression
+from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.plan import (
     CheckedNode,
     Node,
@@ -34,6 +34,7 @@ from jobrunner.dataset.plan import (
 )
 from jobrunner.dataset.planning.compiler import CompiledPlan, Sink, compile_plan
 from jobrunner.dataset.planning.destination import checked_columns, resolve_for_destination
+from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.dataset.scans.interface import UnreadableSourceError, local_context
 from jobrunner.engine.functions.decorators import FunctionTraits
@@ -73,7 +74,9 @@ class DeferredPlan:
 
     def to_job(self, format: OutputFormat | str, **options: Any) -> Job:
         """Return the job, without opening a source. `options` are arguments of Job. Raises SpecError."""
-        function = _UncompiledFunction(tuple(one for node in topological(self._root) for one in node.functions))
+        function = _UncompiledFunction(
+            tuple(user_function for node in topological(self._root) for user_function in node.functions)
+        )
         stages = list[Stage]()
         written = reads_of(output_of(self._root))
         for node in reads_of(self._root):
@@ -105,8 +108,6 @@ class DeferredPlan:
         return with_reads(self._root, change)
 
     def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
-        from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
-
         root = self._as_submitted(graph)
         refuse_limits(output_of(root))
         refuse_joins(root)
@@ -143,7 +144,7 @@ class DeferredPlan:
 
 def _narrowed(source: Source, condition: Expression, settings: Settings) -> Source:
     incremental = source.incremental
-    names = set(condition.columns)
+    names = set(columns_in(condition))
     if incremental is None:
         return source
     for table in incremental.tables:
@@ -161,7 +162,7 @@ def _narrowed(source: Source, condition: Expression, settings: Settings) -> Sour
 def _wanted(
     format: object, files: Sequence[InputFile], condition: Expression, settings: Settings
 ) -> Sequence[InputFile]:
-    names = set(condition.columns)
+    names = set(columns_in(condition))
     if all(names.isdisjoint(file_columns(file)) for file in files):
         return files
     from jobrunner.dataset.scans.directories import wanted_files  # Lazy, because it imports pyarrow.
@@ -171,28 +172,26 @@ def _wanted(
 
 
 def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
-    """Let checks read the files that the output rules out through copies of its nodes, so that its types stay."""
-    from jobrunner.dataset.planning.new_files import row_conditions
-
-    others = {}  # For each source, the files that only checks read.
+    """Give checks their own nodes for the files that the output filters out, so those cannot change its types."""
+    check_files = {}  # For each source, the files that only checks read.
     for read in reads_of(root):
         if read.incremental is not None and len(read.incremental.read_files) > len(read.incremental.files):
             recorded = {file.url for file in read.incremental.files}
-            others[read] = [file for file in read.incremental.read_files if file.url not in recorded]
-    if not others:
+            check_files[read] = [file for file in read.incremental.read_files if file.url not in recorded]
+    if not check_files:
         return root
 
     def needs_others(node: Node) -> bool:
         conditions = row_conditions(node, settings)
-        reads = others.keys() & conditions.keys()
-        return any(_wanted(read.source.format, others[read], conditions[read], settings) for read in reads)
+        reads = check_files.keys() & conditions.keys()
+        return any(_wanted(read.source.format, check_files[read], conditions[read], settings) for read in reads)
 
     written = set(topological(output_of(root)))
     copies: dict[Node, Node] = {}
     for node in topological(root):
         if node in written and not needs_others(node):
             copies[node] = node
-        elif isinstance(node, ReadNode) and node in others:
+        elif isinstance(node, ReadNode) and node in check_files:
             assert node.incremental is not None
             incremental = replace(node.incremental, files=node.incremental.read_files)
             copies[node] = replace(node, incremental=incremental, is_for_checks=True)

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import reduce
 
-from jobrunner.dataset.expressions.tree import Column, Expression, conjuncts, substitute
+from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, conjuncts, functions_in, substitute
 from jobrunner.dataset.plan import (
     HIDDEN,
     AggregateNode,
@@ -37,24 +37,24 @@ def trace_filters(root: Node, origin: Callable[[Node, int, str], Expression]) ->
         if isinstance(node, FilterNode):
             later = reduce(operator.and_, map(without_functions, conjuncts(node.condition)), later)
         for position, source in enumerate(node.inputs):
-            origins = {name: origin(node, position, name) for name in later.columns if name != UNKNOWN_COLUMN.name}
+            origins = {name: origin(node, position, name) for name in columns_in(later) if name != UNKNOWN_COLUMN.name}
             condition = substitute(later, origins)
             if source in conditions:
                 condition = condition | conditions[source]
-            if set(condition.columns) == {UNKNOWN_COLUMN.name}:
+            if set(columns_in(condition)) == {UNKNOWN_COLUMN.name}:
                 condition = UNKNOWN_COLUMN
             conditions[source] = condition
     return conditions
 
 
 def without_functions(expression: Expression) -> Expression:
-    if expression.functions:
+    if functions_in(expression):
         return UNKNOWN_COLUMN
     return expression
 
 
 def find_demands(root: Node, *, needs_result: bool) -> dict[Node, Demand]:
-    """Return the demand on each node. A node with several consumers must give everything."""
+    """Return the demand on each node. A node with several consumers must provide all its columns and rows."""
     ordered = ordered_nodes(root, is_ordered=needs_result)
     uses = Counter(source for node in topological(root) for source in node.inputs)
 

@@ -1,7 +1,7 @@
-"""The columns of a table as a guide for the files that are loaded into it.
+"""Using the schema of the output table to read the files that are loaded into it.
 
-The files of one night may lack a column, or have only digits in a column of text. So CSV columns and directory names
-take the table's types, where no operation can tell the difference, and a column that the table has may be absent.
+The files of a single load may lack a column, or have only digits in a text column. So CSV columns and directory names
+take the table's types, unless an operation could observe the difference, and a column that the table has may be absent.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.dataset.expressions.tree import columns_in
 from jobrunner.dataset.plan import (
     AggregateNode,
     CheckedNode,
@@ -60,7 +61,7 @@ from jobrunner.support.spec.plan_values import InputFile
 # For the columns of a node, the type of the output's column that each is carried to, or None if an operation reads it.
 Targets = dict[str, "pa.DataType | None"]
 
-_SEARCHED_BLOCKS_MAX = 32  # Of JSON, for a field that may be absent. Each sampled file gives at least one.
+_SEARCHED_BLOCKS_MAX = 32  # JSON blocks to search for a field that may be absent; at least one per sampled file.
 
 
 def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings: Settings | None) -> ResolvedPlan:
@@ -69,7 +70,7 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     if not has_files or not isinstance(table, LakehouseFormat | Database):
         return resolve(root, settings)
     types = _database_types(url, table) if isinstance(table, Database) else _lakehouse_types(url, table)
-    if table.delete_if is not None:  # It is empty on a night without deletions.
+    if table.delete_if is not None:  # In a load without deletions, this column is empty, and so has no inferred type.
         types[table.delete_if] = pa.bool_()
     sequence_by = table.sequence_by or ""
     output = output_of(root)  # A check must not change the types that are written.
@@ -78,12 +79,12 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     )
     targets = carried_columns(output, types)
     named = _named_columns(root, settings)
-    known = set(types)  # With the names that those columns have before they are renamed.
+    known = set(types)  # The loop adds the names that these columns have before they are renamed.
     for node in reversed(topological(root)):
         if isinstance(node, ProjectNode):
             known |= {node.projection.copied_column(name) or name for name in known}
 
-    def informed(node: ReadNode) -> ReadNode:
+    def with_expected(node: ReadNode) -> ReadNode:
         format = node.source.format
         if node.incremental and isinstance(format, ColumnOptions):
             named[node].update(format.columns)
@@ -94,25 +95,25 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
             optional=frozenset(known & named[node]),
         )
         if type(format) is JsonLines:
-            format = _informed_json(node, format, expected)
+            format = _json_with_expected(node, format, expected)
         elif type(format) is Csv and isinstance(table, LakehouseFormat) and not table._row_policy():
             format = with_hints(format, table_columns=tuple(expected.types))
         return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
 
-    typed = with_reads(root, informed)
+    typed = with_reads(root, with_expected)
     parsed = {name: kind for name, kind in types.items() if kind != pa.string() and name != table.delete_if}
-    usual = None
+    typed_plan = None
     if not table._row_policy():  # Parsing late is slower, so it only serves to show the row that fails the job.
-        usual = resolve(typed, settings)
+        typed_plan = resolve(typed, settings)
         formats = [node.source.format for node in reads_of(output)]
         infers = any(type(format) is Csv and format.infer_types is not False for format in formats)
-        parsed = _misfits(usual, parsed) if infers and isinstance(table, LakehouseFormat) else {}
+        parsed = _mismatches(typed_plan, parsed) if infers and isinstance(table, LakehouseFormat) else {}
     if parsed:
         with suppress(SpecError):  # Text may clash with another source's type.
             plan = _with_unparsed_columns(typed, parsed, settings)
             if plan and _has_same_new_columns(plan, typed, types, settings):
                 return plan
-    return usual or resolve(typed, settings)
+    return typed_plan or resolve(typed, settings)
 
 
 def checked_columns(root: CheckedNode) -> tuple[str, ...] | None:
@@ -124,8 +125,8 @@ def checked_columns(root: CheckedNode) -> tuple[str, ...] | None:
             return None
         names.update(node.projection.reads if isinstance(node, ProjectNode) else node.reads)
     for projection in (node.projection for node in written if isinstance(node, ProjectNode)):
-        made = [*projection.computed, *projection.renamed.values()]
-        names |= {name for name in made if projection.copied_column(name) in names}
+        added = [*projection.computed, *projection.renamed.values()]
+        names |= {name for name in added if projection.copied_column(name) in names}
     return tuple(sorted(names))
 
 
@@ -141,23 +142,23 @@ def fixed_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
     return tuple(sorted(fixed)) if infers else None
 
 
-def _misfits(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
+def _mismatches(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
     """Return the columns of a table that cannot take the types that the plan has for them."""
     from jobrunner.data.columns.conversion import conform  # Lazy, because they import pyarrow.
     from jobrunner.data.columns.types import ColumnTypeError
 
-    misfits = {}
+    mismatches = {}
     for field in plan.schemas.get(plan.root, ()):
         try:
             if field.type != types.get(field.name, field.type):
                 conform(pa.nulls(0, field.type), types[field.name])
         except ColumnTypeError:
-            misfits[field.name] = types[field.name]
-    return misfits
+            mismatches[field.name] = types[field.name]
+    return mismatches
 
 
 def _has_same_new_columns(plan: ResolvedPlan, typed: Node, known: Targets, settings: Settings | None) -> bool:
-    """A copy of an unparsed column must not be added to the table as text."""
+    """Return whether new columns keep their types, since a copy of an unparsed column must not be added as text."""
     added = [field for field in plan.schemas.get(plan.root, ()) if field.name not in known]
     return not added or set(added).issubset(resolve(typed, settings).schemas[typed])
 
@@ -169,14 +170,16 @@ def _with_unparsed_columns(root: Node, types: Targets, settings: Settings | None
     unparsed = {}
     for name, kind in types.items():
         traced = carried_columns(root, {name: kind})
-        names = {}  # Those that the column has at each node.
-        for node, found in traced.items():
-            names[node] = {own for own in found if found[own] is not None and carried[node].get(own) is not None}
+        names = {}  # The names that the column has at each node.
+        for node, targets in traced.items():
+            names[node] = {
+                alias for alias in targets if targets[alias] is not None and carried[node].get(alias) is not None
+            }
         if any(names[node].intersection(node.reads or names[node]) for node in names if isinstance(node, DistinctNode)):
-            continue  # It compares values, not their spellings.
-        for node, own in texts.items():
+            continue  # distinct() must compare parsed values, not their text.
+        for node, text_columns in texts.items():
             if undeclared := names[node].difference(cast(Csv, node.source.format).types):
-                own.update(undeclared)
+                text_columns.update(undeclared)
                 unparsed[name] = kind
 
     def change(node: ReadNode) -> ReadNode:
@@ -212,7 +215,7 @@ def _database_types(url: str, database: Database) -> dict[str, pa.DataType]:
         return source_types(address.kind, session.columns() or ())
 
 
-def _informed_json(node: ReadNode, format: JsonLines, expected: ExpectedColumns) -> JsonLines:
+def _json_with_expected(node: ReadNode, format: JsonLines, expected: ExpectedColumns) -> JsonLines:
     """Return a format that applies `expected` itself, since JSON may have no scan. Raises SpecError."""
     files = node.incremental.files if node.incremental else ()
     if files and format.schema is None:
@@ -269,20 +272,21 @@ def _named_in_input(node: Node, position: int, later: set[str], settings: Settin
             names |= later
         elif later and not node.spec.filters:
             with suppress(SpecError, KeyError):  # Without its schema, the other side may have any column.
-                theirs = resolve(other, settings).schemas[other].names
-                names |= later.difference(theirs, (f"{name}{node.spec.suffix}" for name in theirs))
+                other_names = resolve(other, settings).schemas[other].names
+                names |= later.difference(other_names, (f"{name}{node.spec.suffix}" for name in other_names))
     elif is_selection(node) or isinstance(node, UnionNode | ExplodeNode):
         names |= later
     return names
 
 
 def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set[str]]:
-    """Trace the column of `sequence_by` back to each node. A function may convert it, unless the table's `is_text`."""
+    """Trace the column of `sequence_by` back to each node. Stop at a function, which may convert it, unless
+    `is_text`."""
     sequences = {node: set[str]() for node in topological(root)}
     sequences[root].add(name)
     for node, names in reversed(sequences.items()):
         if isinstance(node, ProjectNode):
-            names = set(filter(None, (node.projection.copied_column(one) for one in names)))
+            names = set(filter(None, (node.projection.copied_column(column) for column in names)))
         if is_text or is_selection(node) or node.reads is not None:
             for source in node.inputs:
                 sequences[source] |= names
@@ -290,7 +294,7 @@ def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set
 
 
 def carried_columns(root: Node, types: Targets) -> dict[Node, Targets]:
-    """Trace the columns of the output back to each node. It needs no schema, so some may not exist."""
+    """Trace the columns of the output back to each node. No schema is used, so some of the names may not exist."""
     targets: dict[Node, Targets] = {root: dict(types)}
     read_whole = set[Node]()  # The nodes whose records reach a function.
     written = set(topological(output_of(root)))
@@ -319,7 +323,7 @@ def _input_targets(
         case CheckedNode() if position:
             carried = []
         case DistinctNode() if only_compares:  # The destination decides which of its values are equal.
-            reads = tuple(name for expression in node.expressions for name in expression.columns)
+            reads = tuple(name for expression in node.expressions for name in columns_in(expression))
         case ProjectNode(projection=projection):
             sources = [(projection.copied_column(name), target) for name, target in carried]
             carried = [(source, target) for source, target in sources if source is not None]
@@ -328,6 +332,8 @@ def _input_targets(
             if position and spec.filters:
                 carried = []
             elif position and spec.suffix:
-                renamed = {name.removesuffix(spec.suffix): one for name, one in carried if name.endswith(spec.suffix)}
+                renamed = {
+                    name.removesuffix(spec.suffix): target for name, target in carried if name.endswith(spec.suffix)
+                }
                 carried = list((targets | renamed).items())
     return [*carried, *dict.fromkeys(reads or ()).items()]

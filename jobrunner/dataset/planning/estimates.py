@@ -1,6 +1,6 @@
 """What the submitter can tell about a node without running it: whether it is small.
 
-Sizes are generous, so filters do not reduce them. Those of tables come from footers and statistics. Of sources
+Sizes are upper bounds, so filters do not reduce them. The sizes of tables come from footers and statistics. For sources
 without a schema, only local files are examined, and errors are left for the submission to report.
 """
 
@@ -15,6 +15,7 @@ from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.textual.lines import LineFormat
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.filesystem import read_head
+from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.urls import compression_of, is_local
 from jobrunner.dataset.plan import (
     AggregateNode,
@@ -131,7 +132,7 @@ def _derived_size(node: Node, inputs: Sequence[TableSize]) -> TableSize | None:
         case LimitNode(count=count) if count < rows:
             return TableSize(count, size * count // rows)
         case UnionNode():
-            return TableSize(sum(one.rows for one in inputs), sum(one.bytes for one in inputs))
+            return TableSize(sum(part.rows for part in inputs), sum(part.bytes for part in inputs))
         case JoinNode(spec=JoinSpec(filters=False)):
             right = inputs[1]
             return TableSize((rows + 1) * (right.rows + 1), size * (right.rows + 1) + right.bytes * (rows + 1))
@@ -151,8 +152,6 @@ def _derived_size(node: Node, inputs: Sequence[TableSize]) -> TableSize | None:
 
 def local_files(source: Input | Source, incremental: IncrementalOptions | None) -> Sequence[InputFile]:
     """List the files of a source. Return none unless all are local."""
-    from jobrunner.data.storage.listing import list_inputs
-
     if not isinstance(source.format, FileInputFormat):
         return ()
     urls = parse_urls("input", source.urls)
@@ -171,7 +170,7 @@ def _has_few_items(node: ReadNode) -> bool:
 
 
 def _has_few_lines(node: Node) -> bool:
-    """Only uncompressed lines have a size that bounds that of their records, and only if no function enlarges them."""
+    """Return whether a node has few lines of uncompressed text. For other records, file sizes give no bound."""
     while is_selection(node):
         node = node.inputs[0]
     if not isinstance(node, ReadNode) or not isinstance(node.source.format, LineFormat):

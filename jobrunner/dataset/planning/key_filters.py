@@ -1,11 +1,11 @@
-"""The rule that thins the larger side of a join by the keys of the smaller one. See `tables/key_filters.py`.
+"""The rule that filters the larger side of a join by the keys of the smaller one. See `tables/key_filters.py`.
 
     smaller side ─┬──────────────────────────────────────────► join
                   └─► KeySetNode ─┐                             ▲
     source ───────────────► KeyFilterNode ─► ... ─► larger side ┘
 
 The filter moves towards the sources as long as its columns are only copied, and stops at a node with another consumer.
-Sizes are guesses here, because a wrong one costs some time, but neither rows nor memory.
+Sizes are only estimated here, because a wrong estimate costs time, but cannot lose rows or exhaust memory.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ from jobrunner.dataset.planning.pushdown import column_sources
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.protocol.client import EDGES_MAX
 
-_CONDITION_SHARE = 0.2  # Of the rows, so many are assumed to pass one condition.
-_STORED_ROW_BYTES = 50  # For a source that does not tell its rows.
+_CONDITION_SHARE = 0.2  # The fraction of rows that is assumed to pass one condition.
+_STORED_ROW_BYTES = 50  # The assumed size of a row, for a source whose row count is unknown.
 _ROWS_MAX = 1 << 27  # A larger side is unlikely to fit in a filter.
-_UNFILTERED_RATIO = 3  # A whole table often has all keys, so its filter must be cheap beside the other side.
-_THINNED_SIDES = {"inner": (0, 1), "semi": (0, 1), "left": (1,), "anti": (1,), "outer": ()}
+_UNFILTERED_RATIO = 3  # An unfiltered table often has all keys, so the other side must be this many times larger.
+_FILTERED_SIDES = {"inner": (0, 1), "semi": (0, 1), "left": (1,), "anti": (1,), "outer": ()}
 
 
 class _Guess(NamedTuple):
     source_rows: float  # Infinite if unknown.
-    share: float = 1.0  # Of those rows, so many are left.
+    share: float = 1.0  # The fraction of the source's rows that is left.
 
     @property
     def rows(self) -> float:
@@ -60,8 +60,8 @@ class _Guess(NamedTuple):
 
 
 class _KeyPair(NamedTuple):
-    column: str  # Of the thinned side.
-    field: Field  # Of the other side.
+    column: str  # The key column of the filtered side.
+    field: Field  # The matching key field of the other side.
     type: pa.DataType
 
 
@@ -80,7 +80,7 @@ class _Place(NamedTuple):
 
 
 def with_key_filters(plan: ResolvedPlan) -> ResolvedPlan:
-    """Return a plan with filters and fixed join strategies, whose `used` is stale, or the same plan if it gets none."""
+    """Return a plan with key filters and fixed join strategies, or the same plan. The caller must recompute `used`."""
     nodes = topological(plan.root)
     joins = [node for node in nodes if isinstance(node, JoinNode) and plan.joins_tables(node) and not node.functions]
     if not joins:
@@ -127,7 +127,7 @@ class _FilterPlanner:
                 return _Guess(1)
             case UnionNode():
                 return _Guess(sum(guess.rows for guess in inputs))
-            case JoinNode(spec=spec):  # As if a foreign key met its primary key.
+            case JoinNode(spec=spec):  # Assume a join of a foreign key with its primary key.
                 if not spec.filters:
                     rows = max(rows, inputs[1].source_rows)
                 if spec.how in ("inner", "semi"):
@@ -135,20 +135,20 @@ class _FilterPlanner:
         return _Guess(rows, share)
 
     def add(self, join: JoinNode) -> None:
-        """Plan the filter of a join, if one is allowed and may pay."""
-        thinned = self._thinned_side(join)
-        if thinned is None or not (pairs := list(_key_pairs(self._plan, join, thinned))):
+        """Plan the filter of a join, if a filter is allowed and may save time."""
+        filtered_side = self._side_to_filter(join)
+        if filtered_side is None or not (pairs := list(_key_pairs(self._plan, join, filtered_side))):
             return
         columns, fields, types = zip(*pairs, strict=True)
-        start = _Place(join, thinned, columns, saves_shuffle=self._plan.strategy(join) == "shuffle")
+        start = _Place(join, filtered_side, columns, saves_shuffle=self._plan.strategy(join) == "shuffle")
         places = list(self._earliest(start))
-        if any(map(self._may_pay, places)):
-            key_set = KeySetNode(join.call, (join.inputs[1 - thinned],), Key("join", fields), types)
+        if any(map(self._may_save_time, places)):
+            key_set = KeySetNode(join.call, (join.inputs[1 - filtered_side],), Key("join", fields), types)
             for place in places:
                 self._filters[place.consumer].append((place, key_set))
 
-    def _thinned_side(self, join: JoinNode) -> int | None:
-        for position in _THINNED_SIDES[join.spec.how]:
+    def _side_to_filter(self, join: JoinNode) -> int | None:
+        for position in _FILTERED_SIDES[join.spec.how]:
             is_broadcast = self._plan.strategy(join) == ("broadcast left", "broadcast right")[position]
             other = self._guesses[join.inputs[1 - position]]
             ratio = _UNFILTERED_RATIO if other.share == 1 else 1
@@ -157,7 +157,7 @@ class _FilterPlanner:
                 return position
         return None
 
-    def _may_pay(self, place: _Place) -> bool:
+    def _may_save_time(self, place: _Place) -> bool:
         source = place.source
         may_prune = isinstance(source, ReadNode) and self._plan.pruned_source(source).files > 0
         has_edge = len(self._filters[place.consumer]) < self._spare_edges
@@ -223,7 +223,7 @@ class _FilterPlanner:
 
 
 def _own_scan(plan: ResolvedPlan, side: Node) -> Node:
-    """Return a copy of a whole table, whose keys cost less to read again than its rows to store, or else the side."""
+    """Return a copy of an unfiltered table, since rereading its keys is cheaper than storing it, or else the side."""
     source, *steps = topological(side)
     assert isinstance(source, ReadNode)
     is_whole = all(is_plain(step) and not isinstance(step, FilterNode) for step in steps)
@@ -235,15 +235,17 @@ def _own_scan(plan: ResolvedPlan, side: Node) -> Node:
     return copy
 
 
-def _key_pairs(plan: ResolvedPlan, join: JoinNode, thinned: int) -> Iterator[_KeyPair]:
-    """Yield the parts of a key that are columns of the thinned side, unless converting one of them could fail."""
+def _key_pairs(plan: ResolvedPlan, join: JoinNode, filtered_side: int) -> Iterator[_KeyPair]:
+    """Yield the parts of a key that are columns of the filtered side, unless converting one of them could fail."""
     from jobrunner.dataset.planning.type_rules import key_types  # Lazy, because it imports pyarrow.
 
     schemas = [plan.schemas[source] for source in join.inputs]
     types = key_types(join.spec, *schemas)
-    for column, field, common in zip(join.keys[thinned].fields, join.keys[1 - thinned].fields, types, strict=True):
+    for column, field, common in zip(
+        join.keys[filtered_side].fields, join.keys[1 - filtered_side].fields, types, strict=True
+    ):
         if isinstance(column, str) and common is not None:
             kind = arrow_types.value_type(common)
             may_overflow = pa.types.is_temporal(kind) or pa.types.is_decimal256(kind)
-            if not may_overflow or arrow_types.value_type(schemas[thinned].field(column).type) == kind:
+            if not may_overflow or arrow_types.value_type(schemas[filtered_side].field(column).type) == kind:
                 yield _KeyPair(column, field, kind)

@@ -29,9 +29,8 @@ def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule, *, place
 
 
 def _reducing(parents: tuple[str, ...]) -> Branch:
-    return Branch(
-        parents=parents, shuffle=ShuffleOptions(may_coalesce=False)
-    )  # The number of a task selects its files.
+    """Return a reduce stage that is never coalesced, because the number of a task selects its files."""
+    return Branch(parents=parents, shuffle=ShuffleOptions(may_coalesce=False))
 
 
 def _step(call: CallSite, step: str) -> CallSite:
@@ -44,23 +43,22 @@ def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, must_be_known: boo
     names = _column_names(plan)
     if names is None and must_be_known:
         raise SpecError(
-            "mode: found merge for rows without a schema, so the columns to set would depend on the data; end the "
+            "cannot merge rows without a schema, because the columns to set would depend on the data; end the "
             "dataset with select(), or give it a schema"
         )
     for option, name in rule.named_columns():
         if names is not None and name not in names:
-            raise SpecError(f"{option}: found {name!r}, allowed: a column of the new rows: {', '.join(names)}")
+            raise SpecError(f"{option}= names {name!r}, which is not a column of the new rows: {', '.join(names)}")
         if schema is None:
             continue
         kind = schema.field(name).type
         if option == "delete_if" and not is_condition(kind):
             fix = "compute it with with_columns() and a comparison"
-            raise SpecError(f"delete_if: found {name!r} of type {kind}, allowed: a column of booleans; {fix}")
+            raise SpecError(f"delete_if= needs a column of booleans, but {name!r} has the type {kind}; {fix}")
         if option == "sequence_by" and is_ordered_categorical(kind):
-            raise SpecError(f"sequence_by: found {name!r}: {NO_CATEGORY_ORDER}")
+            raise SpecError(f"sequence_by= cannot use {name!r}: {NO_CATEGORY_ORDER}")
         if kind.num_fields and not is_comparable(kind):
-            allowed = "a column that is not a list, a map or a struct"
-            raise SpecError(f"{option}: found {name!r} of type {kind}, allowed: {allowed}")
+            raise SpecError(f"{option}= cannot use a list, a map or a struct, but {name!r} has the type {kind}")
 
 
 def _column_names(plan: ResolvedPlan) -> list[str] | None:

@@ -1,4 +1,4 @@
-"""What a plan allows its incremental sources, and which of their new files it wants.
+"""The operations that are allowed on incremental sources, and the conditions that select their new files.
 
 A load reads exactly the files that it records. So the files that filters rule out are dropped before the plan is
 compiled, by rules that depend neither on the optimizer nor on the columns of those files.
@@ -46,15 +46,15 @@ def refuse_limits(root: Node) -> None:
         streamed.add(node)
         if isinstance(node, LimitNode):
             raise SpecError(
-                f"incremental: given together with limit({node.count}), which would record files that are not read in "
-                "full; to try the job, use show() or take()"
+                f"an incremental source cannot be combined with limit({node.count}), which would record files that "
+                "are not read in full; to try the job, use show() or take()"
             )
 
 
 def refuse_joins(root: Node) -> None:
     """Raise SpecError for a join whose result depends on the runs in which its rows arrive."""
-    urls: dict[Node, set[str]] = {}  # Those of the incremental sources that each node depends on.
-    only_new = set[Node]()  # The nodes all of whose rows stem from new ones.
+    urls: dict[Node, set[str]] = {}  # The URLs of the incremental sources that each node depends on.
+    only_new = set[Node]()  # The nodes whose rows all derive from new rows.
     written = set(topological(output_of(root)))
     for node in topological(root):
         sides = [urls[source] for source in node.inputs]
@@ -64,7 +64,7 @@ def refuse_joins(root: Node) -> None:
             urls[node].update(table_ids or map(canonical_url, parse_urls("input", node.source.urls)))
         if isinstance(node, JoinNode) and all(sides) and sides[0] != sides[1]:
             raise SpecError(
-                f"join at {node.call.place}: found different incremental sources on its two sides, so rows that arrive "
+                f"join at {node.call.place}: its two sides have different incremental sources, so rows that arrive "
                 "in different runs would never meet; load the side that arrives earlier into a table first, as in "
                 'orders.write_delta("lake/orders", mode="append"), and join the other with jr.read_delta("lake/orders")'
             )

@@ -73,8 +73,11 @@ class RecordPlanner:
         self._rate_limits = 0
 
     def compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
-        """With `is_ordered`, a later operation can observe the order of the result."""
-        noting = [[self._fields.before(node, at, branch) for branch in branches] for at, branches in enumerate(inputs)]
+        """Return the branches of a node. With `is_ordered`, a later operation can observe the order of the result."""
+        noting = [
+            [self._fields.before(node, position, branch) for branch in branches]
+            for position, branches in enumerate(inputs)
+        ]
         return [self._fields.after(node, branch) for branch in self._compile(node, noting, is_ordered=is_ordered)]
 
     def _compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
@@ -131,7 +134,10 @@ class RecordPlanner:
             case FilterNode():
                 return Where(self._retyped(node.condition, node.inputs[0]), self._next_call("filter"))
             case ProjectNode():
-                computed = {name: self._retyped(one, node.inputs[0]) for name, one in node.projection.computed.items()}
+                computed = {
+                    name: self._retyped(expression, node.inputs[0])
+                    for name, expression in node.projection.computed.items()
+                }
                 return ProjectFields(replace(node.projection, computed=computed), self._next_call(node.call.method))
             case ExplodeNode():
                 return Explode(node.name, self._next_call("explode"))
@@ -172,7 +178,9 @@ class RecordPlanner:
         for name, key in asdict(holder).items():
             if isinstance(key, Key):
                 source = node.inputs[name == "right"]
-                fields = tuple(self._retyped(one, source) if isinstance(one, Call) else one for one in key.fields)
+                fields = tuple(
+                    self._retyped(field, source) if isinstance(field, Call) else field for field in key.fields
+                )
                 holder = replace(holder, **{name: replace(key, fields=fields, method=self._next_call(key.method))})
         return holder
 
@@ -214,7 +222,7 @@ class RecordPlanner:
             wanted += tuple(name.removesuffix(spec.suffix) for name in wanted if spec.suffix)
         lefts = self._close_side(left, JoinSide(spec.left, spec.how, is_left=True, wanted=wanted), node)
         rights = self._close_side(right, JoinSide(spec.right, spec.how, is_left=False, wanted=wanted), node)
-        if is_ordered:  # The pieces of a partition would each have several keys, and so be out of order.
+        if is_ordered:  # Splitting a skewed partition would break the key order, since each piece has several keys.
             shuffle = ShuffleOptions(is_sorted=True)
         else:
             edges = range(len(rights) + len(lefts))

@@ -2,7 +2,8 @@
 
 Sorting is postponed. A `TypedBranches` has the columns by which its rows are to be ordered, and only an operation that
 can observe the order, such as a user's function or the output, has them sorted. So a filter after a sort runs before
-it, a `limit` after it is a top-N, and a sort of an aggregate is the only one: the aggregate's keys just break its ties.
+it, and a `limit` after a sort is a top-N. An aggregate followed by a sort is sorted only once, with the aggregate's
+keys breaking ties.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,7 +14,7 @@ import msgspec
 import pyarrow as pa
 from msgspec.structs import replace
 
-from jobrunner.dataset.expressions.tree import Column, Expression, struct, when
+from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in, struct, when
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import (
     HIDDEN,
@@ -68,7 +69,7 @@ Types = dict[str, pa.DataType]
 
 
 class TypedBranches(msgspec.Struct, frozen=True, eq=False):
-    """Branches that give batches with the columns `types`. Its rows are theirs, after a stable sort by `order`."""
+    """Branches that give batches with the columns `types`, and that still need a stable sort by `order`."""
 
     branches: Sequence[Branch]
     types: Types
@@ -106,7 +107,7 @@ def _encoded(table: TypedBranches, names: Sequence[str]) -> TypedBranches:
 
 
 class TablePlanner:
-    """Continues the tables of a node's inputs."""
+    """Compiles the nodes whose inputs have a schema, by adding operators on Arrow batches to their branches."""
 
     def __init__(self, plan: ResolvedPlan, *, stages: Stages, estimates: Estimates, records: RecordPlanner) -> None:
         self._plan = plan
@@ -129,7 +130,7 @@ class TablePlanner:
     def compile(
         self, node: Node, inputs: Sequence[TypedBranches], *, is_ordered: bool
     ) -> TypedBranches | Sequence[Branch]:
-        """With `is_ordered`, a later operation can observe the order of the result."""
+        """Return the branches of a node. With `is_ordered`, a later operation can observe the order of the result."""
         table = inputs[0]
         if isinstance(node, JoinNode):
             return self._join(node, *inputs, is_ordered=is_ordered)
@@ -183,7 +184,7 @@ class TablePlanner:
         """Return the name of an output with the values of an expression. A hidden one is added if there is none."""
         for name, output in outputs.items():
             are_columns = isinstance(output, Column) and isinstance(expression, Column)
-            if output is expression or (are_columns and output.columns == expression.columns):
+            if output is expression or (are_columns and columns_in(output) == columns_in(expression)):
                 return name
         name = self._hidden()
         outputs[name] = expression
@@ -196,7 +197,9 @@ class TablePlanner:
         outputs = dict(outputs)
         order = tuple(replace(key, name=self._name_in(outputs, Column(key.name))) for key in table.order)
         table = replace(table, branches=[branch.named(call) for branch in table.branches], order=order)
-        changed = {name: one for name, one in outputs.items() if not (isinstance(one, Column) and one.name == name)}
+        changed = {
+            name: output for name, output in outputs.items() if not (isinstance(output, Column) and output.name == name)
+        }
         projection = Projection(outputs, keeps_others=False)
         if list(outputs) == list(table.types | changed):  # A wide table then needs no expression for each column.
             if not changed:
@@ -471,7 +474,7 @@ class TablePlanner:
                 keys.append(self._hidden())
                 outputs[keys[-1]] = expression
         # The order gets columns of its own, since a key's type and nulls may change.
-        order = tuple(replace(one, name=self._hidden()) for one in table.order)
+        order = tuple(replace(sort_key, name=self._hidden()) for sort_key in table.order)
         outputs |= {new.name: Column(old.name) for new, old in zip(order, table.order, strict=True)}
         projected = replace(self._project(replace(table, order=()), outputs), order=order)
         common = dict(zip(keys, common_types, strict=True))
@@ -504,7 +507,7 @@ class TablePlanner:
         right = self._shuffled_side(
             right, is_ordered=is_ordered and not node.spec.filters, keeps_unmatched=how == "outer"
         )
-        if node.spec.filters:  # One right row is enough for each key, so none is hot.
+        if node.spec.filters:  # One right row for each key is enough, which also removes skew.
             right = replace(right, table=right.table.then(FoldRows(GroupingSpec(right.keys))))
         left_extras = [key.name for key in left.table.order]
         if is_ordered or how == "outer":
@@ -567,9 +570,9 @@ def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], l
                 projection = Projection(computed, keeps_others=False)
                 operators.insert(0, replace(operator, projection=projection))
                 columns = list(projection.reads)
-            case RowsWhere(condition=condition) if not condition.functions:
+            case RowsWhere(condition=condition) if not functions_in(condition):
                 operators.insert(0, replace(operator, columns=tuple(columns)))
-                columns = list(dict.fromkeys([*columns, *condition.columns]))
+                columns = list(dict.fromkeys([*columns, *columns_in(condition)]))
             case _:
                 return None
     return columns, operators
@@ -592,7 +595,11 @@ def _known_bytes(table: TypedBranches) -> int:
     total = 0
     for branch in table.branches:
         scanned = _columns_scanned(branch, list(table.types))
-        if scanned is None or branch.scan is None or any(isinstance(one, RowsWhere) for one in branch.operators):
+        if (
+            scanned is None
+            or branch.scan is None
+            or any(isinstance(operator, RowsWhere) for operator in branch.operators)
+        ):
             return 0
         columns, _ = scanned
         if size := branch.scan(columns).size:
@@ -606,7 +613,7 @@ def _are_present(names: Sequence[str]) -> Expression:
 
 
 def _as_step(call: CallSite | None, step: str) -> CallSite | None:
-    """Return a call under which a stage that only prepares for it gets a name of its own."""
+    """Return the call site for a preparatory stage, such as the sampling of a sort, so that it gets its own name."""
     if call is None:
         return None
     return replace(call, step=step)

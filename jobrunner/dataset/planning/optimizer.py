@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from msgspec.structs import replace
 
 from jobrunner.data.formats.lazy_imports import pa
-from jobrunner.dataset.expressions.tree import Column
+from jobrunner.dataset.expressions.tree import Column, columns_in
 from jobrunner.dataset.plan import (
     TOP_RECORDS_MAX,
     AggregateNode,
@@ -95,10 +95,10 @@ def prune_columns(plan: ResolvedPlan) -> ResolvedPlan:
     if not plan.needs_result:
         used[plan.root] = frozenset()
     for node in reversed(topological(plan.root)):
-        own: _Columns = used[node]
-        if own is None and node in plan.schemas:
-            own = plan.schemas[node].names
-        for source, names in zip(node.inputs, _used_inputs(plan, node, own), strict=True):
+        needed: _Columns = used[node]
+        if needed is None and node in plan.schemas:
+            needed = plan.schemas[node].names
+        for source, names in zip(node.inputs, _used_inputs(plan, node, needed), strict=True):
             known = used.get(source, frozenset())
             if known is None or names is None:
                 used[source] = None
@@ -121,7 +121,7 @@ def _used_inputs(plan: ResolvedPlan, node: Node, used: _Columns) -> list[_Column
         return [None] * len(node.inputs)
     if isinstance(node, ProjectNode) and schemas:
         outputs = node.projection.outputs(schemas[0])
-        return [[column for name in outputs.keys() & used for column in outputs[name].columns]]
+        return [[column for name in outputs.keys() & used for column in columns_in(outputs[name])]]
     if isinstance(node, JoinNode) and schemas:
         added = node.spec.right_names(*schemas)
         left = [name for name in used if name not in added]
@@ -211,5 +211,6 @@ def _join_strategy(plan: ResolvedPlan, node: JoinNode, is_small: Callable[[Node,
     return "shuffle"
 
 
-# `prune_columns` and `broadcast_small_sides` annotate the nodes, so a later rule must renew that for those it copies.
+# `prune_columns` and `broadcast_small_sides` annotate nodes, so a later rule must renew the annotations of copied
+# nodes.
 RULES = (repeat_scans, push_down_filters, limit_sorts, prune_columns, broadcast_small_sides, filter_by_join_keys)

@@ -13,7 +13,15 @@ from functools import reduce
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.dataset.expressions.tree import Column, Expression, conjuncts, disjuncts, substitute
+from jobrunner.dataset.expressions.tree import (
+    Column,
+    Expression,
+    can_fail,
+    columns_in,
+    conjuncts,
+    disjuncts,
+    substitute,
+)
 from jobrunner.dataset.plan import (
     AggregateNode,
     CallSite,
@@ -45,8 +53,8 @@ def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
     nodes = topological(plan.root)
     uses = Counter(source for node in nodes for source in node.inputs)
     arriving: dict[Node, list[_Condition]] = defaultdict(list)  # The conditions on the result of each node.
-    staying: dict[Node, list[_Condition]] = {}  # Those that do not move below it.
-    shared: dict[tuple[Node, int], list[_Condition]] = {}  # Those for an input that others read too.
+    staying: dict[Node, list[_Condition]] = {}  # The conditions that cannot move below each node.
+    shared: dict[tuple[Node, int], list[_Condition]] = {}  # The conditions on inputs with several consumers.
     for node in reversed(nodes):
         staying[node], passed = _pass_on(plan, node, arriving[node])
         for position, (source, conditions) in enumerate(zip(node.inputs, passed, strict=True)):
@@ -106,27 +114,27 @@ def _pass_on(
     passed: list[list[_Condition]] = [[] for _ in node.inputs]
     if not (conditions and node.inputs) or node.functions or plan.input_schemas(node) is None:
         return conditions, passed
-    can_fail = any(expression.can_fail for expression in node.expressions)
+    is_fallible = any(can_fail(expression) for expression in node.expressions)
     exact, implied = column_sources(plan, node)
     staying = []
     for condition in conditions:
         is_checked = _move(node, condition, exact, passed)
-        if not is_checked or can_fail:
+        if not is_checked or is_fallible:
             staying.append(condition)
         for sources, exact_sources, target in zip(implied, exact, passed, strict=True):
             if not _has_all(exact_sources, condition.expression):
                 target += _implied(condition, sources)
-    if can_fail:
+    if is_fallible:
         passed = [list(map(_as_hint, target)) for target in passed]
     return staying, passed
 
 
 def _pass_filter(
-    call: CallSite, own: Expression, later: list[_Condition]
+    call: CallSite, condition: Expression, later: list[_Condition]
 ) -> tuple[list[_Condition], list[list[_Condition]]]:
-    parts = [_Condition(part, call) for part in conjuncts(own)]
-    fallible = [part for part in parts if part.expression.can_fail]
-    safe = [part for part in parts if not part.expression.can_fail]
+    parts = [_Condition(part, call) for part in conjuncts(condition)]
+    fallible = [part for part in parts if can_fail(part.expression)]
+    safe = [part for part in parts if not can_fail(part.expression)]
     if not fallible:
         return [], [safe + later]
     staying = fallible + later
@@ -138,7 +146,7 @@ def _as_hint(condition: _Condition) -> _Condition:
 
 
 def _has_all(sources: Container[str], expression: Expression) -> bool:
-    return bool(expression.columns) and all(name in sources for name in expression.columns)
+    return bool(columns_in(expression)) and all(name in sources for name in columns_in(expression))
 
 
 def _renamed(condition: _Condition, expression: Expression, sources: Sources) -> _Condition:
@@ -148,13 +156,13 @@ def _renamed(condition: _Condition, expression: Expression, sources: Sources) ->
 
 def _move(node: Node, condition: _Condition, exact: Sequence[Sources], passed: list[list[_Condition]]) -> bool:
     """Pass a condition to the inputs that have its columns. Return whether the node's result then satisfies it."""
-    are_able = [_has_all(sources, condition.expression) for sources in exact]
-    for is_able, sources, target in zip(are_able, exact, passed, strict=True):
-        if is_able:
+    have_columns = [_has_all(sources, condition.expression) for sources in exact]
+    for has_columns, sources, target in zip(have_columns, exact, passed, strict=True):
+        if has_columns:
             target.append(_renamed(condition, condition.expression, sources))
     if isinstance(node, UnionNode):
-        return all(are_able)
-    return any(are_able)
+        return all(have_columns)
+    return any(have_columns)
 
 
 def _implied(condition: _Condition, sources: Sources) -> list[_Condition]:
@@ -171,7 +179,7 @@ def _implied(condition: _Condition, sources: Sources) -> list[_Condition]:
 def column_sources(plan: ResolvedPlan, node: Node) -> tuple[list[Sources], list[Sources]]:
     """Return, for each input, the columns on which filtering it is the same as filtering the node's result.
 
-    Also return those on which it is merely harmless, provided that the result is filtered too.
+    Also return the columns on which filtering an input is safe only if the result is filtered too.
     """
     schemas = [plan.schemas[source] for source in node.inputs]
     same = {name: name for name in schemas[0].names}
@@ -181,7 +189,9 @@ def column_sources(plan: ResolvedPlan, node: Node) -> tuple[list[Sources], list[
             return _join_sources(plan, node)
         case UnionNode():
             fields = plan.schemas[node]
-            of_inputs: list[Sources] = [{one.name: one.name for one in schema if one in fields} for schema in schemas]
+            of_inputs: list[Sources] = [
+                {field.name: field.name for field in schema if field in fields} for schema in schemas
+            ]
             return of_inputs, of_inputs
         case ProjectNode(projection=projection):
             outputs = projection.outputs(schemas[0])

@@ -34,12 +34,12 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     """A plan with what is known about its nodes."""
 
     root: Node
-    schemas: dict[Node, pa.Schema]  # Of the nodes that have one.
-    scans: dict[Node, Scan]  # Of the sources that have one.
-    retained: dict[Node, pa.Schema] = {}  # Of the other nodes, if they have any `retained_types`.
+    schemas: dict[Node, pa.Schema]  # Only for the nodes that have a schema.
+    scans: dict[Node, Scan]  # Only for the sources that have a schema.
+    retained: dict[Node, pa.Schema] = {}  # The `retained_types` of nodes without a schema.
     needs_result: bool = True  # False for a count, which uses no column of the root.
     used: Mapping[Node, frozenset[str]] = {}  # The columns that later nodes use, for the nodes that may omit others.
-    strategies: Mapping[Node, JoinStrategy] = {}  # Of the joins that have none of their own.
+    strategies: Mapping[Node, JoinStrategy] = {}  # For the joins whose node does not fix a strategy.
     unparsed: Mapping[str, pa.DataType] = {}  # The root's columns of text that its table parses, with their types.
     _pruned: dict[Node, PrunedSource] = {}
 
@@ -114,7 +114,7 @@ def _is_partial(plan: ResolvedPlan) -> bool:
 
 
 def _has_checked_names(plan: ResolvedPlan, demands: Mapping[Node, Demand]) -> bool:
-    """Return False if a column that is missing from a table would be noticed only after it has met plain records."""
+    """Return False if a column that is missing from a schema would be noticed only by a node without a schema."""
     return not any(
         demands[source].columns is not None and source in plan.schemas and node not in plan.schemas
         for node in demands
@@ -159,8 +159,8 @@ def _check_names(node: Node, schema: pa.Schema) -> None:
     for name in schema.names:
         if name.startswith(HIDDEN):
             raise SpecError(
-                f"{node.call.method} at {node.call.place}: found the column {name!r}, allowed: names that do not start "
-                f"with {HIDDEN!r}, which is reserved; leave it out with columns=, or name it differently"
+                f"{node.call.method} at {node.call.place}: the column {name!r} starts with {HIDDEN!r}, which is "
+                "reserved; leave it out with columns=, or name it differently"
             )
 
 
@@ -177,7 +177,10 @@ def _retained(plan: ResolvedPlan, node: Node) -> pa.Schema | None:
         names = [name for name, kind in declared.items() if value_texts.named_type(kind) == pa.float32()]
         return pa.schema(dict.fromkeys(names, pa.float32())) if names else None
     inputs = [plan.schemas.get(source) or plan.retained.get(source) for source in node.inputs]
-    has_cast = any(isinstance(one, Call) and str(one.options.get("type")) == "float" for one in node.expressions)
+    has_cast = any(
+        isinstance(expression, Call) and str(expression.options.get("type")) == "float"
+        for expression in node.expressions
+    )
     if not (any(inputs) or has_cast):
         return None
     from jobrunner.dataset.planning.type_rules import retained_types

@@ -1,4 +1,4 @@
-"""The schema that each operation makes of the schemas of its inputs. All functions raise SpecError."""
+"""The result schema of each operation, given the schemas of its inputs. All functions raise SpecError."""
 
 from collections.abc import Container, Iterable, Sequence
 
@@ -21,7 +21,7 @@ from jobrunner.data.columns.types import (
     wider_type,
 )
 from jobrunner.dataset.expressions.evaluation import result_type
-from jobrunner.dataset.expressions.tree import Call, Column, Expression
+from jobrunner.dataset.expressions.tree import Call, Column, Expression, columns_in
 from jobrunner.dataset.plan import (
     AggregateNode,
     CheckedNode,
@@ -71,7 +71,7 @@ def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | Non
     if isinstance(node, CheckedNode):
         return schema
     if isinstance(node, UnionNode):
-        if any(one is None for one in inputs):
+        if any(source is None for source in inputs):
             return None
         return _united(inputs)
     derived = None
@@ -86,19 +86,19 @@ def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | Non
 
 
 def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
-    """Return the columns of a node without a schema whose Python values do not tell how they compare.
+    """Return the column types that a node without a schema must retain, because Python values would compare otherwise.
 
     These are float32 and ordered categoricals. `inputs` may have only such columns; others get the null type.
     """
     names = [name for key in node.keys for name in key.columns or ()]
     fields: Iterable[pa.Field] = ()
     if isinstance(node, UnionNode):
-        fields = [one for schema in inputs for one in schema if _is_in_union(one, inputs)]
+        fields = [field for schema in inputs for field in schema if _is_in_union(field, inputs)]
     elif isinstance(node, JoinNode):
         left, right = inputs
-        fields = [one for one in left if node.spec.how != "outer" or one.name not in node.spec.shared]
+        fields = [field for field in left if node.spec.how != "outer" or field.name not in node.spec.shared]
         if not node.spec.filters and not node.spec.suffix:  # With a suffix, their names depend on the left side's.
-            fields += [one for one in right if one.name not in node.spec.shared]
+            fields += [field for field in right if field.name not in node.spec.shared]
     elif node.reads is not None:
         if isinstance(node, ProjectNode):
             names += node.projection.reads
@@ -106,9 +106,13 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
         fields = _after(node, pa.schema(dict.fromkeys(names, pa.null()) | known)) or ()
         if isinstance(node, ProjectNode):
             computed = node.projection.computed
-            fields = [one for one in fields if one.name not in computed or _is_certain(computed[one.name], known)]
-        elif isinstance(node, AggregateNode) and not all(_is_certain(one, known) for one in node.expressions):
-            fields = [one for one in fields if one.name in known and one.name in node.key.names]
+            fields = [
+                field for field in fields if field.name not in computed or _is_certain(computed[field.name], known)
+            ]
+        elif isinstance(node, AggregateNode) and not all(
+            _is_certain(expression, known) for expression in node.expressions
+        ):
+            fields = [field for field in fields if field.name in known and field.name in node.key.names]
     elif is_selection(node):
         fields = inputs[0]
     return pa.schema({field.name: field.type for field in fields if _is_retained(field)})
@@ -124,7 +128,7 @@ def _is_in_union(field: pa.Field, inputs: Sequence[pa.Schema]) -> bool:
 
 def _is_certain(expression: Expression, known: Container[str]) -> bool:
     is_cast = isinstance(expression, Call) and expression.name in ("cast", "apply")
-    return is_cast or all(name in known for name in expression.columns)
+    return is_cast or all(name in known for name in columns_in(expression))
 
 
 def _after(node: Node, schema: pa.Schema) -> pa.Schema | None:
@@ -165,7 +169,9 @@ def ordered_fields(node: Node) -> tuple[Expression, ...]:
         case SortNode(key=key) | MapGroupsNode(order=Key() as key):
             fields = key.fields
         case AggregateNode():
-            fields = [one.field for one in node.reducers.values() if isinstance(one, Min | Max | TopK | Quantile)]
+            fields = [
+                reducer.field for reducer in node.reducers.values() if isinstance(reducer, Min | Max | TopK | Quantile)
+            ]
     return tuple(expression_of(field) for field in fields if isinstance(field, str | Expression))
 
 
@@ -189,7 +195,8 @@ def _check_comparable(key: Key, schema: pa.Schema) -> None:
             raise SpecError(f"rows have no order of their own; name a key, such as {schema.names[:1]}")
         if not is_comparable(kind):
             raise SpecError(
-                f"the key {field!r} has the type {kind}, allowed: numbers, text, bytes, booleans, dates and times; "
+                f"the key {field!r} has the type {kind}, but keys must be numbers, text, bytes, booleans, dates or "
+                "times; "
                 "use .struct.field(), explode() or a key function"
             )
 
@@ -211,8 +218,8 @@ def _united(schemas: Iterable[pa.Schema]) -> pa.Schema:
             try:
                 types[field.name] = wider_type(known, field.type)
             except NoCommonType:
-                found = f"the column {field.name!r} is {known} in one dataset and {field.type} in the other"
-                raise SpecError(f"{found}; cast() one of them") from None
+                problem = f"the column {field.name!r} is {known} in one dataset and {field.type} in the other"
+                raise SpecError(f"{problem}; cast() one of them") from None
     return pa.schema(types)
 
 
@@ -248,7 +255,8 @@ def _reduced_type(name: str, reducer: Reducer, schema: pa.Schema) -> pa.DataType
 
 
 def _computed_type(name: str, reducer: Sum | Mean | Std | Quantile, kind: pa.DataType) -> pa.DataType:
-    if pa.types.is_null(kind) and isinstance(reducer, Sum | Mean):  # On other days it may be a duration or a decimal.
+    # With other input, the column may be a duration or a decimal.
+    if pa.types.is_null(kind) and isinstance(reducer, Sum | Mean):
         return kind
     if pa.types.is_duration(kind) and isinstance(reducer, Sum | Mean):
         if isinstance(reducer, Mean) and kind.unit != "ns":
@@ -259,7 +267,7 @@ def _computed_type(name: str, reducer: Sum | Mean | Std | Quantile, kind: pa.Dat
         fix = "cast() it"
         if _family(kind) == "text" and isinstance(reducer.field, str):
             fix += ', or if a CSV column is text because of values such as NA, pass null_values=["NA"] to read_csv'
-        raise SpecError(f"{name}={reducer} cannot take values of the type {kind}, allowed: numbers; {fix}")
+        raise SpecError(f"{name}={reducer} needs numbers, and cannot take values of the type {kind}; {fix}")
     if not isinstance(reducer, Sum) or pa.types.is_floating(kind):
         return pa.float64()
     if not pa.types.is_decimal(kind):
@@ -332,8 +340,8 @@ def _joined(spec: JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> 
             try:
                 types[name] = wider_type(types[name], right.field(name).type)
             except NoCommonType:
-                found = f"the key {name!r} is {types[name]} on the left and {right.field(name).type} on the right"
-                raise SpecError(f"{found}, and an outer join needs one type for both; cast() one side") from None
+                problem = f"the key {name!r} is {types[name]} on the left and {right.field(name).type} on the right"
+                raise SpecError(f"{problem}, and an outer join needs one type for both; cast() one side") from None
     added = {new: right.field(old).type for new, old in spec.right_names(left, right).items()}
     return pa.schema(types | added)
 
@@ -349,8 +357,8 @@ def _check_nullable(side: str, schema: pa.Schema) -> None:
 def _check_shared_keys(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> None:
     for name in spec.shared:
         if name in left.names and name not in right.names:
-            found = ", ".join(map(repr, right.names))
-            raise SpecError(f"right side: there is no column {name!r}, only {found:.500}; name its key with right_on=")
+            names = ", ".join(map(repr, right.names))
+            raise SpecError(f"right side: there is no column {name!r}, only {names:.500}; name its key with right_on=")
 
 
 def _check_matching(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> None:

@@ -3,9 +3,10 @@
     columns        projections, filter by an expression, and explode
     grouping       aggregate, map_groups, distinct and sort
     joins          shuffle and broadcast joins
-    key_reader     reading the keys for those
+    key_reader     reading the keys for grouping and joins
     folds          the reducers of aggregate; `chunk_folding` runs the common ones in Arrow
-    chunks         the batches on which expressions run: records, and the fields that are named as `mixed_columns`
+    chunks         the batches of records on which expressions run
+    mixed_columns  the fields of a chunk that expressions read, as Arrow arrays
     evaluation     dividing a chunk by the types of those fields
 
 Rows give the same values in the same order here as they do in Arrow columns. No result may depend on which records

@@ -34,7 +34,7 @@ class ChunkFolder:
         self._width = len(self._key.fields)
         self._held: list[pa.RecordBatch] = []
         self._held_rows = self._held_bytes = 0
-        self._pays = True
+        self._is_worthwhile = True
 
     def pairs(self, chunks: Iterator[Chunk]) -> Iterator[Iterable[Pair]]:
         keys = ChunkEvaluator(self._key.method, list(map(expression_of, self._key.fields)))
@@ -55,7 +55,7 @@ class ChunkFolder:
             yield self._fold_held()
 
     def _foldable(self, columns: Sequence[MixedColumn], rows: int) -> pa.RecordBatch | None:
-        if not self._pays:
+        if not self._is_worthwhile:
             return None
         arrays = [column.simple_array() for column in columns]
         if not all(array is not None and is_comparable(array.type) for array in arrays):
@@ -73,7 +73,7 @@ class ChunkFolder:
         groups = groups_of(batch, batch.schema.names[: self._width])
         count = len(groups.first_rows)
         if count * _ROWS_PER_GROUP_MIN > len(batch):
-            self._pays = len(batch) < BATCH_ROWS
+            self._is_worthwhile = len(batch) < BATCH_ROWS
             return self._unfolded(_columns_of(batch), len(batch))
         partials = []
         for result in self._results:

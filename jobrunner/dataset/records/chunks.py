@@ -32,7 +32,7 @@ _Error = TypeVar("_Error", bound=BaseException)
 _FIRST_CHUNK_ROWS = 16
 _CHUNK_ROWS_MAX = 2_048
 _CHUNK_BYTES = 8 << 20
-_MEASURED_EVERY = 17  # Records. An odd number does not miss those of which every second is large.
+_MEASURED_EVERY = 17  # Records between size samples. It is odd, in case large and small records alternate.
 _struct_fields = lru_cache(msgspec.structs.fields)
 
 
@@ -106,7 +106,7 @@ def records_in_chunks(chunks: Iterator[Chunk]) -> Iterator[object]:
 
 
 def chunk_of_list(records: list[object]) -> Chunk:
-    """Return the list that the task's reader has just given. Nothing else holds its records, so none is copied."""
+    """Wrap the list that the task's reader has just returned. Nothing else holds its records, so none is copied."""
     positions = task_cursor().mark().source
     numbers = np.arange(len(records))
 

@@ -46,7 +46,9 @@ class ProjectFields(Operator, frozen=True):
                 yield replace(chunk, computed=chunk.computed | computed)
             else:
                 named = {name: chunk.column(name, fields) for name in projection.reads}
-                kept = {name: one for name, one in (chunk.extracted | chunk.computed).items() if name not in named}
+                kept = {
+                    name: column for name, column in (chunk.extracted | chunk.computed).items() if name not in named
+                }
                 if projection.unnested:  # A field that was missing may exist now.
                     kept = {}
                 kept |= {new: named[old] for old, new in projection.renamed.items()}
@@ -70,7 +72,7 @@ class ProjectFields(Operator, frozen=True):
                 self._refuse_clash(row, added=members, removed=projection.unnested)
                 result |= members
             elif value is not None and not is_missing(value):
-                raise blame(Fatal(f"{self.method}: the field {name!r} is {value!r:.200}, allowed: a dict or None"), row)
+                raise blame(Fatal(f"{self.method}: the field {name!r} must be a dict or None, not {value!r:.200}"), row)
         return result
 
     def _refuse_clash(self, row: Fields, *, added: Iterable[object], removed: Container[object]) -> None:
@@ -98,16 +100,18 @@ class Where(Operator, frozen=True):
             if array is not None and array.type == pa.bool_():
                 rows = np.flatnonzero(is_true(array))
             else:
-                rows = np.flatnonzero([self._is_true(one, chunk, row) for row, one in enumerate(results.values())])
+                rows = np.flatnonzero(
+                    [self._is_true(result, chunk, row) for row, result in enumerate(results.values())]
+                )
             if len(rows):
                 yield chunk.take(rows)
 
     def _is_true(self, result: object, chunk: "Chunk", row: int) -> bool:
         if result is None or is_missing(result):
             return False
-        if type(result).__name__ not in ("bool", "bool_"):  # That of numpy.
-            found = f"{self.condition} is {result!r:.200} of type {type(result).__name__}"
-            raise chunk.blame(Fatal(f"{self.method}: {found}, allowed: true, false or None; write a comparison"), row)
+        if type(result).__name__ not in ("bool", "bool_"):  # NumPy's boolean has either name.
+            problem = f"{self.condition} must be a boolean or None, not {result!r:.200} of type {type(result).__name__}"
+            raise chunk.blame(Fatal(f"{self.method}: {problem}; write a comparison"), row)
         return bool(result)
 
 
@@ -137,7 +141,6 @@ class Explode(Operator, frozen=True):
     method: str = "explode"
 
     def run(self, items: Iterator[object]) -> Iterator[Fields]:
-        from jobrunner.data.columns.object_reuse import own_copy
 
         name = self.name
         for row in _rows_of(items, self.method, [name]):
@@ -148,23 +151,23 @@ class Explode(Operator, frozen=True):
                 raise blame(self._no_list(values), row)
             others = row | {name: None}
             for value in values:
-                exploded = own_copy(others)  # A later function may modify it.
+                exploded = object_reuse.own_copy(others)  # A later function may modify it.
                 exploded[name] = object_reuse.copy_if_mutable(value)
                 yield exploded
 
     def _no_list(self, value: object) -> Fatal:
-        found = f"the field {self.name!r} is {value!r:.200} of type {type(value).__name__}"
-        return Fatal(f"{self.method}: {found}, allowed: a list, a tuple, an array or None")
+        shown = f"{value!r:.200} of type {type(value).__name__}"
+        return Fatal(f"{self.method}: the field {self.name!r} must be a list, a tuple, an array or None, not {shown}")
 
 
 def _rows_of(records: Iterator[object], method: str, names: Sequence[str] = ()) -> Iterator[Fields]:
-    """Yield the fields of each record, and report which of `names` occur. Raises Fatal for a record that is no row."""
+    """Yield the fields of each record, and report which of `names` occur. Raises Fatal if a record is not a row."""
     reader = FieldReader(method, names)
     for record in records:
         row = as_row(record)
         if row is None:
-            found = f"a record of type {type(record).__name__}, allowed: a dict, a dataclass or a pydantic model"
-            raise blame(Fatal(f"{method}: found {found}; convert it with map()"), record)
+            problem = f"a record of type {type(record).__name__} is not a dict, a dataclass or a pydantic model"
+            raise blame(Fatal(f"{method}: {problem}; convert it with map()"), record)
         if reader.unseen:
             for name in names:
                 reader.field(row, name)

@@ -8,7 +8,7 @@ from jobrunner.data.columns.arrow import Integers, batch_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
-from jobrunner.dataset.expressions.tree import Call, Column, Expression, coalesce, rewritten, walk
+from jobrunner.dataset.expressions.tree import Call, Column, Expression, coalesce, columns_in, rewritten, walk
 from jobrunner.dataset.fields import FieldReader
 from jobrunner.dataset.records.chunks import Chunk
 from jobrunner.dataset.records.mixed_columns import MixedColumn, alike_rows
@@ -16,7 +16,7 @@ from jobrunner.engine.functions.context import task
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
 
-# The type of their result depends on that of every branch, so a None must not get the type of the values beside it.
+# The result type of these calls depends on every branch, so a None must not take the type of other rows' values.
 _CHOICES = ("when", "coalesce", "fill_null")
 
 
@@ -25,22 +25,22 @@ class ChunkEvaluator:
 
     def __init__(self, method: str, expressions: Sequence[Expression]) -> None:
         self._method = method
-        self._names = list(dict.fromkeys(name for expression in expressions for name in expression.columns))
+        self._names = list(dict.fromkeys(name for expression in expressions for name in columns_in(expression)))
         self._fields = FieldReader(method, self._names)
         self._nested: dict[tuple[str, str], tuple[str, FieldReader]] = {}  # By the struct's name and its field's.
         self._expressions = [rewritten(expression, self._flattened) for expression in expressions]
-        # Expressions of other columns are evaluated apart, because each further column may divide the rows again.
+        # Expressions are grouped by the columns that they read, because each further column may split the rows again.
         self._positions: dict[tuple[str, ...], list[int]] = {}
         for position, expression in enumerate(self._expressions):
             if not isinstance(expression, Column):
-                self._positions.setdefault(tuple(sorted(expression.columns)), []).append(position)
+                self._positions.setdefault(tuple(sorted(columns_in(expression))), []).append(position)
         self._evaluators = {
-            names: Evaluator([self._expressions[position] for position in some])
-            for names, some in self._positions.items()
+            names: Evaluator([self._expressions[position] for position in positions])
+            for names, positions in self._positions.items()
         }
-        calls = [node for one in self._expressions for node in walk(one) if isinstance(node, Call)]
+        calls = [node for expression in self._expressions for node in walk(expression) if isinstance(node, Call)]
         choices = [call for call in calls if call.name in _CHOICES]
-        self._chosen = set(coalesce(None, *choices).columns)  # One walk, since choices may be nested deeply.
+        self._chosen = set(columns_in(coalesce(None, *choices)))  # One walk, since choices may be nested deeply.
 
     def _flattened(self, expression: Expression) -> Expression:
         """Replace each field of a column by a column of its own, so that the other fields need no Arrow type."""
@@ -61,11 +61,14 @@ class ChunkEvaluator:
         return Column(name)
 
     def evaluate(self, chunk: Chunk) -> list[MixedColumn]:
-        """Return a column for each expression. That of a bare field is not converted. Raises Fatal."""
+        """Return a column for each expression. A bare field is not converted to Arrow. Raises Fatal."""
         columns = {name: chunk.column(name, self._fields) for name in self._names}
         for (parent, field), (name, reader) in self._nested.items():
             columns[name] = MixedColumn(values=_nested_values(columns[parent].values(), field, reader))
-        results = [columns[one.name] if isinstance(one, Column) else MixedColumn() for one in self._expressions]
+        results = [
+            columns[expression.name] if isinstance(expression, Column) else MixedColumn()
+            for expression in self._expressions
+        ]
         for names, positions in self._positions.items():
             inputs = {name: self._converted(columns[name], name, chunk) for name in names}
             batches = self._results(inputs, chunk, separated=self._chosen)
@@ -93,7 +96,7 @@ class ChunkEvaluator:
             try:
                 results.append((rows, self._evaluators[tuple(inputs)].evaluate(batch)))
             except RowError as error:
-                failure = error.__cause__ or error  # That of a user's function is retried, as in map().
+                failure = error.__cause__ or error  # An error of a user's function is retried, as in map().
                 raise chunk.blame(failure, rows[error.row]) from failure.__cause__
             except ExpressionError as error:
                 if not separated.issuperset(inputs):  # The types that do not fit may never meet in one row.

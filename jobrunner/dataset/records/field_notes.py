@@ -74,7 +74,7 @@ class _SentFields(list[KnownFields]):
 
 
 class SendFields(Operator, frozen=True):
-    """The pairs for the next stage, and one more with the fields. Its key is None unless the others have keys."""
+    """The pairs for the next stage, followed by a pair with the known fields, whose key is None unless `has_keys`."""
 
     steps: tuple[FieldStep, ...]
     has_keys: bool

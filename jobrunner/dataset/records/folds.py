@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 _SET_VALUES_MAX = 200_000  # Distinct values of one group that are held in memory.
 _HELD_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in memory.
-_DIGIT_BITS = 16  # Of a number's 64 bits, those that one pass over a file determines.
+_DIGIT_BITS = 16  # The bits of a 64-bit number that one pass over the file determines.
 _SIGN = 1 << 63
 
 
@@ -70,8 +70,8 @@ class AggregateField(msgspec.Struct, frozen=True):
         elif not self.field and (row := as_row(value)) is not None:
             example = next(iter(row), "x")
             fix = f'; name a field, as in {self.kind}(field="{example}")'
-        found = f"{value!r:.200} of type {type(value).__name__}, in the group {unpinned(key)!r:.200}"
-        return Fatal(f"aggregate: {self.name}={self.kind}({self.field}) cannot take {found}: {error}{fix}")
+        shown = f"{value!r:.200} of type {type(value).__name__}, in the group {unpinned(key)!r:.200}"
+        return Fatal(f"aggregate: {self.name}={self.kind}({self.field}) cannot take {shown}: {error}{fix}")
 
 
 def fold_of(reducer: Reducer) -> BuiltinReducer:
@@ -174,7 +174,7 @@ class _QuantileFold(BuiltinReducer, frozen=True):
 
 
 class _SpillingNumbers:
-    """Floats that move to a temporary file whenever they are many."""
+    """A collection of floats that spills to a temporary file when it grows large."""
 
     def __init__(self, data: bytes) -> None:
         self.count = 0

@@ -103,7 +103,7 @@ class ByOrder(Keyed, frozen=True):
             if len(kept) == 2 * self.count:
                 kept = sorted(kept, key=itemgetter(0))[: self.count]
                 bound, _ = kept[-1]
-            if added_bytes > _TOP_BYTES_MAX:  # The shuffle takes them, and can spill.
+            if added_bytes > _TOP_BYTES_MAX:  # Pass the records to the shuffle, which can spill them.
                 yield from kept
                 kept = []
                 added_bytes = 0
@@ -127,7 +127,7 @@ class InOrder(Keyed, frozen=True):
 
 
 class ByKeyThenOrder(Keyed, frozen=True):
-    """Pairs for a shuffle that sorts values. A value is the record's rank, in which ties are broken, and its pickle."""
+    """Pairs for a shuffle that sorts values. A value is the record's sort key with its position, and its pickle."""
 
     order: Key
     descending: bool | tuple[bool, ...] = False

@@ -35,10 +35,10 @@ from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.support.errors import Fatal
 
 Kind = tuple[int, str]  # The index of an element in a tuple key, or -1 for the key itself, and its kind of value.
-Match = tuple[object, Fields | None]  # A right record, and the fields that it adds to a row if it is one.
+Match = tuple[object, Fields | None]  # A right record, and the fields that it adds to a row (None if it is not a row).
 Value = TypeVar("Value")
 
-_PLAIN_KEYS = frozenset({NoneType, int, str, bytes})  # A dict finds these exactly if the shuffle would.
+_PLAIN_KEYS = frozenset({NoneType, int, str, bytes})  # For these types, a dict and the shuffle agree on equality.
 _NAIVE = "a datetime without a time zone"
 _AWARE = "a datetime with a time zone"
 _KINDS: dict[type, str] = {
@@ -53,9 +53,9 @@ _HELD_BYTES_MAX = 2 << 20  # Pickled size of the right records of one key that s
 
 
 class Summary(msgspec.Struct):
-    """What some records of one side look like."""
+    """The field names and key types of some records of one side."""
 
-    fields: Fields = {}  # Those of the rows, in order of appearance. All values are None.
+    fields: Fields = {}  # The fields of the rows, in order of appearance. All values are None.
     kinds: set[Kind] = set()
     has_other_records: bool = False  # Some records are not rows.
     known: KnownFields = {}
@@ -94,7 +94,8 @@ class Summary(msgspec.Struct):
         return not (self.fields or self.has_other_records)
 
     def complete(self, expected: Iterable[object] | None) -> None:
-        """Make `fields` and `known` the fields of the whole side. The user has `expected` some if it has no records."""
+        """Extend `fields` and `known` to the whole side. `expected` are the user's fields for a side without
+        records."""
         assumed = []
         if self.is_empty:
             assumed = list(self.known if expected is None else expected)
@@ -132,18 +133,18 @@ class KeyTypes:
             elements = dict(enumerate(key))
         else:
             elements = {-1: key}
-        kinds = {(at, _kind_of(value)) for at, value in elements.items() if value is not None}
+        kinds = {(position, _kind_of(value)) for position, value in elements.items() if value is not None}
         if not kinds <= self._reported:
             self._reported |= kinds
             self._on_kinds(kinds)
         is_null = len(kinds) < len(elements)
-        if not any(isinstance(value, datetime) for value in elements.values()):  # The next may differ in its zone.
+        if not any(isinstance(value, datetime) for value in elements.values()):  # Datetimes may be naive or aware.
             self._are_null[types] = is_null
         return is_null
 
 
 def _kind_of(value: object) -> str:
-    """Return the name of the values that a value can equal."""
+    """Return the name of a value's kind, such as "a number". Only values of the same kind can be equal."""
     if isinstance(value, datetime):
         if value.utcoffset() is None:
             return _NAIVE
@@ -165,14 +166,14 @@ def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[
     right_are_tuples = {index >= 0 for index, _ in right}
     if left and len(right_are_tuples) == 1:
         if True in right_are_tuples:
-            found = "on the right but not on the left"
+            sides = "on the right but not on the left"
         else:
-            found = "on the left but not on the right"
-        message = f"{spec.name}: the key is a tuple {found}, so nothing would match; a list of fields gives a tuple"
+            sides = "on the left but not on the right"
+        message = f"{spec.name}: the key is a tuple {sides}, so nothing would match; a list of fields gives a tuple"
         yield message, right_are_tuples <= left_are_tuples
     for index in sorted({index for index, _ in right}):
-        lefts = {kind for at, kind in left if at == index}
-        rights = {kind for at, kind in right if at == index}
+        lefts = {kind for position, kind in left if position == index}
+        rights = {kind for position, kind in right if position == index}
         if not lefts or _OTHER in rights:
             continue
         if _KINDS[str] in rights:  # The fix is for the side that has text.
@@ -184,14 +185,15 @@ def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[
         if fields and index < len(fields):
             field = fields[index]
             name = f"the key {field!r}"
-        found = f"{name} is {' or '.join(sorted(rights))} on the right but not on the left, so nothing would match"
+        problem = f"{name} is {' or '.join(sorted(rights))} on the right but not on the left, so nothing would match"
         fix = "convert one side with map()"
         if not isinstance(field, str):
             fix = "convert one side with cast()"
         elif rights.isdisjoint({_NAIVE, _AWARE}):
             fix += f', or read a CSV column as numbers with types={{"{field}": "int64"}}'
-        yield f"{spec.name}: {found}; {fix}", bool(lefts & {*rights, _OTHER})
-    # One side of each kind is an error too, so a task of a broadcast join need not see both kinds on the left.
+        yield f"{spec.name}: {problem}; {fix}", bool(lefts & {*rights, _OTHER})
+    # Text on one side and numbers on the other is an error too, so a single task of a broadcast join need not see both
+    # on the left.
     for message in mixed_keys(spec.name, (spec.left, left), (spec.right, right)):
         yield message, False
 
@@ -292,8 +294,8 @@ class _Merger:
 
     def _warn_of_unknown_fields(self, side: str) -> None:
         self._unknown.remove(side)
-        found = f"the {side} side has no records, so its fields are unknown and missing from the result"
-        task().warnings.add(f"{self._name}: {found}; list them in {side}_fields=")
+        problem = f"the {side} side has no records, so its fields are unknown and missing from the result"
+        task().warnings.add(f"{self._name}: {problem}; list them in {side}_fields=")
 
     def _renamed(self, row: Fields) -> Fields:
         return {self._renames.get(name, name): value for name, value in row.items()}

@@ -76,7 +76,7 @@ class KeyReader:
             yield from chunk.replay(steps)
 
     def key_of(self, record: object) -> Any:
-        """Return the `canonical` key of the next record, for a caller whose speed does not depend on this."""
+        """Return the `canonical` key of the next record. This is simpler than `read` and `recover`, but slower."""
         try:
             key = self.read(record)
         except Exception as error:

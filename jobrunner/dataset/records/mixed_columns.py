@@ -38,7 +38,7 @@ _PLAIN = _SIMPLE | {NoneType, time, timedelta, Decimal, datetime, UUID}
 
 
 class MixedColumn:
-    """A field as Python values, as Arrow `arrays`, or both. Each form is made of the other at most once.
+    """A field as Python values, as Arrow `arrays`, or both. Each form is converted from the other at most once.
 
     Usually one array has all rows. Otherwise the layout is that of a dense union: `_members` has the number of each
     row's array, and `_offsets` its position there.
@@ -47,11 +47,11 @@ class MixedColumn:
     def __init__(self, *, values: list[Any] | None = None, arrays: Sequence[pa.Array] = ()) -> None:
         self._values = values
         self._arrays = arrays
-        self._is_exact = values is None  # The arrays give the same values back.
+        self._is_exact = values is None  # Whether the arrays convert back to exactly the same values.
         self._members = self._offsets = np.empty(0, np.int64)
 
     def values(self) -> list[Any]:
-        """Raises Fatal for a value that Python cannot hold."""
+        """Return the Python values. Raises Fatal for a value that Python cannot hold."""
         if self._values is None:
             try:
                 lists = list(map(python_values, self._arrays))
@@ -124,7 +124,7 @@ class MixedColumn:
         self._arrays = arrays
 
     def type_codes(self, *, separates_nulls: bool) -> Integers | None:
-        """Return a number for the type of each row, or None if all have one. With `separates_nulls`, None has 0."""
+        """Return a code for each row's type, or None if all have the same. With `separates_nulls`, a null gets 0."""
         if len(self._arrays) == 1:
             valid = validity(self._arrays[0])
             if valid is None or not separates_nulls:
@@ -153,8 +153,12 @@ class MixedColumn:
 
 
 def alike_rows(codes: Sequence[Integers | None], count: int) -> list[Integers]:
-    """Divide `count` rows into sets, in each of which every column has one code. They are in order of appearance."""
-    mixed = {str(number): number_column(one) for number, one in enumerate(codes) if one is not None}
+    """Group `count` rows by their codes in all columns, and return the groups in order of appearance."""
+    mixed = {
+        str(number): number_column(column_codes)
+        for number, column_codes in enumerate(codes)
+        if column_codes is not None
+    }
     if not mixed:
         return [np.arange(count)]
     groups = groups_of(batch_of(mixed, count), list(mixed))
@@ -178,7 +182,7 @@ def _parts_of(values: list[Any], name: str) -> list[Part]:
 
 def _plain(value: object, name: str) -> object:
     (row,) = capture_rows([{name: value}])
-    if getattr(row[name], "ndim", None) == 0:  # A number of numpy.
+    if getattr(row[name], "ndim", None) == 0:  # A NumPy scalar.
         return row[name].item()
     return row[name]
 
@@ -204,7 +208,7 @@ def _form(value: Any) -> object:
 
 
 def _operand_type(value: Any, name: str) -> pa.DataType:
-    """Return the type of `column_of`, unless a value would not come back from it unchanged. Raises ColumnTypeError."""
+    """Return the Arrow type in which a value survives a round trip unchanged. Raises ColumnTypeError."""
     kind = type(value)
     if kind in (Decimal, datetime):
         return type_as_written(value)

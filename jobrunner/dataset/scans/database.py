@@ -1,4 +1,4 @@
-"""The scan of a table or query in a database, which applies those filters itself that cannot lose a row there.
+"""The scan of a table or query in a database. Filters are pushed down as SQL where that cannot lose a row.
 
 The dataset still applies every filter. So a condition in SQL may keep more rows than its filter, but never fewer. That
 property survives AND and OR, but not NOT.
@@ -16,6 +16,7 @@ from jobrunner.data.formats.projection import NarrowedSplits
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.dataset.expressions import tree
 from jobrunner.dataset.expressions.constants import compared_with
+from jobrunner.dataset.expressions.tree import columns_in
 from jobrunner.dataset.scans.interface import PrunedSource, Scan, UnreadableSourceError
 from jobrunner.support.errors import SpecError
 
@@ -27,7 +28,7 @@ _COMPARISONS_MAX = 100  # SQLite limits the depth of an expression.
 
 
 def open_database(urls: Sequence[str], format: Database) -> Scan:
-    """Raises UnreadableSourceError."""
+    """Return the scan of a table or query. Raises UnreadableSourceError."""
     try:
         require_extras([format])
         with open_source(format.address, input_relations(format, urls)[0]) as source:
@@ -45,7 +46,7 @@ class _DatabaseScan(Scan):
         self._columns = {column.name: column for column in columns}
 
     def narrow(self, columns: Sequence[str], filters: Sequence[tree.Expression]) -> PrunedSource:
-        """A second scan may see other rows, so it is never cheap to repeat."""
+        """Push down columns and filters. A second scan may see other rows, so the result is never cheap to repeat."""
         wanted = [self._columns[name] for name in columns]
         divide = partial(self._splits, wanted, filters)
         format = NarrowedSplits(self._format, bytes(schema_of(wanted).serialize()), divide)
@@ -56,7 +57,7 @@ class _DatabaseScan(Scan):
     ) -> list[InputSplit]:
         relations = input_relations(self._format, self._urls)
         tasks = -(-context.tasks // len(relations))
-        filtered = [self._columns[name] for one in filters for name in one.columns]
+        filtered = [self._columns[name] for condition in filters for name in columns_in(condition)]
         splits = []
         for relation in relations:
             with open_source(self._format.address, relation) as source:

@@ -24,7 +24,7 @@ from jobrunner.data.storage.filesystem import map_urls
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.expressions.evaluation import Evaluator
-from jobrunner.dataset.expressions.tree import Expression
+from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.scans.factory import may_know_columns
 from jobrunner.dataset.scans.files import directory_type
 from jobrunner.dataset.scans.pruning import may_match
@@ -37,14 +37,15 @@ def wanted_files(
 ) -> Sequence[InputFile]:
     """Return the files that may have a row for which the condition is true. Raises OSError."""
     columns_of = format.partition_columns
-    if isinstance(format, JsonLines):  # Its reader adds them.
+    if isinstance(format, JsonLines):  # Its reader adds the partition columns itself.
         columns_of = partial(ColumnOptions.partition_columns, format)
-    names = {name for file in files for name in columns_of(file)}.intersection(condition.columns)
+    names = {name for file in files for name in columns_of(file)}.intersection(columns_in(condition))
     texts = {name: text_column([file_columns(file).get(name) for file in files]) for name in names}
     declared = _declared_types(format, files, context)
     inferred = {name: directory_type(column) for name, column in texts.items()} | declared
     as_text = dict.fromkeys(names, pa.string()) | declared
-    # The files that no load wants stay new, and their names alone may suggest a type that the condition cannot take.
+    # Files that every load filters out remain new. If only those are left, their directory names may suggest a type
+    # that the condition does not accept.
     choices = [inferred, as_text]
     if not may_know_columns(format) or (isinstance(format, Csv) and format.infer_types is False):
         choices.reverse()
@@ -64,11 +65,13 @@ def wanted_files(
             compress(files, may_match([condition], _schema_for(condition, types), ranges_of, blocks=len(files)))
         )
 
-    others = list(set(files).difference(possible_files()))
+    excluded = list(set(files).difference(possible_files()))
     own_context = replace(context, partitioned=False, skip_record=ignore_record)
-    found = map_urls(partial(_overridden, format, names, own_context), others, urls=[file.url for file in others])
-    overridden.update(zip(others, found, strict=True))
-    # Text must stay text, even if only names of digits are left.
+    differing = map_urls(
+        partial(_overridden, format, names, own_context), excluded, urls=[file.url for file in excluded]
+    )
+    overridden.update(zip(excluded, differing, strict=True))
+    # A text column must stay text, even if the remaining directory names are all digits.
     kept_types = tuple((name, "string") for name in sorted(names - declared.keys()) if inferred[name] == pa.string())
     return [replace(file, partition_types=file.partition_types + kept_types) for file in possible_files()]
 
@@ -86,7 +89,7 @@ def _declared_types(
 
 
 def _schema_for(condition: Expression, types: Mapping[str, pa.DataType]) -> pa.Schema:
-    return pa.schema({name: value_type(types.get(name, pa.null())) for name in condition.columns})
+    return pa.schema({name: value_type(types.get(name, pa.null())) for name in columns_in(condition)})
 
 
 def _accepts(condition: Expression, types: Mapping[str, pa.DataType]) -> bool:
@@ -99,7 +102,7 @@ def _accepts(condition: Expression, types: Mapping[str, pa.DataType]) -> bool:
 
 
 def _overridden(format: FileInputFormat, names: set[str], context: ReadContext, file: InputFile) -> set[str]:
-    """Return the columns for which a file has other values than its path. Those take precedence."""
+    """Return the partition columns whose values in a file differ from those in its path, and so override them."""
     differing = set[str]()
     if not file.bytes:
         return differing
@@ -113,12 +116,14 @@ def _overridden(format: FileInputFormat, names: set[str], context: ReadContext, 
             if names.isdisjoint(stored.names):
                 return differing
             format = replace(cast(Any, format), columns=sorted(names.intersection(stored.names)))
-        may_have_own = not names.issubset(texts)
+        may_store_columns = not names.issubset(texts)
         for records in open_range(format, ByteRange(file, 0, abs(file.bytes), context)):
-            own = {(name, str(row[name])) for row in records if type(row) is dict for name in names if name in row}
-            differing.update(name for name, text in own if text != str(texts.get(name)))
-            may_have_own |= bool(own)
+            stored_values = {
+                (name, str(row[name])) for row in records if type(row) is dict for name in names if name in row
+            }
+            differing.update(name for name, text in stored_values if text != str(texts.get(name)))
+            may_store_columns |= bool(stored_values)
             # Without this shortcut, every run would read all the files that it does not want.
-            if not may_have_own or differing == names:
+            if not may_store_columns or differing == names:
                 break
     return differing

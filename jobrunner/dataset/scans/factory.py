@@ -1,4 +1,4 @@
-"""The sources of a dataset whose columns are known, and how little of them a job must read.
+"""Opening the scan of a source whose columns are known.
 
     open_scan(source) ──► Scan ──narrow(columns, filters)──► PrunedSource ──► .input for a stage, or .read() here
 
@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
+from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, InputFormat
@@ -76,9 +77,8 @@ def open_scan(
 
 
 def begin_listing(source: Input, settings: Settings | Mapping[str, object] | None) -> BackgroundCall[Listing]:
-    """Return the listing of a source. That of a remote scan starts now, beside other listings and Arrow's import."""
+    """Return the listing of a source. A remote listing starts now, in parallel with other listings and imports."""
     from jobrunner.client.submission.input_check import check_directories
-    from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
 
     def list_files() -> Listing:
         bytes_max = resolved.limits.job_data_bytes_max

@@ -38,7 +38,7 @@ from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
-from jobrunner.dataset.expressions.tree import Expression
+from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.scans.interface import (
     CONSTANT_BYTES,
     Demand,
@@ -54,13 +54,13 @@ from jobrunner.support.errors import BadInput, CorruptData, JobrunnerError, Spec
 from jobrunner.support.settings.structs import InputSection
 from jobrunner.support.spec.plan_values import InputFile
 
-_FOOTERS_MAX = 256  # Their row groups are judged together.
+_FOOTERS_MAX = 256  # The number of files whose row groups are pruned in one pass.
 
 
 def open_files(
     urls: Sequence[str], format: FileInputFormat, listing: Listing, context: ReadContext, demand: Demand
 ) -> Scan | None:
-    """Raises UnreadableSourceError, and SpecError for conflicting types."""
+    """Return the scan of listed files. Raises UnreadableSourceError, and SpecError for conflicting types."""
     if not listing.files and (declared := _declared_schema(urls)) is not None:
         return _FileScan(urls, format, listing, context, declared)
     return _open_listed(urls, format, listing, context, demand)
@@ -127,7 +127,7 @@ def _open_listed(
 
 
 def directory_type(texts: pa.Array) -> pa.DataType:
-    """Infer a type that keeps directories apart. Floats would not, once 3.10 joins 3.1."""
+    """Infer a type in which different directory names stay different. As floats, 3.10 and 3.1 would be equal."""
     if texts.null_count == len(texts):
         return pa.null()
     kind = value_texts.infer_type(texts)
@@ -146,7 +146,7 @@ class _SelectedFile(msgspec.Struct, frozen=True):
 
     file: InputFile
     groups: Sequence[int] = ()  # The row groups to read, if it is Parquet.
-    spans: tuple[tuple[int, int], ...] = ()  # Where they are, unless they are all of them.
+    spans: tuple[tuple[int, int], ...] = ()  # The byte ranges of those groups, or empty if the whole file is read.
 
 
 class _FileScan(Scan):
@@ -215,7 +215,9 @@ class _FileScan(Scan):
         chosen = self._choose(filters)
         reading = self._format.with_columns(stored)
         assert isinstance(reading, FileInputFormat)
-        listing = Listing(tuple(replace(one.file, spans=one.spans) for one in chosen), warnings=self._warnings)
+        listing = Listing(
+            tuple(replace(selected.file, spans=selected.spans) for selected in chosen), warnings=self._warnings
+        )
         path_columns = tuple(name for name in columns if name in self._partitions)
         format = NarrowedFiles(reading, bytes(schema.serialize()), path_columns, listing, self._work(chosen, columns))
         return PrunedSource(
@@ -223,7 +225,7 @@ class _FileScan(Scan):
             context=self._context,
             measure=partial(self._measure, chosen, schema),
             files=len(chosen),
-            stored_bytes=sum(one.file.bytes for one in chosen),
+            stored_bytes=sum(selected.file.bytes for selected in chosen),
             skipped_files=len(self._files) - len(chosen),
             is_cheap_to_repeat=isinstance(self._format, ColumnFormat) and not isinstance(self._format, Avro),
         )
@@ -241,7 +243,7 @@ class _FileScan(Scan):
         return None
 
     def _measure(self, chosen: Sequence[_SelectedFile], schema: pa.Schema) -> TableSize | None:
-        files = [one.file for one in chosen]
+        files = [selected.file for selected in chosen]
         stored = pa.schema([field for field in schema if field.name not in self._partitions])
         try:
             size = self._stored_size(chosen, stored)
@@ -256,7 +258,7 @@ class _FileScan(Scan):
         return TableSize(rows=size.rows, bytes=size.bytes + size.rows * row_bytes)
 
     def _stored_size(self, chosen: Sequence[_SelectedFile], stored: pa.Schema) -> TableSize | None:
-        return self._format.table_size([one.file for one in chosen], stored, self._context)
+        return self._format.table_size([selected.file for selected in chosen], stored, self._context)
 
 
 class _ParquetScan(_FileScan):
@@ -277,28 +279,34 @@ class _ParquetScan(_FileScan):
     def _open_demanded(
         self, urls: Sequence[str], format: Parquet, files: Sequence[InputFile], context: ReadContext, demand: Demand
     ) -> bool:
-        """Read the footers of only the partitions that the conditions leave. Return whether those tell enough."""
+        """Read only the footers of partitions that pass the conditions. Return whether they determine the schema."""
         if demand.columns is None or not demand.conditions or not files:
             return False
         names = set(file_columns(files[0])).intersection(*map(file_columns, files))
         selected = names.intersection(format.columns or names)  # Any other name belongs to the other side of a join.
-        conditions = [one for one in demand.conditions if one.columns and selected.issuperset(one.columns)]
+        conditions = [
+            condition
+            for condition in demand.conditions
+            if columns_in(condition) and selected.issuperset(columns_in(condition))
+        ]
         if not conditions:
             return False
         declared = {name: kind for name, kind in format.types.items() if name in names}
         strict = replace(context, _expected=replace(context._expected, optional=frozenset()))
         try:
             paths = _FileScan(urls, Parquet(types=declared), Listing(tuple(files)), strict, stored=pa.schema([]))
-            chosen = [one.file for one in paths._choose(conditions)]
+            chosen = [choice.file for choice in paths._choose(conditions)]
         except SpecError:  # The files may have such a column too, with another type.
             return False
         self._footers.load(chosen)
         stored = self._footers.united_schema()
         # A file's own column takes precedence over its directory.
-        is_shadowed = any(name in stored.names for condition in conditions for name in condition.columns)
+        is_shadowed = any(name in stored.names for condition in conditions for name in columns_in(condition))
         has_declared = names.union(stored.names).issuperset([*format.columns, *format.types])
-        is_vague = any(contains_type(one.type, _depends_on_other_files) for one in stored if one.name in demand.columns)
-        return bool(chosen) and has_declared and not is_shadowed and not is_vague
+        may_widen = any(
+            contains_type(field.type, _depends_on_other_files) for field in stored if field.name in demand.columns
+        )
+        return bool(chosen) and has_declared and not is_shadowed and not may_widen
 
     @cached_property
     def _positions(self) -> dict[InputFile, int]:
@@ -316,8 +324,8 @@ class _ParquetScan(_FileScan):
         return constant_range(None)
 
     def _choose(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
-        files = [one.file for one in super()._choose(filters) if one.file in self._footers.groups]
-        names = {name for condition in filters for name in condition.columns}
+        files = [selected.file for selected in super()._choose(filters) if selected.file in self._footers.groups]
+        names = {name for condition in filters for name in columns_in(condition)}
         if names <= self._partitions.keys():
             return [_SelectedFile(file, range(self._footers.groups[file])) for file in files]
         known = {name: self._file_ranges(name, value_type(self.schema.field(name).type)) for name in names}
@@ -329,7 +337,7 @@ class _ParquetScan(_FileScan):
     def _choose_groups(
         self, files: Sequence[InputFile], filters: Sequence[Expression], known: dict[str, list[ValueRange]]
     ) -> list[_SelectedFile]:
-        """`known` has the ranges of whole files, for the columns that they do not store as they are read."""
+        """Prune row groups. `known` has the ranges of whole files, for columns without usable statistics."""
         footers = list(self._footers.of(files))
 
         def ranges_of(name: str, kind: pa.DataType) -> list[ValueRange]:
@@ -356,22 +364,22 @@ class _ParquetScan(_FileScan):
     def _work(self, chosen: Sequence[_SelectedFile], columns: Sequence[str]) -> ScanWork | None:
         if not chosen:
             return None
-        largest = max(chosen, key=lambda one: one.file.bytes)
+        largest = max(chosen, key=lambda selected: selected.file.bytes)
         (footer,) = self._footers.of([largest.file])
-        wanted_bytes = sum(replace(one.file, spans=one.spans).wanted_bytes for one in chosen)
+        wanted_bytes = sum(replace(selected.file, spans=selected.spans).wanted_bytes for selected in chosen)
         return ScanWork(
             share=footer.stored_share(columns),
-            groups=sum(len(one.groups) for one in chosen),
+            groups=sum(len(selected.groups) for selected in chosen),
             rows=footer.metadata.num_rows * wanted_bytes // largest.file.bytes,
-            opening_bytes=opening_bytes(one.file.url for one in chosen),
+            opening_bytes=opening_bytes(selected.file.url for selected in chosen),
         )
 
     def _stored_size(self, chosen: Sequence[_SelectedFile], stored: pa.Schema) -> TableSize:
         rows = 0
         size = 0
-        for one, footer in zip(chosen, self._footers.of([one.file for one in chosen]), strict=True):
-            own_rows = sum(footer.groups[number].num_rows for number in one.groups)
-            missing = [name for name in stored.names if not self._footers.has_column(one.file, name)]
-            rows += own_rows
-            size += footer.memory_bytes(one.groups, stored.names) + own_rows * len(missing) * CONSTANT_BYTES
+        for selected, footer in zip(chosen, self._footers.of([selected.file for selected in chosen]), strict=True):
+            file_rows = sum(footer.groups[number].num_rows for number in selected.groups)
+            missing = [name for name in stored.names if not self._footers.has_column(selected.file, name)]
+            rows += file_rows
+            size += footer.memory_bytes(selected.groups, stored.names) + file_rows * len(missing) * CONSTANT_BYTES
         return TableSize(rows=rows, bytes=size)

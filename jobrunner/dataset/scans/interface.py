@@ -34,7 +34,7 @@ CONSTANT_BYTES = 32  # The size in memory that is assumed for a value that its f
 
 
 class UnreadableSourceError(SpecError):
-    """The columns of a source cannot be read. Without them its values have other types, so no job may run."""
+    """The schema of a source cannot be read. No job may run, because the values would get other types without it."""
 
 
 class EmptySourceError(UnreadableSourceError):
@@ -44,8 +44,8 @@ class EmptySourceError(UnreadableSourceError):
 class Demand(msgspec.Struct, frozen=True):
     """What a job asks of a source.
 
-    columns:    All names that it may use, some of which may belong to other sources. None if it takes whole rows.
-    conditions: It discards the rows for which one of them is not true.
+    columns:    All names that the job may use, including those of other sources. None if it takes whole rows.
+    conditions: The job discards the rows for which any of these is not true.
     """
 
     columns: frozenset[str] | None = None
@@ -56,7 +56,7 @@ class PrunedSource(msgspec.Struct, frozen=True, dict=True):
     """Some columns of a source, without some of the rows that its filters reject.
 
     input:              Gives batches with exactly these columns.
-    context:            The one with which this process reads it.
+    context:            The context with which this process reads it.
     measure:            Computes `size`.
     files:              The number of files that are read.
     stored_bytes:       Their size.
@@ -82,7 +82,7 @@ class PrunedSource(msgspec.Struct, frozen=True, dict=True):
         format = input_format(self.input.format)
         if isinstance(format, FileInputFormat) and format._scan_listing:
             ranges = [ByteRange(file, 0, abs(file.bytes), self.context) for file in format._scan_listing.files]
-            for byte_range in ranges[:1]:  # Often the only one that is needed.
+            for byte_range in ranges[:1]:  # The first file often has all the rows that are needed.
                 yield from open_range(format, byte_range).batches()
             with reading_ranges((format, byte_range) for byte_range in ranges[1:]):
                 for byte_range in ranges[1:]:
@@ -96,7 +96,7 @@ class Scan:
     """A source with known columns. All of them are nullable, and the schema has no metadata."""
 
     schema: pa.Schema
-    unopened_files = 0  # A `Demand` has ruled them out, so the schema may lack some of their columns.
+    unopened_files = 0  # Files that a `Demand` has ruled out. The schema may lack some of their columns.
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         """Return the input with these columns, in this order. It may lack rows for which some filter is not true."""

@@ -26,7 +26,7 @@ from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange
 from jobrunner.data.formats.tabular.widening import united_schema
 from jobrunner.data.storage.filesystem import InputChanged
-from jobrunner.dataset.expressions.tree import Expression
+from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.scans.interface import (
     CONSTANT_BYTES,
     PrunedSource,
@@ -37,11 +37,11 @@ from jobrunner.dataset.scans.pruning import may_match
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
-_FOOTERS_MAX = 256  # The footers of the largest files are read to skip row groups, or of all to measure a small table.
+_FOOTERS_MAX = 256  # The most footers that are read, either to skip row groups or to measure a small table.
 
 
 def open_tables(urls: Sequence[str], format: InputFormat, context: ReadContext) -> Scan:
-    """Raises UnreadableSourceError, and SpecError for conflicting types."""
+    """Return the scan of one or more tables. Raises UnreadableSourceError, and SpecError for conflicting types."""
     assert isinstance(format, LakehouseFormat)
     try:
         tables = [_TableVersion(address, format, context) for address in input_addresses(format, urls)]
@@ -65,7 +65,7 @@ class _TableVersion:
         """Return the files to read, with their row groups. `schema` is that of all tables together."""
         is_kept = may_match(filters, schema, self._file_ranges, blocks=len(self.scan.files))
         files = list(compress(self.scan.files, is_kept))
-        names = {name for condition in filters for name in condition.columns}
+        names = {name for condition in filters for name in columns_in(condition)}
         candidates = [file for file in files if not names <= file.constants.keys()]
         candidates.sort(key=lambda file: file.bytes, reverse=True)
         narrowed = self._choose_groups(candidates[:_FOOTERS_MAX], filters, schema)
@@ -113,7 +113,7 @@ class _TableVersion:
         return narrowed
 
     def footers(self, files: Sequence[ScanFile]) -> list[Footer | None]:
-        """Return None for a footer that is damaged, missing or forbidden, which the file's task reports."""
+        """Return each file's footer, or None if it is damaged, missing or forbidden. The file's task reports that."""
         sizes = {file.url: file.bytes for file in self.scan.files}
         unread = [InputFile(file.url, sizes[file.url], -1) for file in files if file.url not in self._footers]
         self._footers.update(zip((file.url for file in unread), map_files(_read_footer, unread), strict=True))
@@ -137,13 +137,13 @@ class _TableVersion:
                 return None
             groups = file.groups or range(len(footer.groups))
             stored = self._stored_names(file, footer, columns)
-            own_rows = sum(footer.groups[number].num_rows for number in groups)
-            rows += own_rows
-            size += footer.memory_bytes(groups, stored) + own_rows * (len(columns) - len(stored)) * CONSTANT_BYTES
+            file_rows = sum(footer.groups[number].num_rows for number in groups)
+            rows += file_rows
+            size += footer.memory_bytes(groups, stored) + file_rows * (len(columns) - len(stored)) * CONSTANT_BYTES
         return TableSize(rows=rows, bytes=size)
 
     def work(self, files: Sequence[ScanFile], columns: Sequence[str]) -> ScanWork:
-        """Judge by the largest file."""
+        """Estimate the work of reading the columns, from the footer of the largest file."""
         largest = max(files, key=lambda file: file.bytes)
         (footer,) = self.footers([largest])
         if footer is None:
@@ -186,7 +186,7 @@ class _LakehouseScan(Scan):
             context=self._context,
             measure=partial(_measure, columns, chosen),
             files=files,
-            stored_bytes=sum(file.bytes for own in chosen.values() for file in own),
+            stored_bytes=sum(file.bytes for table_files in chosen.values() for file in table_files),
             skipped_files=sum(len(table.scan.files) for table in self._tables) - files,
             is_cheap_to_repeat=True,
         )
@@ -212,9 +212,9 @@ def _measure(columns: Sequence[str], chosen: dict[_TableVersion, list[ScanFile]]
     rows = 0
     size = 0
     for table, files in chosen.items():
-        own = table.measure(files, columns)
-        if own is None:
+        table_size = table.measure(files, columns)
+        if table_size is None:
             return None
-        rows += own.rows
-        size += own.bytes
+        rows += table_size.rows
+        size += table_size.bytes
     return TableSize(rows=rows, bytes=size)

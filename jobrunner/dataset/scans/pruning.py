@@ -16,22 +16,32 @@ from jobrunner.data.columns.types import value_type
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, array_of_bounds, has_bounds
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
-from jobrunner.dataset.expressions.tree import COMPARISONS, Call, Column, Expression, Literal, conjuncts, disjuncts
+from jobrunner.dataset.expressions.tree import (
+    COMPARISONS,
+    Call,
+    Column,
+    Expression,
+    Literal,
+    columns_in,
+    conjuncts,
+    disjuncts,
+    functions_in,
+)
 
 RangesOf = Callable[[str, pa.DataType], Sequence[ValueRange]]  # Takes the name and the `value_type` of a column.
 
 _LISTED_VALUES_MAX = 200  # A longer list in `is_in` is compared only by its smallest and largest value.
-_DEPTH_MAX = 50  # Of alternating &, | and ~. Deeper parts rule out nothing.
-_RISING = ("dt.year", "dt.date", "dt.truncate")  # A later time never has a smaller result, unless clocks are set back.
+_DEPTH_MAX = 50  # The deepest nesting of &, | and ~ that is analyzed. Deeper parts rule out nothing.
+_MONOTONIC = ("dt.year", "dt.date", "dt.truncate")  # They keep the order of times, unless clocks are set back.
 
 
 def may_match(filters: Sequence[Expression], schema: pa.Schema, ranges_of: RangesOf, *, blocks: int) -> list[bool]:
     """Return False for each block that certainly has no row for which all filters are true."""
-    judge = _RangeEvaluator(schema, ranges_of, blocks)
+    evaluator = _RangeEvaluator(schema, ranges_of, blocks)
     is_possible = np.ones(blocks, bool)
     for condition in filters:
         if is_possible.any():
-            is_possible &= judge.outcomes(condition).true
+            is_possible &= evaluator.outcomes(condition).true
     return [bool(value) for value in is_possible]
 
 
@@ -55,13 +65,13 @@ class _Bounds:
     """The ranges of a column as arrays. `low` and `high` are null where they are unknown."""
 
     def __init__(self, ranges: Sequence[ValueRange], kind: pa.DataType) -> None:
-        self.may_have_nulls = np.array([one.may_have_nulls for one in ranges], bool)
-        self.may_have_values = np.array([one.may_have_values for one in ranges], bool)
-        self.is_constant = np.array([one.is_constant for one in ranges], bool)
+        self.may_have_nulls = np.array([block.may_have_nulls for block in ranges], bool)
+        self.may_have_values = np.array([block.may_have_values for block in ranges], bool)
+        self.is_constant = np.array([block.is_constant for block in ranges], bool)
         self.may_have_nans = self.may_have_values & pa.types.is_floating(kind)  # Statistics ignore them.
         if has_bounds(kind):
-            self.low = array_of_bounds([one.low for one in ranges], kind)
-            self.high = array_of_bounds([one.high for one in ranges], kind)
+            self.low = array_of_bounds([block.low for block in ranges], kind)
+            self.high = array_of_bounds([block.high for block in ranges], kind)
         else:
             self.low = self.high = pa.nulls(len(ranges), kind)
             self.is_constant &= ~self.may_have_values
@@ -85,10 +95,10 @@ class _RangeEvaluator:
             return reduce(_Outcomes.either, map(of_part, disjuncts(condition)))
         if isinstance(condition, Call) and condition.name == "~":
             return of_part(condition.operands[0]).negated()
-        if condition.functions:
+        if functions_in(condition):
             return self._unknown
         is_exact = np.ones(self._blocks, bool)
-        for name in condition.columns:
+        for name in columns_in(condition):
             is_exact &= self._bounds(name).is_constant
         if not is_exact.any():
             return self._from_bounds(condition)
@@ -105,17 +115,17 @@ class _RangeEvaluator:
     def _from_bounds(self, condition: Expression) -> _Outcomes:
         if isinstance(condition, Column):
             return self._from_bounds(Call("==", (condition, Literal(True))))
-        if not isinstance(condition, Call) or len(condition.columns) != 1:
+        if not isinstance(condition, Call) or len(columns_in(condition)) != 1:
             return self._unknown
-        bounds = self._bounds(condition.columns[0])
+        bounds = self._bounds(columns_in(condition)[0])
         subject = condition.operands[0]
         if condition.name in ("is_null", "is_not_null") and isinstance(subject, Column):
             is_null = _Outcomes(true=bounds.may_have_nulls, false=bounds.may_have_values)
             if condition.name == "is_null":
                 return is_null
             return is_null.negated()
-        varying = [operand for operand in condition.operands if operand.columns]
-        if len(varying) != 1 or not self._is_rising(varying[0]):
+        varying = [operand for operand in condition.operands if columns_in(operand)]
+        if len(varying) != 1 or not self._is_monotonic(varying[0]):
             return self._unknown
         if condition.name in COMPARISONS:
             outcomes = self._compared(condition, bounds)
@@ -127,12 +137,12 @@ class _RangeEvaluator:
             return self._unknown
         return _Outcomes(true=outcomes.true & bounds.may_have_values, false=outcomes.false & bounds.may_have_values)
 
-    def _is_rising(self, expression: Expression) -> bool:
+    def _is_monotonic(self, expression: Expression) -> bool:
         """Return True for a column, and for a function of it that keeps the order of its values."""
-        if not (isinstance(expression, Call) and expression.name in _RISING):
+        if not (isinstance(expression, Call) and expression.name in _MONOTONIC):
             return isinstance(expression, Column)
-        zone = getattr(self._bounds(expression.columns[0]).low.type, "tz", None)
-        return zone in (None, "UTC") and self._is_rising(expression.operands[0])
+        zone = getattr(self._bounds(columns_in(expression)[0]).low.type, "tz", None)
+        return zone in (None, "UTC") and self._is_monotonic(expression.operands[0])
 
     def _compared(self, comparison: Call, bounds: _Bounds) -> _Outcomes:
         if comparison.name == "!=":
@@ -150,8 +160,8 @@ class _RangeEvaluator:
     def _may_be_ordered(self, smaller: Expression, larger: Expression) -> Mask:
         """Return the blocks in which `smaller <= larger` may be true. One of the two is constant."""
         comparison = Call("<=", (smaller, larger))
-        bounds = self._bounds(comparison.columns[0])
-        if smaller.columns:
+        bounds = self._bounds(columns_in(comparison)[0])
+        if columns_in(smaller):
             return ~self._at(comparison, bounds.low).false
         return ~self._at(comparison, bounds.high).false
 
@@ -172,7 +182,7 @@ class _RangeEvaluator:
         return _Outcomes(true=may_be_true, false=self._unknown.false)
 
     def _prefixed(self, condition: Call, bounds: _Bounds) -> _Outcomes:
-        """Use that the texts with a prefix are consecutive, and that the prefix is the first of them."""
+        """Test `starts_with`. In sorted order, the texts with a prefix are consecutive, and the prefix comes first."""
         subject = condition.operands[0]
         prefix = Literal(condition.options["prefix"])
         starts_early_enough = self._may_be_ordered(subject, prefix) | ~self._at(condition, bounds.low).false
@@ -195,11 +205,11 @@ class _RangeEvaluator:
         return _Outcomes(true=outcomes.true & is_known, false=outcomes.false & is_known)
 
     def _at_lows(self, condition: Expression) -> _Outcomes | None:
-        return self._evaluate(condition, [self._bounds(name).low for name in condition.columns])
+        return self._evaluate(condition, [self._bounds(name).low for name in columns_in(condition)])
 
     def _evaluate(self, condition: Expression, columns: Sequence[pa.Array]) -> _Outcomes | None:
-        """Return None if the condition fails. The job then fails too if such a row reaches it."""
-        schema = pa.schema([(name, column.type) for name, column in zip(condition.columns, columns, strict=True)])
+        """Evaluate a condition, or return None if it raises. The job then fails too if such a row reaches it."""
+        schema = pa.schema([(name, column.type) for name, column in zip(columns_in(condition), columns, strict=True)])
         try:
             (result,) = Evaluator([condition]).evaluate(batch_of(columns, self._blocks, schema))
         except (ExpressionError, RowError):

@@ -20,7 +20,7 @@ _HEAD_SPLIT_BYTES = 1 << 20  # A split that is read in this process is first cop
 
 
 def open_splits(urls: Sequence[str], format: InputFormat, section: InputSection) -> Scan | None:
-    """Raises UnreadableSourceError, and SpecError for conflicting types."""
+    """Return the scan, or None without a schema. Raises UnreadableSourceError, and SpecError for conflicting types."""
     context = local_context(section)
     try:
         schema = format.table_schema((), context)

@@ -3,7 +3,7 @@
     columns       expressions, explode and filters; conversion from Python values
     aggregation   aggregate and distinct
     joins         shuffle and broadcast joins
-    key_filters   the keys of one side of a join, which thin the other
+    key_filters   the keys of one side of a join, which filter the other
     dictionaries  text that stays encoded through filters and grouping
     merging       upserts into Delta and Iceberg tables
     sorting       sort and top-N; partitioning by range; the groups of map_groups

@@ -102,7 +102,7 @@ class StateColumn(msgspec.Struct, frozen=True):
             return folding.moments(_as_floats(column), groups)
         if self.fold == "distinct":
             return pa.nulls(len(groups.first_rows), self.type)
-        if self.fold == "quantile":  # The result of a group that has no other value.
+        if self.fold == "quantile":  # NaN is the result for a group that has only NaNs.
             column = folding.only_nans(_as_floats(column))
         return self.merge(column, groups)
 
@@ -130,7 +130,7 @@ class ResultColumn(msgspec.Struct, frozen=True):
     state: StateColumn
     count: StateColumn | None = None
     shown: str = ""  # The reducer as the user wrote it.
-    unit: str = ""  # Of the durations of a mean.
+    unit: str = ""  # The time unit of the input, for a mean of durations.
 
     @property
     def states(self) -> tuple[StateColumn, ...]:
@@ -222,7 +222,7 @@ class _PartialsBuffer:
         self._waiting: list[pa.RecordBatch] = []  # Input rows. The more groups there are, the more are folded at once.
         self._waiting_bytes = 0
         self._missing_rows = 0
-        self._unfolded_rows = 0  # So many further rows pass as they are.
+        self._unfolded_rows = 0  # The number of further rows to pass on without folding.
 
     def add(self, rows: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         """Fold input rows, and yield the partial results that there is no room for."""
@@ -293,8 +293,8 @@ class FoldRows(OnBatches, frozen=True):
                     yield values
                 elif len(values):
                     yield from value_combiners[state.name].add(values)
-        for one in (combiner, *value_combiners.values()):
-            yield from one.drain()
+        for buffer in (combiner, *value_combiners.values()):
+            yield from buffer.drain()
 
     def _values(self, rows: pa.RecordBatch, state: StateColumn) -> pa.RecordBatch:
         """Return the keys and the values that count for a distinct count or a quantile."""
@@ -353,7 +353,7 @@ class MergeGroups(Operator, frozen=True):
         stored = Edges(list(items))
         value_states = self.grouping.value_states()
         value_names = {state.values_name for state in value_states}
-        # These come first, so that a group's first row is one of them.
+        # The ordinary partial results come first, so that they provide the first row of each group.
         partials: Iterable[pa.RecordBatch] = (batch for batch in stored if value_names.isdisjoint(batch.schema.names))
         for state in value_states:
             partials = chain(partials, self._from_values(stored, state))
@@ -399,7 +399,7 @@ class MergeGroups(Operator, frozen=True):
 
 
 def _result_column(result: ResultColumn, groups: pa.RecordBatch) -> pa.Array:
-    """Raises SumOverflow."""
+    """Compute a reducer's results from its states. Raises SumOverflow."""
     states = groups.column(result.state.name)
     if result.count is not None:
         counts = numbers_of(folding.or_zero(groups.column(result.count.name)))

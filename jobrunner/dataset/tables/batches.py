@@ -15,7 +15,8 @@ from jobrunner.engine.functions.context import StoredBatches, task
 
 Columns = dict[str, pa.Array]
 
-BATCH_ROWS = 1 << 17  # Of the batches that an operator makes. Their keys and row numbers fit in the CPU cache.
+# The most rows in a batch that an operator makes. Their keys and row numbers fit in the CPU cache.
+BATCH_ROWS = 1 << 17
 BYTE_STRINGS = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 _OFFSET_BYTES = 4
 _KERNEL_ROW_BYTES = 64  # What an index or a grouping needs for each row, besides copies of the row.
@@ -229,7 +230,7 @@ def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.Re
 def _joined(batches: list[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     if all(batch.schema == batches[0].schema for batch in batches):
         joined = [concatenated(batches)]
-    else:  # They come from a function, whose column of only None has no type.
+    else:  # Batches from a function may differ, because a column of only None has the null type.
         try:
             tables = [pa.Table.from_batches([batch]) for batch in batches]
             joined = pa.concat_tables(tables, promote_options="default").combine_chunks().to_batches()

@@ -1,6 +1,6 @@
 """The operators on record batches that need no shuffle, and the conversion of rows to a declared schema.
 
-Those with a `method` also run on the batches of `map_batches`, whose columns the plan does not know. As for Python
+Operators with a `method` also run on the batches of `map_batches`, whose columns the plan does not know. As for Python
 rows, a column that a batch lacks is None, and the job fails if no batch has it.
 """
 
@@ -26,7 +26,7 @@ from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator, result_type
-from jobrunner.dataset.expressions.tree import Column, Expression
+from jobrunner.dataset.expressions.tree import Column, Expression, columns_in
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.keys import frozen, sort_encoder
 from jobrunner.dataset.operators import (
@@ -93,7 +93,7 @@ def _evaluated(evaluator: Evaluator, batch: pa.RecordBatch) -> list[pa.Array]:
 
 
 def _completed(batches: Iterator[pa.RecordBatch], names: Sequence[str], method: str) -> Iterator[pa.RecordBatch]:
-    """Add the columns among `names` that a batch lacks. Without a method, the plan has shown that none does."""
+    """Add null columns for the `names` that a batch lacks. Without a `method`, the schema is known to have them all."""
     if not method:
         yield from filter(len, batches)
         return
@@ -110,7 +110,11 @@ class ProjectColumns(OnBatches, frozen=True):
     method: str = ""
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        computed = {name: one for name, one in self.projection.computed.items() if not isinstance(one, Column)}
+        computed = {
+            name: expression
+            for name, expression in self.projection.computed.items()
+            if not isinstance(expression, Column)
+        }
         evaluator = Evaluator(computed.values())
         calls_functions = bool(self.functions)
         growing = _GrowingSlices()
@@ -145,7 +149,7 @@ class RowsWhere(OnBatches, frozen=True):
         evaluator = Evaluator([self.condition])
         if self.functions:
             items = _GrowingSlices().slices(items)
-        for batch in _completed(items, self.condition.columns, self.method):
+        for batch in _completed(items, columns_in(self.condition), self.method):
             (results,) = _evaluated(evaluator, batch)
             if results.null_count == len(results):
                 continue
@@ -164,7 +168,7 @@ def is_condition(kind: pa.DataType) -> bool:
 
 
 def no_condition(expression: Expression, kind: pa.DataType) -> str:
-    return f"{expression} has the type {kind}, allowed: bool; write a comparison"
+    return f"{expression} has the type {kind}, but a condition must be a boolean; write a comparison"
 
 
 class ExplodeRows(OnBatches, frozen=True):
@@ -192,15 +196,15 @@ class ExplodeRows(OnBatches, frozen=True):
 
 
 def no_list(name: str, kind: pa.DataType) -> str:
-    return f"the column {name!r} has the type {kind}, allowed: a list"
+    return f"the column {name!r} must be a list, but it has the type {kind}"
 
 
 def check_order(expressions: Iterable[Expression], schema: pa.Schema) -> None:
     """Raise ExpressionError if the values of an expression would be ordered otherwise than by their categories."""
     categorical = {field.name for field in schema if contains_type(field.type, is_ordered_categorical)}
     for expression in expressions:
-        if categorical.intersection(expression.columns):
-            types = dict.fromkeys(expression.columns, pa.null()) | {field.name: field.type for field in schema}
+        if categorical.intersection(columns_in(expression)):
+            types = dict.fromkeys(columns_in(expression), pa.null()) | {field.name: field.type for field in schema}
             if contains_type(result_type(expression, pa.schema(types)), is_ordered_categorical):
                 raise ExpressionError(f"{expression}: {NO_CATEGORY_ORDER}")
 
@@ -251,7 +255,7 @@ def _with_results(
     for first in results:
         batch = waiting.popleft()
         own_results = [first, *islice(results, len(batch) - 1)]
-        cursor = task_cursor()  # It is at the last row, which has no part in a later failure.
+        cursor = task_cursor()  # The cursor is at the last row, which a later failure must not blame.
         cursor.leave()
         cursor.pinned = None
         yield batch, own_results
@@ -353,7 +357,7 @@ class EncodeKey(OnBatches, frozen=True):
 
 
 class EncodeColumns(OnBatches, frozen=True):
-    """Replace nested columns, or numbers whose types hold different values, by byte strings that compare alike."""
+    """Replace columns by byte strings that compare as their values do: for nested or incompatible numeric types."""
 
     names: tuple[str, ...]
 

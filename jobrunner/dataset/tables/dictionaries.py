@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pyarrow as pa
 
-from jobrunner.dataset.expressions.tree import Column
+from jobrunner.dataset.expressions.tree import Column, columns_in
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import derived
 from jobrunner.dataset.tables.aggregation import FoldRows
@@ -45,7 +45,7 @@ def _keeps_dictionaries(operator: Operator, names: set[str]) -> bool:
     """Return whether the encoding of these columns affects the type of no other column of the result."""
     if isinstance(operator, ProjectColumns):
         return all(
-            (isinstance(output, Column) and output.name == name) or names.isdisjoint([name, *output.columns])
+            (isinstance(output, Column) and output.name == name) or names.isdisjoint([name, *columns_in(output)])
             for name, output in operator.projection.computed.items()
         )
     if isinstance(operator, FoldRows):

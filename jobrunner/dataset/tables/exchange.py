@@ -24,7 +24,7 @@ _BUCKETS_MAX = 64
 _BRANCH_SHIFT = 60  # A position has the branch in its top bits, then the task, and then the row.
 _TASK_SHIFT = 36
 _DECIDED_RECORDS = 4_096
-_STEP = np.uint64(0x9E3779B97F4A7C15)  # Of the splitmix64 generator.
+_STEP = np.uint64(0x9E3779B97F4A7C15)  # The increment of the splitmix64 generator.
 
 
 class Edges:
@@ -249,7 +249,7 @@ class HeadRows(OnBatches, frozen=True):
     stops_early = True
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        start = self.offset  # Both count from the start of the next batch.
+        start = self.offset  # `start` and `stop` count from the start of the next batch.
         stop = start + self.count
         while stop > start and (batch := next(items, None)) is not None:
             if start < len(batch):

@@ -51,7 +51,7 @@ def to_frame(table: pa.Table) -> "pd.DataFrame":
 
 
 def _to_numpy(column: pa.Array) -> np.ndarray:
-    """Integers with nulls become objects, since floats would round them. Lists of one length become a matrix."""
+    """Convert a column. Integers with nulls become objects, not rounded floats. Fixed-size lists become a matrix."""
     if pa.types.is_dictionary(column.type):
         column = column.dictionary_decode()
     if isinstance(column, pa.FixedShapeTensorArray) and not column.null_count:
@@ -66,7 +66,7 @@ def _to_numpy(column: pa.Array) -> np.ndarray:
 
 
 def _has_nested_times(kind: pa.DataType) -> bool:
-    """pyarrow makes integers of nanoseconds in structs and maps, and drops the zones in lists."""
+    """Return whether a type nests times, which pyarrow converts to integers (in structs and maps) or to naive times."""
     return bool(kind.num_fields) and contains_type(kind, lambda inner: hasattr(value_type(inner), "unit"))
 
 
@@ -101,7 +101,9 @@ def batches_in(result: object, schema: pa.Schema | None) -> Iterator[pa.RecordBa
     try:
         batches = _as_batches(result, types)
     except (ColumnTypeError, pa.ArrowException) as error:
-        raise Fatal(f"map_batches: the function returned a {type(result).__name__} that is no table: {error}") from None
+        raise Fatal(
+            f"map_batches: the function returned a {type(result).__name__} that is not a table: {error}"
+        ) from None
     for batch in batches:
         names = batch.schema.names
         if len(set(names)) < len(names):

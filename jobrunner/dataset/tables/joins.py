@@ -54,7 +54,8 @@ from jobrunner.engine.functions.context import StoredBatches, task
 
 _MISSING = -1
 _PROBE_STEPS = 3
-_PROBES_PER_VALUE = 8  # With so many, it hardly matters that Arrow builds its hash table again for each batch.
+# With this many lookups per value, it hardly matters that Arrow rebuilds its hash table for each batch.
+_PROBES_PER_VALUE = 8
 
 
 class HashJoin(msgspec.Struct, frozen=True):
@@ -137,7 +138,7 @@ class _ValueIndex:
         keys = fingerprints([present])
         self._index = _integer_index(keys)
         self.size = self._index.size
-        self._values: pa.Array | None = None  # By number, unless they are their own fingerprints.
+        self._values: pa.Array | None = None  # The values by number. None for int64, which is its own fingerprint.
         if column.type == pa.int64():
             return
         numbers = self._index.find(keys)
@@ -155,9 +156,9 @@ class _ValueIndex:
             numbers = self._index.find(stored(column, np.dtype(np.int64)))
             is_found = validity(column)
         elif has_collisions or self.size * _PROBES_PER_VALUE <= len(column):
-            found = pc.index_in(column, value_set=self._values, skip_nulls=True)
-            numbers = stored(found, np.dtype(np.int32)).astype(np.int64)
-            is_found = validity(found)
+            positions = pc.index_in(column, value_set=self._values, skip_nulls=True)
+            numbers = stored(positions, np.dtype(np.int32)).astype(np.int64)
+            is_found = validity(positions)
         else:
             numbers = self._index.find(fingerprints([column]))
             candidates = self._values.take(array_of(numbers, pa.int64(), numbers != _MISSING))

@@ -1,10 +1,10 @@
-"""Runtime filters: the keys of one side of a join, in so little memory that each task of the other side can test them.
+"""Runtime filters: a compact summary of the keys of one side of a join, which each task of the other side tests.
 
     smaller side ─► CollectKeys ─► BuildKeyFilter (one task) ─► broadcast ─► ApplyKeyFilter, in the larger side's scan
 
 Each key becomes a *fingerprint* of 64 bits, which for a single integer or time is its value. Fingerprints in a narrow
 range make an exact bitmap, and others a Bloom filter. A filter also has the range of each key column, with which
-readers skip files and row groups. If there are too many keys, it has only those.
+readers skip files and row groups. If there are too many keys, it has only the ranges.
 
 Source: Putze, Sanders and Singler, Cache-, Hash- and Space-Efficient Bloom Filters, 2007.
 """
@@ -36,8 +36,9 @@ _BITMAP_BITS_PER_KEY = 256
 _CACHED_BITS = 1 << 23  # A bitmap of this size is fast however few keys it has.
 _PATTERN_BITS = 12
 _TESTED_ROWS = 1 << 15  # The intermediate arrays then stay in the CPU cache.
-_KEPT_SHARE_MAX = 0.8  # If a batch keeps more, copying its rows costs more than the others would.
-_UNTESTED_BATCHES = 7  # So many pass after such a batch.
+# If a larger share of a batch passes, copying those rows costs more than dropping the rest saves.
+_KEPT_SHARE_MAX = 0.8
+_UNTESTED_BATCHES = 7  # The number of batches that skip the filter after such a batch.
 
 # The stages exchange batches of one column. It has one of these names, or else that of the key column that it bounds.
 _FINGERPRINTS = "fingerprints"
@@ -77,12 +78,12 @@ class _BitSet(msgspec.Struct, frozen=True):
         np.bitwise_or.at(self.words, places, bits)
 
     def may_have(self, keys: Integers) -> Mask:
-        found = np.empty(len(keys), np.bool_)
+        may_match = np.empty(len(keys), np.bool_)
         for start in range(0, len(keys), _TESTED_ROWS):
             rows = slice(start, start + _TESTED_ROWS)
             places, bits = self._locate(keys[rows])
-            found[rows] = self.words.take(places, mode="wrap") & bits == bits
-        return found
+            may_match[rows] = self.words.take(places, mode="wrap") & bits == bits
+        return may_match
 
 
 def _named(name: str, column: pa.Array) -> pa.RecordBatch:
@@ -94,7 +95,7 @@ def _columns_named(name: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.
 
 
 def _has_range(kind: pa.DataType) -> bool:
-    """Floats have none, because NaN matches NaN, but statistics ignore it."""
+    """Return whether a key type can prune by range. Floats cannot: NaN matches NaN, but statistics ignore it."""
     is_time = pa.types.is_date(kind) or pa.types.is_timestamp(kind)
     return bool(is_time or pa.types.is_integer(kind) or pa.types.is_decimal128(kind) or kind in BYTE_STRINGS)
 
@@ -157,7 +158,7 @@ class BuildKeyFilter(Operator, frozen=True):
 
 
 def _empty_set(count: int, *, low: int, high: int) -> _BitSet | None:
-    """Return a set with room for so many fingerprints between two bounds, or None if it would be too large."""
+    """Return a set with room for `count` fingerprints between two bounds, or None if it would be too large."""
     bits_max = 8 * min(_FILTER_BYTES_MAX, task().buffer_bytes // 2)
     span = high - low + 1
     if span < min(bits_max, max(_CACHED_BITS, _BITMAP_BITS_PER_KEY * count)):
@@ -185,13 +186,15 @@ class _KeyFilter:
 
     def may_have(self, keys: Sequence[pa.Array], *, checks_bounds: bool) -> Mask:
         if self._bits is None:
-            found = np.ones(len(keys[0]), np.bool_)
+            may_match = np.ones(len(keys[0]), np.bool_)
         else:
-            found = self._bits.may_have(fingerprints(keys))
+            may_match = self._bits.may_have(fingerprints(keys))
         if checks_bounds or self._bits is None:
             for position, (low, high) in self.bounds.items():
-                found &= is_true(pc.and_(pc.greater_equal(keys[position], low), pc.less_equal(keys[position], high)))
-        return found
+                may_match &= is_true(
+                    pc.and_(pc.greater_equal(keys[position], low), pc.less_equal(keys[position], high))
+                )
+        return may_match
 
 
 class ApplyKeyFilter(OnBatches, frozen=True):

@@ -34,7 +34,7 @@ from jobrunner.dataset.tables.batches import BYTE_STRINGS, concatenated, flatten
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
 
-_CODES_MAX = 1 << 32  # Of one column. The product with the number of rows must fit in 63 bits.
+_CODES_MAX = 1 << 32  # The limit for one column. Its product with the number of rows must fit in 63 bits.
 _INT64_MAX = (1 << 63) - 1
 _HASHED_ROWS = 1 << 14  # The many intermediate arrays of a hash then stay in the CPU cache.
 _ROWS_PER_CODE = 16
@@ -182,7 +182,7 @@ def as_int64(column: pa.Array) -> Integers | None:
 
 
 def ranks(column: pa.Array) -> Integers:
-    """Return numbers in the order of the values of a column. Those of nulls are arbitrary."""
+    """Return numbers in the order of the values of a column. The numbers of nulls are arbitrary."""
     column = comparable(column)
     numbers = as_int64(column)
     if numbers is None:
@@ -191,7 +191,7 @@ def ranks(column: pa.Array) -> Integers:
 
 
 def _value_codes(column: pa.Array, valid: Mask | None, *, is_ordered: bool) -> Codes:
-    """Return the codes of a result of `comparable`. Those of nulls are arbitrary, but below the limit."""
+    """Return the codes of a result of `comparable`. The codes of nulls are arbitrary, but below the limit."""
     numbers = as_int64(column)
     if numbers is None:
         return _dictionary_codes(column, is_ordered=is_ordered)
@@ -328,7 +328,7 @@ def sort_order(batch: pa.RecordBatch, keys: Sequence[SortKey]) -> Integers:
 
 
 def _equality_codes(batch: pa.RecordBatch, names: Sequence[str]) -> Codes:
-    """Numbers are cheap to compare. If they tell most rows apart, other columns are compared only for the rest."""
+    """Return unordered codes. Numeric columns are compared first, and if few rows tie, other columns only for those."""
     keys = list(map(SortKey, names))
     cheap = [key for key in keys if pa.types.is_primitive(batch.column(key.name).type)]
     others = [key for key in keys if key not in cheap]
@@ -398,7 +398,7 @@ def row_hashes(batch: pa.RecordBatch, names: Sequence[str], *, seed: int = 0) ->
 
 
 def fingerprints(columns: Sequence[pa.Array]) -> Integers:
-    """Return a number for each row, which other keys rarely share. That of a single int64 is its value."""
+    """Return a 64-bit hash of each row. The hash of a single int64 column is its value."""
     hashes = _value_hashes(comparable(columns[0]))
     for column in columns[1:]:
         hashes = scattered(hashes.view(np.int64)) + _value_hashes(comparable(column))

@@ -75,19 +75,17 @@ from jobrunner.support.spec.column_types import ColumnType
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX
 from jobrunner.support.spec.file_counts import DELETED, INSERTED, MERGED, UPDATED
 
-_DELETES = f"{HIDDEN}deletes"  # Of a new row: its `delete_if`, without nulls.
-_SEQUENCE = f"{HIDDEN}sequence"  # Of a new or an old row: its `sequence_by`, with null for NaN.
-_FILE = (
-    f"{HIDDEN}file"  # Of an old row: the position of its file times the number of tasks, plus the task that read it.
-)
-_ROW = f"{HIDDEN}row"  # Of an old row: its position among the live rows of its file, or _STAYS.
+_DELETES = f"{HIDDEN}deletes"  # A new row's `delete_if`, without nulls.
+_SEQUENCE = f"{HIDDEN}sequence"  # A new or an old row's `sequence_by`, with null for NaN.
+_FILE = f"{HIDDEN}file"  # The position of an old row's file times the number of tasks, plus the task that read it.
+_ROW = f"{HIDDEN}row"  # An old row's position among the live rows of its file, or _STAYS.
 _RANGES = f"{HIDDEN}ranges"  # The only column of a batch with encoded KeyRanges.
 _HASHED = f"{HIDDEN}hashed_"
 _STAYS = -1
 
-_SENT_INTERVALS = 2 * INTERVALS_MAX  # By one task, to all others together.
+_SENT_INTERVALS = 2 * INTERVALS_MAX  # The most intervals that one task sends to all others together.
 _INTERVALS_MIN = 16
-_WRITER_BYTES = 64 << 20  # Fewer new rows than this go to one task, so that a small merge adds few files.
+_WRITER_BYTES = 64 << 20  # Up to this many bytes of new rows go to one task, so that a small merge adds few files.
 
 
 def _table_files() -> TableFiles:
@@ -95,7 +93,7 @@ def _table_files() -> TableFiles:
 
 
 @contextmanager
-def _fitting() -> Iterator[None]:
+def _type_errors_as_fatal() -> Iterator[None]:
     try:
         yield
     except ColumnTypeError as error:
@@ -107,7 +105,7 @@ def _having(name: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordB
 
 
 def _conformed(batch: pa.RecordBatch, row_type: pa.StructType) -> pa.RecordBatch:
-    with _fitting():
+    with _type_errors_as_fatal():
         return pa.RecordBatch.from_struct_array(conform(batch.to_struct_array(), row_type))
 
 
@@ -138,7 +136,7 @@ class NewRecords(Operator, frozen=True):
         known = _known_columns()
         reader = _sequence_reader(self.rule)
         for records in own_rows(items):
-            with _fitting():
+            with _type_errors_as_fatal():
                 rows = row_values.capture_rows(records)
                 for name in list(reader.unseen):
                     reader.column(rows, name)
@@ -161,14 +159,14 @@ class NewBatches(NewRecords, frozen=True):
         known = _known_columns()
         reader = _sequence_reader(self.rule)
         for batch in filter(len, items):
-            with _fitting():
+            with _type_errors_as_fatal():
                 (rows,) = row_values.capture_table(batch)
                 columns = columns_of(pa.RecordBatch.from_struct_array(rows))
                 for name in list(reader.unseen):
                     reader.field(columns, name)
                 sequence = columns.get(self.rule.sequence_by or "")
                 if sequence is not None and is_ordered_categorical(sequence.type):
-                    raise Fatal(f"sequence_by: found {self.rule.sequence_by!r}: {NO_CATEGORY_ORDER}")
+                    raise Fatal(f"sequence_by= cannot use {self.rule.sequence_by!r}: {NO_CATEGORY_ORDER}")
                 deletes = pa.nulls(len(batch))
                 if self.rule.delete_if is not None:
                     _note_delete_column(self.rule, is_found=self.rule.delete_if in columns)
@@ -180,7 +178,7 @@ class NewBatches(NewRecords, frozen=True):
 
 
 def _known_columns() -> KnownColumns | None:
-    """A row that deletes or loses needs no values for required columns. The table's writer checks the others."""
+    """Return the table's columns as optional, since discarded rows need no values. The writer checks stored rows."""
     known = planned_output(task().plan.output)._known_columns()
     if known is None:
         return None
@@ -193,7 +191,7 @@ def _sequence_reader(rule: MergeRule) -> FieldReader:
 
 
 def _note_delete_column(rule: MergeRule, *, is_found: bool) -> None:
-    """Warn unless some task finds the column. It is no error, because a night may have no deletions."""
+    """Warn unless some task finds the column. This is not an error, because a load may have no deletions."""
     warning = f"delete_if: no new row has the field {rule.delete_if!r:.100}, so none was deleted; check its name"
     if is_found:
         dismiss(warning)
@@ -204,19 +202,18 @@ def _note_delete_column(rule: MergeRule, *, is_found: bool) -> None:
 def _new_rows(rows: pa.StructArray, deletes: pa.Array, rule: MergeRule) -> pa.RecordBatch:
     if not is_condition(deletes.type):
         fix = "compute it with a comparison"
-        raise Fatal(f"delete_if: found {rule.delete_if!r} of type {deletes.type}, allowed: a column of booleans; {fix}")
+        raise Fatal(f"delete_if= needs a column of booleans, but {rule.delete_if!r} has the type {deletes.type}; {fix}")
     for field in rows.type:
         if field.name.startswith(HIDDEN):
-            raise Fatal(f"merge: found the column {field.name!r}, allowed: names that do not start with {HIDDEN!r}")
-    with _fitting():
+            raise Fatal(f"merge: the column {field.name!r} starts with {HIDDEN!r}, which is reserved")
+    with _type_errors_as_fatal():
         row_values.check_text(rows)
     batch = _comparable_rows(pa.RecordBatch.from_struct_array(rows), rule)
     columns = columns_of(batch)
     for option, name in rule.compared_columns():
         column = columns.get(name, pa.nulls(len(batch)))
         if not is_comparable(column.type):
-            allowed = "a column that is not a list, a map or a struct"
-            raise Fatal(f"{option}: found {name!r} of type {column.type}, allowed: {allowed}")
+            raise Fatal(f"{option}= cannot use a list, a map or a struct, but {name!r} has the type {column.type}")
         if option == "on" and column.null_count:
             error = Fatal(f"merge: a new row has None for the key {name!r}, or lacks it; {BAD_ROW_FIX}")
             raise blame(error, shown_row(batch, int(numbers_of(column.is_null()).argmax())))
@@ -235,8 +232,8 @@ class ByMergeKey(Partitioner, frozen=True):
         for batch in items:
             if has_table:
                 ranged = [name for name in self.rule.on if has_intervals(batch.column(name).type)]
-                own = {name: _intervals(batch.column(name), intervals_max) for name in ranged}
-                keys = united(keys, own, intervals_max=intervals_max)
+                batch_ranges = {name: _intervals(batch.column(name), intervals_max) for name in ranged}
+                keys = united(keys, batch_ranges, intervals_max=intervals_max)
                 yield from ByHash(self.rule.on).run(iter([batch]))
             else:
                 keys = {}
@@ -266,14 +263,14 @@ def _intervals(column: pa.Array, count: int) -> list[Interval]:
     values = column.take(number_column(sort_order(batch_of({"key": column}, len(column)), [SortKey("key")])))
     last_rows = np.arange(len(values) - 1)
     if len(values) > count:
-        gaps = np.diff(_places(comparable(values)))
+        gaps = np.diff(_coordinates(comparable(values)))
         last_rows = np.sort(np.argpartition(-gaps, count - 1)[: count - 1])
     lows = bounds_of(values.take(number_column(np.append(0, last_rows + 1))))
     highs = bounds_of(values.take(number_column(np.append(last_rows, len(values) - 1))))
     return list(zip(map(ordered_bytes, lows), map(ordered_bytes, highs), strict=True))
 
 
-def _places(values: pa.Array) -> np.ndarray:
+def _coordinates(values: pa.Array) -> np.ndarray:
     """Return floats whose distances resemble those of sorted values. For text, they are the first bytes that differ."""
     if pa.types.is_integer(values.type) or pa.types.is_decimal(values.type):
         return numbers_of(values.cast(pa.float64(), safe=False))
@@ -329,16 +326,16 @@ class Search(Operator, frozen=True):
         tasks = task().stage_tasks
         for number in files.candidates(keys)[task().partition :: tasks]:
             for first_row, batch in _read_file(narrow, number):
-                places = {
+                locations = {
                     _FILE: number_column(np.full(len(batch), number * tasks + task().partition)),
                     _ROW: number_column(np.arange(first_row, first_row + len(batch))),
                 }
                 rows = selected(_comparable_rows(batch, self.rule), [*self.rule.on, _SEQUENCE])
-                yield with_columns(rows, places)
+                yield with_columns(rows, locations)
 
 
 def _read_file(scan: SnapshotScan, number: int) -> Iterator[tuple[int, pa.RecordBatch]]:
-    """Yield the live rows of one file, each batch with the number of those before it."""
+    """Yield the live rows of one file, each batch with the number of rows before it."""
     first_row = 0
     for batch in read_scan(SnapshotScan(scan.encoded_schema, [scan.files[number]])):
         task().progress()
@@ -350,7 +347,7 @@ def _read_file(scan: SnapshotScan, number: int) -> Iterator[tuple[int, pa.Record
 
 
 class Decide(Operator, frozen=True):
-    """The new rows that have won, and the places of all old rows that match. The first edge carries the old rows."""
+    """The new rows that have won, and the locations of all old rows that match. The first edge carries the old rows."""
 
     rule: MergeRule
 
@@ -371,13 +368,13 @@ class Decide(Operator, frozen=True):
         rows = chain(self._matching(old, new), _having(_DELETES, new))
         # New rows have a null _FILE, which sorts first, so a new row beats an old one with the same sequence.
         order = [*map(SortKey, self.rule.on), SortKey(_SEQUENCE, descending=True, nulls_last=True), SortKey(_FILE)]
-        contest = _Contest(self.rule)
+        selector = _WinnerSelector(self.rule)
         files = _table_files().scan.files if old.rows else []
         for batch in sorted_batches((_conformed(batch, row_type) for batch in rows), order):
-            winners, places = contest.decide(batch)
-            _check_replaceable(places, files)
+            winners, locations = selector.decide(batch)
+            _check_replaceable(locations, files)
             yield writer, winners
-            yield from divided(places, Codes(numbers_of(places.column(_FILE)) % partitions, partitions))
+            yield from divided(locations, Codes(numbers_of(locations.column(_FILE)) % partitions, partitions))
 
     def _matching(self, old: StoredBatches, new: Edges) -> Iterator[pa.RecordBatch]:
         if not old.rows:
@@ -388,9 +385,9 @@ class Decide(Operator, frozen=True):
         return ShuffleJoin(matching, left_edges=1).run(iter([old, keys]))
 
 
-def _check_replaceable(places: pa.RecordBatch, files: Sequence[ScanFile]) -> None:
+def _check_replaceable(locations: pa.RecordBatch, files: Sequence[ScanFile]) -> None:
     """Fail before any file is written, because deltalake cannot remove a file that has a deletion vector."""
-    changed = numbers_of(places.column(_FILE))[numbers_of(places.column(_ROW)) != _STAYS]
+    changed = numbers_of(locations.column(_FILE))[numbers_of(locations.column(_ROW)) != _STAYS]
     for number in np.unique(changed // task().stage_tasks):
         if files[number].deletion_vector:
             raise Fatal(
@@ -406,7 +403,7 @@ def _common_type(new: Iterable[pa.RecordBatch]) -> pa.StructType | None:
     for batch in new:
         if batch.schema != schema:
             schema = batch.schema
-            with _fitting():
+            with _type_errors_as_fatal():
                 types = row_values.widened(types, row_values.row_type(pa.struct(list(schema))))
     if schema is None:
         return None
@@ -428,7 +425,7 @@ class _SortedGroups:
         return is_first
 
 
-class _Spread:
+class _GroupFlags:
     """Gives each row the flag of the first row of its group, which may have been in an earlier batch."""
 
     def __init__(self) -> None:
@@ -441,15 +438,15 @@ class _Spread:
         return spread
 
 
-class _Contest:
-    """Decides on batches that are sorted by key, by descending sequence, and with new rows before old ones."""
+class _WinnerSelector:
+    """Selects each key's winner in batches sorted by key, by descending sequence, and with new rows before old ones."""
 
     def __init__(self, rule: MergeRule) -> None:
         self._ties = _TieCheck(rule)
         self._keys = _SortedGroups(rule.on)
         self._updated_keys = _SortedGroups(rule.on)
-        self._new_wins = _Spread()
-        self._is_stored = _Spread()
+        self._new_wins = _GroupFlags()
+        self._is_stored = _GroupFlags()
 
     def decide(self, batch: pa.RecordBatch) -> tuple[pa.RecordBatch, pa.RecordBatch]:
         """Return the new rows to write, and the _FILE and _ROW of the old rows."""
@@ -468,10 +465,10 @@ class _Contest:
         task().count(INSERTED, len(winners) - updated)
         task().count(DELETED, int(is_replaced.sum()) - updated)
 
-        places = where(selected(batch, [_FILE, _ROW]), is_old)
+        locations = where(selected(batch, [_FILE, _ROW]), is_old)
         # An old row that wins is reported too, so that the publisher notices if another writer changes its file.
-        rows = np.where(is_replaced[is_old], numbers_of(places.column(_ROW)), _STAYS)
-        return winners, with_columns(places, {_ROW: number_column(rows)})
+        rows = np.where(is_replaced[is_old], numbers_of(locations.column(_ROW)), _STAYS)
+        return winners, with_columns(locations, {_ROW: number_column(rows)})
 
 
 class _TieCheck:
@@ -481,7 +478,7 @@ class _TieCheck:
         self._rule = rule
         self._keys = _SortedGroups(rule.on)
         self._ranks = _SortedGroups([*rule.on, _SEQUENCE])
-        self._is_best = _Spread()
+        self._is_best = _GroupFlags()
         self._last_row: list[pa.RecordBatch] = []
 
     def check(self, new: pa.RecordBatch) -> None:
@@ -517,17 +514,17 @@ class _TieCheck:
         return ", ".join(f"{name}={value!r:.100}" for name, value in values.items())
 
 
-def _first_difference(one: pa.Array, other: pa.Array) -> int | None:
+def _first_difference(first: pa.Array, second: pa.Array) -> int | None:
     """Return the first row in which two columns differ. Unlike in Arrow, NaN equals NaN."""
-    if is_comparable(one.type):
-        one = comparable(one)
-        other = comparable(other)
-    if one.equals(other):
+    if is_comparable(first.type):
+        first = comparable(first)
+        second = comparable(second)
+    if first.equals(second):
         return None
-    for row in range(len(one)):
+    for row in range(len(first)):
         task().progress()
-        left = one.slice(row, 1)
-        right = other.slice(row, 1)
+        left = first.slice(row, 1)
+        right = second.slice(row, 1)
         if not left.equals(right) and repr(python_values(left)) != repr(python_values(right)):
             return row
     return None
@@ -563,16 +560,16 @@ class Rewrite(Operator, frozen=True):
             task().write_named(FOOTPRINT, {"json": msgspec.json.encode(footprint).decode()})
 
 
-def _rows_by_file(places: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, Integers]]:
+def _rows_by_file(locations: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, Integers]]:
     """Yield each _FILE, with the rows that it loses in ascending order."""
 
     def pieces() -> Iterator[tuple[int, Integers]]:
-        for batch in sorted_batches(places, [SortKey(_FILE), SortKey(_ROW)]):
+        for batch in sorted_batches(locations, [SortKey(_FILE), SortKey(_ROW)]):
             files = numbers_of(batch.column(_FILE))
             rows = numbers_of(batch.column(_ROW))
             for start, end in pairwise([*group_starts(batch, [_FILE], None), len(batch)]):
                 yield int(files[start]), rows[start:end]
 
-    for file, own in groupby(pieces(), itemgetter(0)):
-        rows = np.concatenate([some for _, some in own])
+    for file, file_pieces in groupby(pieces(), itemgetter(0)):
+        rows = np.concatenate([piece for _, piece in file_pieces])
         yield file, rows[rows != _STAYS]

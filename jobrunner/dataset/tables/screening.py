@@ -117,7 +117,7 @@ def _place_in(batch: pa.RecordBatch, row: int) -> CursorMark:
 
 
 class _RowCheck:
-    """The demands of the job's table on each row. Methods return some rows, or raise ColumnTypeError."""
+    """Checks rows against the job's table. `records` and `batch` return the given range, or raise ColumnTypeError."""
 
     def __init__(self, rule: MergeRule | None, fixed: tuple[str, ...] | None) -> None:
         self._rule = rule or MergeRule(on=())
@@ -130,7 +130,8 @@ class _RowCheck:
             pa.schema(fields.values()), is_open=True, shows_rows=False, checked=format.checked_columns
         )
         self._columns = columns.all_optional()
-        # One wrong cell changes the inferred type of all others, so each of these columns must prove that a value fits.
+        # One bad cell changes the inferred type of a whole column. To avoid rejecting every row because of that, the
+        # job fails unless at least one value of each inferred column fits.
         self._unproven = set[str]() if fixed is None else fields.keys() - fixed
 
     def note_rejected(self, row: Any) -> None:

@@ -168,7 +168,7 @@ class TopRows(OnBatches, frozen=True):
 
 
 def _positions(branch: int, progress: Floats) -> Floats:
-    """Return numbers that never decrease with the order of the dataset, for rows that far (0 to 1) into this task.
+    """Return positions in the dataset for rows that are the fraction `progress` of the way through this task.
 
     They are fractions of the branch, because a sample that reads the files again may have other splits than the sort.
     """
@@ -182,12 +182,12 @@ class SampleKeys(Partitioner, frozen=True):
     branch: int = 0
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
-        own = task()
+        current = task()
         wanted = task_keys(
-            tasks=own.stage_tasks, reducers=own.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
+            tasks=current.stage_tasks, reducers=current.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
         )
         sample: list[pa.RecordBatch] = []
-        numbers: list[Integers] = []  # Those of its rows within the task.
+        numbers: list[Integers] = []  # The numbers of the sampled rows within the task.
         stride = 1
         seen = 0
         for batch in items:
@@ -336,7 +336,7 @@ class RowGroups(Operator, frozen=True):
 
     keys: tuple[str, ...]
     is_tuple: bool
-    columns: tuple[str, ...]  # Those of the dicts.
+    columns: tuple[str, ...]  # The columns that the dicts contain.
 
     takes = "batches"
 

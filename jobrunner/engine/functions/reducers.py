@@ -51,8 +51,7 @@ class BadValue(TaskError):
 class FieldExpression(Protocol):
     """An expression, whose class is in a higher layer."""
 
-    @property
-    def can_fail(self) -> bool: ...
+    def is_not_null(self) -> object: ...
 
 
 class BuiltinReducer(msgspec.Struct, frozen=True):
@@ -119,7 +118,7 @@ class FieldReducer(BuiltinReducer, frozen=True, repr_omit_defaults=True):
 
 
 def _check_field(reducer: "FieldReducer | TopK | Collect | Quantile") -> None:
-    is_expression = hasattr(type(reducer.field), "can_fail")
+    is_expression = hasattr(type(reducer.field), "is_not_null")
     if not (is_expression or isinstance(reducer.field, str | None)):
         allowed = "the name of one field, an expression, or nothing"
         raise SpecError(f"{type(reducer).__name__}: found {reducer.field!r:.200}, allowed: {allowed}")

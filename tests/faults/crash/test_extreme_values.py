@@ -104,9 +104,9 @@ def end_jobs_and_sessions(cluster: LocalCluster) -> None:
     """End what the fuzzer has left. A task assigned to one of its workers would wait until that lease expires."""
     state = state_of(decode_backup(cluster.client.backup(), "backup"), "backup")
     for job in state.active:
-        cluster.client.connection.call(KillJob(job, "it was fuzzed"), JobStatus)
+        cluster.client._connection.call(KillJob(job, "it was fuzzed"), JobStatus)
     for session in state.sessions.live:
-        cluster.client.connection.call(LeaveCluster(session), Ack)
+        cluster.client._connection.call(LeaveCluster(session), Ack)
 
 
 @pytest.mark.extended

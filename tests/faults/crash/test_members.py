@@ -139,7 +139,7 @@ def test_removal_that_would_break_quorum_is_rejected(field: Testbed) -> None:
 def test_learner_that_is_down_does_not_break_status(field: Testbed) -> None:
     """It is not a voter."""
     cluster, learner = field.cluster, "f" * 32
-    cluster.client.connection.call(AddMaster(7, learner, "127.0.0.1:1"), MasterList)
+    cluster.client._connection.call(AddMaster(7, learner, "127.0.0.1:1"), MasterList)
     try:
         info = cluster.status()
         assert (info.masters[-1].role, info.consensus.voters) == ("down", 3)

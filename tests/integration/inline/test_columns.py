@@ -132,7 +132,7 @@ def test_exploded_rows_share_no_values() -> None:
         (rename({"z": "y"}), "rename: no record has the field 'z'"),
         (explode("z"), "explode: no record has the field 'z'"),
         (rename({"n": "text"}), "cannot rename 'n' to 'text', which exists"),
-        (explode("text"), "allowed: a list"),
+        (explode("text"), "must be a list"),
         (where(c("n")), "write a comparison"),
         (select(y=1 // c("n")), "the record was {'n': 0}"),
         (select(y=c("text") + c("n")), "the record was {'n': 1, 'text': 'a'"),
@@ -260,5 +260,5 @@ def test_unnest_puts_the_fields_in_the_place_of_their_struct(step: Operation) ->
     assert collect(rows.unnest("s").filter(c("a").is_null()).select("id")) == [{"id": 2}]
     with pytest.raises(jr.JobrunnerError, match="'a' of 's' is a column too"):
         collect(rows.rename({"id": "a"}).unnest("s"))
-    with pytest.raises(jr.JobrunnerError, match=r"allowed: a (struct|dict)"):
+    with pytest.raises(jr.JobrunnerError, match=r"must be a (struct|dict)"):
         collect(rows.unnest("id"))

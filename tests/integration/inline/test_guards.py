@@ -318,7 +318,7 @@ def test_collect_keeps_records_only_with_an_output(caplog: pytest.LogCaptureFixt
         (lambda rows: rows.count(max_error_rate=5), "a share from 0 to 1"),
         (lambda rows: rows.count(max_error_rate=float("nan")), "a share from 0 to 1"),
         (lambda rows: jr.Job(map=jr.batch(lambda table: table), retries=1), "many records at once"),
-        (lambda rows: jr.Job(map=check, outputs={"bad_records": "jsonl"}), "other than 'main' and 'bad_records'"),
+        (lambda rows: jr.Job(map=check, outputs={"bad_records": "jsonl"}), "'main' and 'bad_records' are reserved"),
     ],
 )
 def test_invalid_arguments_are_refused(build: Any, message: str) -> None:

@@ -561,7 +561,7 @@ def test_output_of_earlier_code_is_kept_on_request_and_never_passes_for_current(
     project.write("flow.py", FLOW.replace("lsit", "list"))
     first = project.run()
     project.edit("int(number)", "-int(number.replace('oops', '7'))")
-    with pytest.raises(SpecError, match="without resume"):
+    with pytest.raises(SpecError, match="needs resume=True"):
         project.plan(ignore_code_changes=True)
     mixed = project.run({"input.split_files_max": 9}, **IGNORING)
     assert (mixed.reused, dict(mixed.records)["a"]) == ({"map": 3, "reduce": 0}, [0, 1, 2, -7])

@@ -354,12 +354,14 @@ def test_bad_requests_are_refused_before_any_work(db: Db) -> None:
         "'n': it is string": lambda: write_table(db, pa.table({"n": ["1"]})),
         "is a view": lambda: rows.write_database(db.url, "v", mode="append", inline=True),
         "does not start with": lambda: rows.write_database(db.url, "_jobrunner_jobs", inline=True),
-        "only with write_database": lambda: rows.write_parquet(db.url, inline=True),
+        "needs write_database": lambda: rows.write_parquet(db.url, inline=True),
         "--mode": lambda: write(db, [{"n": 1}], mode="overwrite"),
-        "found keep": lambda: run(on_error="keep"),
-        "keep, allowed": lambda: rows.map(dict, on_error="keep").write_database(db.url, "new", inline=True),
+        "no place for kept records": lambda: run(on_error="keep"),
+        "set on_error and input.bad_records": lambda: rows.map(dict, on_error="keep").write_database(
+            db.url, "new", inline=True
+        ),
         "incremental": lambda: jr.read_text(__file__, incremental=True).write_database(db.url, "t", inline=True),
-        "no named outputs": lambda: run(outputs={"other": "jsonl"}),
+        "cannot have named outputs": lambda: run(outputs={"other": "jsonl"}),
     }.items():
         with pytest.raises(SpecError, match=message):
             attempt()

@@ -376,7 +376,7 @@ def test_first_files_without_rows_wait_for_table(
 
 def test_limit_that_would_leave_rows_unread_is_refused(site: Site) -> None:
     site.deliver(1, 2, 3)
-    with pytest.raises(SpecError, match=r"together with limit\(1\)"):
+    with pytest.raises(SpecError, match=r"combined with limit\(1\)"):
         site.write(site.source().map(dict).limit(1))
     assert site.lake.files() == []
     site.write(site.source().sort("n", descending=True).limit(1).union(jr.from_items([{"n": 7}, {"n": 8}]).limit(1)))

@@ -186,9 +186,9 @@ def client_over(calls: MasterCalls, *, settings: Settings | None = None) -> Clie
     def connect() -> MasterCalls:
         return calls
 
-    client = Client("fake:1", token="", settings=settings or Settings(), _is_validated=True)
-    client.connection = ClusterConnection(connect, client.settings.limits)
-    client.lock_sessions = Sessions(client.connection)
+    client = Client._with_valid_settings("fake:1", "", "", settings or Settings())
+    client._connection = ClusterConnection(connect, client.settings.limits)
+    client._sessions = Sessions(client._connection)
     return client
 
 

@@ -8,6 +8,7 @@ import pyarrow as pa
 
 import jobrunner as jr
 from jobrunner.dataset.expressions.evaluation import Evaluator
+from jobrunner.dataset.expressions.tree import columns_in
 from jobrunner.dataset.scans.factory import open_scan
 
 
@@ -133,5 +134,5 @@ def check_random_filters(random, scan, *, count):
         assert set(matching_ids(whole, condition)) <= set(kept), condition
         assert len(set(kept)) == len(kept)
         if len(kept) < len(whole):
-            effective.update(condition.columns)
+            effective.update(columns_in(condition))
     return effective

@@ -175,11 +175,11 @@ def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMaster
     """The exit status is 2, and the message gives the key, the value and the allowed values."""
     good = ["submit", "wordcount.py", "in.txt", "--output", "out"]
     for words, line in (
-        ([*good, "--reducers", "0"], "reducers: found 0, allowed: at least 1"),
+        ([*good, "--reducers", "0"], "--reducers must be at least 1"),
         ([*good, "--mode", "append"], "mode: found 'append', allowed: error, replace"),
         ([*good, "--param", "x"], "--param: found 'x', allowed: NAME=VALUE"),
         ([*good, "--job-id", ""], "job_id: found '', allowed: text of 1 to 200"),
-        (["submit", "wordcount.py", "--output", "out"], "input: found none"),
+        (["submit", "wordcount.py", "--output", "out"], "the job has no input"),
         (["submit", "wordcount.py", "no1", "no2", "--output", "out"], "no1"),
         (["submit", "wordcount.py", "in.txt", "--output", "in.txt"], "in.txt"),
         (

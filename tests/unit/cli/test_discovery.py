@@ -51,7 +51,7 @@ def test_error_names_missing_cluster_or_token(cluster: ClusterDir, tmp_path: Pat
     for where, line in (
         (ClusterOptions(), "no cluster: pass --cluster"),
         (ClusterOptions(cluster="a:1"), "no token: pass --token-file"),
-        (ClusterOptions(cluster="a"), "allowed: host:port"),
+        (ClusterOptions(cluster="a"), "must have the form host:port"),
         (ClusterOptions(cluster="a:1", token_file=none), "cannot be read: No such file"),
         (ClusterOptions(cluster="a:1", token_file=empty), "file is empty"),
         (ClusterOptions(directory=none), "not a cluster directory"),

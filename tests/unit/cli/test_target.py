@@ -146,7 +146,7 @@ def test_invalid_job_error_names_user_line(tmp_path: Path) -> None:
     """A traceback would bury the user's mistake among jobrunner's frames."""
     (tmp_path / "wrong.py").write_text("from jobrunner import Job\n\njob = Job(map=3)\n")
     error = refusal("wrong.py")
-    assert f"{tmp_path}/wrong.py, line 3: map: found 3" in str(error)
+    assert f"{tmp_path}/wrong.py, line 3: map= must be a function of one record, not 3" in str(error)
     assert "traceback" not in error.fields
 
 

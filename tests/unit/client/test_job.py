@@ -55,18 +55,18 @@ def test_job_is_immutable() -> None:
 @pytest.mark.parametrize(
     ("arguments", "line"),
     [
-        ({}, "map: not given"),
-        ({"map": 3}, "map: found 3, allowed: a function"),
-        ({"map": words, "reduce": "sum"}, "reduce: found 'sum', allowed: a function"),
-        ({"map": words, "combine": Sum()}, "combine: given without reduce"),
-        ({"map": words, "partition": hash}, "partition: given without reduce"),
-        ({"map": words, "sort_values": True}, "sort_values: found True without reduce"),
+        ({}, "a job needs map="),
+        ({"map": 3}, "map= must be a function of one record, not 3"),
+        ({"map": words, "reduce": "sum"}, "reduce= must be a function"),
+        ({"map": words, "combine": Sum()}, "combine= needs a reduce function"),
+        ({"map": words, "partition": hash}, "partition= needs a reduce function"),
+        ({"map": words, "sort_values": True}, "sort_values=True needs a reduce function"),
         ({"map": words, "input_format": "xml"}, "input_format must be text, csv"),
         ({"map": words, "output_format": 3}, "output_format must be text, csv"),
-        ({"map": words, "reduce": Sum(), "partition": 3}, "partition: found 3, allowed: a function"),
-        ({"steps": [Step(map=words, reduce=Sum())], "sort_values": True}, "steps: given together with"),
-        ({"steps": [Step(map=words)], "map": words}, "steps: given together with map"),
-        ({"steps": [words]}, "allowed: a list of Step"),
+        ({"map": words, "reduce": Sum(), "partition": 3}, "partition= must be a function"),
+        ({"steps": [Step(map=words, reduce=Sum())], "sort_values": True}, "steps= cannot be combined with"),
+        ({"steps": [Step(map=words)], "map": words}, "steps= cannot be combined with map"),
+        ({"steps": [words]}, "steps= must be a list of Step"),
     ],
 )
 def test_invalid_job_is_rejected_on_construction(arguments: dict[str, Any], line: str) -> None:

@@ -52,8 +52,8 @@ def test_operation_agrees_with_polars(operation):
         ("jr.from_items(df)", "from_arrow()"),
         ("c('v').astype", "cast("),
         ("c('v').isna", "is_null()"),
-        ("ds.select(month=c('v').dt.month)", "month() without its parentheses"),
-        ("ds.filter(c('v').is_null)", "is_null() without its parentheses"),
+        ("ds.select(month=c('v').dt.month)", "month is a method; call it with parentheses"),
+        ("ds.filter(c('v').is_null)", "is_null is a method; call it with parentheses"),
         ("c('v').cast('float')", '"float64"'),
         ("jr.read_csv('a.csv', types={'v': 'float'})", '"float64"'),
         ("jr.read_csv('a.csv', sep=';')", "use delimiter="),
@@ -98,7 +98,7 @@ def test_groupby_takes_several_fields() -> None:
     rows = jr.from_items([{"a": 1, "b": 1}, {"a": 1, "b": 2}, {"a": 1, "b": 2}])
     counts = rows.groupby("a", "b").aggregate(n=jr.Count())
     assert counts.collect(inline=True) == [{"a": 1, "b": 1, "n": 1}, {"a": 1, "b": 2, "n": 2}]
-    with pytest.raises(jr.SpecError, match="groupby: found"):
+    with pytest.raises(jr.SpecError, match="groupby: the key must be"):
         rows.groupby(len, "b")
 
 
@@ -106,5 +106,5 @@ def test_distinct_takes_several_fields() -> None:
     rows = [{"a": 1, "b": 1, "c": 0}, {"a": 1, "b": 2, "c": 1}, {"a": 1, "b": 2, "c": 2}]
     assert jr.from_items(rows).distinct("a", "b").collect(inline=True) == rows[:2]
     for first in (None, len):
-        with pytest.raises(jr.SpecError, match="distinct: found"):
+        with pytest.raises(jr.SpecError, match="distinct: the key must be"):
             jr.from_items(rows).distinct(first, "b")

@@ -5,6 +5,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -94,7 +95,7 @@ class FakePreforked:
 @pytest.fixture
 def masters(monkeypatch: pytest.MonkeyPatch) -> FakeMasters:
     fake = FakeMasters()
-    monkeypatch.setattr(module, "Client", lambda *_, **__: client_over(fake))
+    monkeypatch.setattr(module, "Client", SimpleNamespace(_with_valid_settings=lambda *_: client_over(fake)))
     return fake
 
 
@@ -302,16 +303,16 @@ def test_leftovers_of_killed_run_are_deleted(
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"cluster": "here", "workers": 2}, "cluster: given together with workers"),
-        ({"cluster": "here", "slots": 2}, "cluster: given together with slots"),
-        ({"cluster": "here", "ray": True}, "ray: given together with cluster"),
-        ({"cluster": "here", "inline": True}, "inline: given together with cluster"),
-        ({"inline": True, "masters": 1}, "inline: given together with masters"),
-        ({"inline": True, "resume": True}, "inline: given together with resume"),
+        ({"cluster": "here", "workers": 2}, "cluster cannot be combined with workers"),
+        ({"cluster": "here", "slots": 2}, "cluster cannot be combined with slots"),
+        ({"cluster": "here", "ray": True}, "ray cannot be combined with cluster"),
+        ({"cluster": "here", "inline": True}, "inline cannot be combined with cluster"),
+        ({"inline": True, "masters": 1}, "inline cannot be combined with masters"),
+        ({"inline": True, "resume": True}, "inline cannot be combined with resume"),
     ],
 )
 def test_option_without_effect_is_refused(launch: Callable[..., str], options: dict[str, Any], message: str) -> None:
-    assert message in launch(status=2, **options)
+    assert message in launch(status=2, **options).replace("--", "").replace("=", "")
 
 
 def test_interrupt_leaves_job_on_running_cluster(

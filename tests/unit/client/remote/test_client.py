@@ -292,7 +292,7 @@ def test_addresses_are_validated() -> None:
     """A typo must not look like a one-minute cluster outage."""
     assert parse_addresses("a:1, [::1]:2") == ("a:1", "[::1]:2")
     for wrong in ("", "a", "a:", "a:x", "a:70000", ":1"):
-        with pytest.raises(SpecError, match="allowed: host:port"):
+        with pytest.raises(SpecError, match="must have the form host:port"):
             parse_addresses(wrong)
 
 

@@ -342,7 +342,7 @@ def test_each_request_acknowledges_earlier_ones(masters: FakeMasters, client: Cl
 def test_invalid_durations_are_rejected_before_sending(
     masters: FakeMasters, client: Client, options: dict[str, float]
 ) -> None:
-    with pytest.raises(SpecError, match="allowed"):
+    with pytest.raises(SpecError, match=r"= must be .* seconds, not"):
         client.lock("x", **options)  # type: ignore[arg-type]
     assert not masters.asked
 

@@ -20,15 +20,15 @@ TWO_INPUTS = [jr.Input("a"), jr.Input("b", "csv")]
 @pytest.mark.parametrize(
     ("of_job", "of_run", "message"),
     [
-        ({"output_format": "parquet"}, {"input": "a"}, "an output that cannot record"),
-        ({"output_format": jr.Delta()}, {"input": "a"}, "the mode error, allowed: append"),
-        ({"output_format": jr.Delta(mode="overwrite_partitions")}, {"input": "a"}, "the mode overwrite_partitions"),
-        ({}, {"input": "a", "limit": 5}, "together with limit"),
-        ({}, {"input": "-"}, "found the pipe"),
-        ({}, {"items": [1]}, "found Items, allowed: a format of files"),
-        ({"input_format": "delta:version=1"}, {"input": "a"}, "together with a version"),
-        ({"inputs": TWO_INPUTS}, {}, "several inputs of its own"),
-        ({}, {"input": "a", "incremental": False, "on_changed": "skip"}, "on_changed: given without incremental"),
+        ({"output_format": "parquet"}, {"input": "a"}, "needs a Delta or Iceberg table as the output"),
+        ({"output_format": jr.Delta()}, {"input": "a"}, "needs the mode append .*, not error"),
+        ({"output_format": jr.Delta(mode="overwrite_partitions")}, {"input": "a"}, "not overwrite_partitions"),
+        ({}, {"input": "a", "limit": 5}, "cannot be combined with limit"),
+        ({}, {"input": "-"}, "not the pipe"),
+        ({}, {"items": [1]}, "must be files, Delta or Iceberg, not Items"),
+        ({"input_format": "delta:version=1"}, {"input": "a"}, "cannot have a fixed version"),
+        ({"inputs": TWO_INPUTS}, {}, "ambiguous for a job with several inputs"),
+        ({}, {"input": "a", "incremental": False, "on_changed": "skip"}, "on_changed= needs incremental=True"),
     ],
 )
 def test_run_is_refused(of_job: dict[str, Any], of_run: dict[str, Any], message: str, tmp_path: Path) -> None:
@@ -41,7 +41,7 @@ def test_run_is_refused(of_job: dict[str, Any], of_run: dict[str, Any], message:
     "options", [{"incremental": "yes"}, {"on_changed": "skip"}, {"incremental": True, "on_changed": "reload"}]
 )
 def test_invalid_option_of_source_is_refused(options: dict[str, Any]) -> None:
-    with pytest.raises(SpecError, match=f"^{list(options)[-1]}: "):
+    with pytest.raises(SpecError, match=f"^{list(options)[-1]}= "):
         jr.read_csv("a", **options)
 
 

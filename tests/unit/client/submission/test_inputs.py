@@ -63,12 +63,12 @@ def test_each_input_uses_its_own_format_and_function(shop: Path) -> None:
 
 def test_input_override_requires_uniform_inputs(shop: Path) -> None:
     """Otherwise the map function to use would be ambiguous."""
-    with pytest.raises(SpecError, match="allowed: none, because the job's own inputs have several formats"):
+    with pytest.raises(SpecError, match="cannot be used, because the job's own inputs have several formats"):
         make_request(joined(shop), input="x", output="out")
     alike = Job(inputs=[Input("a", "csv"), Input(["b", "c"], "csv")], map=orders)
     assert make_request(alike, output="out").input == (("a",), ("b", "c"))
     assert make_request(alike, input="x", output="out").input == (("x",),)
-    with pytest.raises(SpecError, match="input: found none"):
+    with pytest.raises(SpecError, match="the job has no input"):
         make_request(Job(map=orders), output="out")
 
 
@@ -82,8 +82,8 @@ def test_all_missing_inputs_are_reported_together(shop: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "what"),
     [
-        ({"inputs": ["a"], "map": orders}, r"inputs: found \['a'\], allowed: a list of Input"),
-        ({"inputs": [Input("a")]}, "map: not given"),
+        ({"inputs": ["a"], "map": orders}, r"inputs= must be a list of Input.*, not \['a'\]"),
+        ({"inputs": [Input("a")]}, "a job needs map="),
         ({"inputs": [Input("a", "xml")], "map": orders}, "input_format must be .* not 'xml'"),
         ({"inputs": [Input("a")], "map": orders, "input_format": "csv"}, r"in each Input\(..., format\)"),
     ],

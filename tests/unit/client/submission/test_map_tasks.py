@@ -230,9 +230,9 @@ def test_inputs_share_mappers() -> None:
         ({"items": "a.txt"}, "items: .*use input="),
         ({"items": {"a": 1}}, r"items: .*items\(\)"),
         ({"items": 5}, "items: .*int"),
-        ({"items": [1], "input": "a"}, "items: given together with input"),
+        ({"items": [1], "input": "a"}, "items= cannot be combined with input"),
         ({"items": [*range(99), threading.Lock()]}, r"items\[99\] cannot be sent"),
-        ({"items": [1], "mappers": 0}, "mappers: found 0"),
+        ({"items": [1], "mappers": 0}, "mappers= must be .*, not 0"),
     ],
 )
 def test_invalid_items_are_refused(options: dict[str, Any], message: str) -> None:

@@ -28,20 +28,20 @@ def test_each_run_of_a_key_has_its_own_id() -> None:
 @pytest.mark.parametrize(
     ("key", "value", "line"),
     [
-        ("reducers", 0, "reducers: found 0, allowed: at least 1"),
-        ("reducers", -1, "reducers: found -1, allowed: an integer"),
-        ("reducers", "4", "reducers: found '4', allowed: an integer"),
-        ("reducers", 1_000_001, "reducers: found 1000001, allowed: an integer from 1 to 1000000"),
-        ("input", (), "input: found none"),
-        ("input", ("",), "inputs.0: found ''"),
-        ("output", "", "output: found ''"),
-        ("mode", "append", "mode: found 'append', allowed: error, replace"),
-        ("job_id", "", "job_id: found '', allowed: text of 1 to 200 characters"),
-        ("job_id", "x" * 201, "allowed: text of 1 to 200 characters"),
-        ("name", "a\nb", "name: found 'a\\nb'"),
-        ("name", "a\n", "name: found 'a\\n'"),
-        ("name", "a" * 201, "allowed: text of 1 to 200 characters"),
-        ("name", 7, "name: found 7"),
+        ("reducers", 0, "reducers= must be at least 1"),
+        ("reducers", -1, "reducers= must be an integer of at least 0, not -1"),
+        ("reducers", "4", "reducers= must be an integer of at least 0, not '4'"),
+        ("reducers", 1_000_001, "reducers= must be an integer from 1 to 1000000, not 1000001"),
+        ("input", (), "the job has no input"),
+        ("input", ("",), "input 1 is an empty string"),
+        ("output", "", "output= must be the path or URL of a directory"),
+        ("mode", "append", 'mode="append" needs a Delta, Iceberg or database table'),
+        ("job_id", "", "job_id= must be text of 1 to 200 characters"),
+        ("job_id", "x" * 201, "must be text of 1 to 200 characters"),
+        ("name", "a\nb", "without control characters, not 'a\\nb'"),
+        ("name", "a\n", "without control characters, not 'a\\n'"),
+        ("name", "a" * 201, "must be text of 1 to 200 characters"),
+        ("name", 7, "name= must be text, not 7"),
     ],
 )
 def test_error_names_invalid_field_and_allowed_values(key: str, value: object, line: str) -> None:
@@ -56,5 +56,5 @@ def test_map_only_job_rejects_reducers() -> None:
     """Otherwise `--reducers 4` on a map-only job would be silently ignored."""
     job = Job(map=str.split)
     assert make_request(job, **{**GOOD, "reducers": 0}).options["reducers"] == 0
-    with pytest.raises(SpecError, match="reducers: found 4, allowed: none"):
+    with pytest.raises(SpecError, match="reducers=4 cannot be used"):
         make_request(job, **{**GOOD, "reducers": 4})

@@ -75,7 +75,7 @@ def test_trial_replaces_only_another_trial(books: Path) -> None:
 
 
 def test_inline_refuses_options_that_need_a_cluster(books: Path) -> None:
-    with pytest.raises(jr.SpecError, match="inline: given together with workers"):
+    with pytest.raises(jr.SpecError, match="inline= cannot be combined with workers"):
         jr.Job(map=echo).run(input=books, output=books.parent / "out", inline=True, workers=2)
 
 

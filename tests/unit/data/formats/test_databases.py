@@ -222,7 +222,7 @@ def test_odd_names_are_quoted(create):
         ({"query": "DELETE FROM t RETURNING c"}, "cannot read the query.*one SELECT"),
         ({"query": "SELECT 1); DELETE FROM t; SELECT * FROM (SELECT 1"}, "cannot read the query"),
         ({"query": "SELECT 1", "table": "t"}, "table= or query=, not both"),
-        ({}, "neither table nor query"),
+        ({}, "needs either table= or query="),
     ],
 )
 def test_bad_source_is_refused_before_any_work(create, options, message):

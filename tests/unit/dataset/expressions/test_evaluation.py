@@ -23,6 +23,7 @@ import jobrunner as jr
 from jobrunner import Expression, lit, when
 from jobrunner.data.columns.arrow import python_values
 from jobrunner.dataset.expressions.evaluation import Evaluator, ExpressionError, RowError, result_type, to_float64
+from jobrunner.dataset.expressions.tree import can_fail
 from jobrunner.engine.functions.context import Task
 from jobrunner.testing import run_inline
 from tests.support.formats.arrow_columns import COLUMNS
@@ -332,7 +333,7 @@ def test_failure_names_row(expression: Expression, column: Any, message: str) ->
     error = failure(expression, column)
     assert re.search(message, str(error))
     assert (error.row, error.__cause__) == (1, None)
-    assert expression.can_fail
+    assert can_fail(expression)
 
     array = column if isinstance(column, pa.Array) else pa.array(column)
     only_first = pa.py_buffer(b"\x01")
@@ -343,7 +344,7 @@ def test_failure_names_row(expression: Expression, column: Any, message: str) ->
 @pytest.mark.parametrize(
     ("expression", "column", "message"),
     [
-        (A + 1, ["x"], r'col\("a"\) \+ 1: found string and int64: .*cast\("int64"\)'),
+        (A + 1, ["x"], r'col\("a"\) \+ 1 cannot be computed for string and int64: .*cast\("int64"\)'),
         (A > "2024-01-01", [DAY], r"date\(2026, 1, 31\)"),
         (A > NOON, [NOON.replace(tzinfo=UTC)], "only one side has a time zone"),
         (A > DAY, [NOON.replace(tzinfo=UTC)], r"dt\.date"),
@@ -360,7 +361,7 @@ def test_failure_names_row(expression: Expression, column: Any, message: str) ->
         (A.str.replace_all("(a)", r"\1"), ["a"], r"write \$0"),
         (A.str.to_date("%Y-%M-%d"), ["a"], "%m is the month"),
         (A.str.to_date("%Y-%W"), ["a"], "no weekday"),
-        (A.str.to_datetime("%F %Z"), ["a"], "has %Z"),
+        (A.str.to_datetime("%F %Z"), ["a"], "unknown directive %Z"),
         (A.str.to_datetime(time_zone="Mars"), ["a"], "unknown"),
         (A.dt.truncate("month"), [DAY], "15m"),
         (A.cast("int64"), [NOON], "name the unit"),

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.expressions.tree import conjuncts, disjuncts, substitute
+from jobrunner.dataset.expressions.tree import can_fail, columns_in, conjuncts, disjuncts, functions_in, substitute
 from jobrunner.engine.shipping.loading.fingerprint import Fingerprinter
 from jobrunner.engine.shipping.loop_variables import check_loop_variables
 
@@ -41,9 +41,9 @@ def test_expression_prints_as_written(code: str) -> None:
 
 
 def test_bare_strings_follow_polars() -> None:
-    assert jr.when("a").then("b").otherwise("c").columns == ("a", "b", "c")
-    assert jr.coalesce("b", "a", "b").is_between("c", "d").columns == ("b", "a", "c", "d")
-    assert ((A + "x").fill_null("y") == "z").columns == ("a",)
+    assert columns_in(jr.when("a").then("b").otherwise("c")) == ("a", "b", "c")
+    assert columns_in(jr.coalesce("b", "a", "b").is_between("c", "d")) == ("b", "a", "c", "d")
+    assert columns_in((A + "x").fill_null("y") == "z") == ("a",)
 
 
 async def fetch() -> None:
@@ -73,13 +73,13 @@ class WithSetup:
         (lambda: A == None, "is_null"),  # noqa: E711
         (lambda: A.is_in("abc"), "a list"),
         (lambda: A + jr.when(B), r"without \.then"),
-        (lambda: A + object(), "as a constant"),
+        (lambda: A + object(), "cannot be a constant"),
         (lambda: A.cast("integer"), "alias"),
         (lambda: A.str.contains(B), "a string"),
         (lambda: A.is_between(1, 2, closed="open"), "'none'"),
         (lambda: jr.when(A).then(1).otherwise(2).otherwise(3), "cannot follow"),
         (lambda: jr.apply(len, "a"), "type="),
-        (lambda: jr.apply(fetch, type="int64"), "fetch, which is async"),
+        (lambda: jr.apply(fetch, type="int64"), "fetch is async"),
         (lambda: jr.apply(generate, type="int64"), "yields"),
         (lambda: jr.apply(WithSetup, type="int64"), "setup_slot"),
     ],
@@ -106,9 +106,9 @@ def test_parts_of_expression() -> None:
     condition = A.is_between(1, 2) & ((called > 1) | (called < 0))
     low, high, either = conjuncts(condition)
     assert [str(low), str(high), len(disjuncts(either))] == ['col("a") >= 1', 'col("a") <= 2', 2]
-    assert [low.can_fail, either.can_fail] == [False, True]
+    assert [can_fail(low), can_fail(either)] == [False, True]
     swapped = substitute(condition, {"a": B, "b": A})
-    assert (swapped.columns, swapped.functions) == (("b", "a"), (len,))
+    assert (columns_in(swapped), functions_in(swapped)) == (("b", "a"), (len,))
 
 
 def test_fingerprint_covers_function_and_constants() -> None:
@@ -133,7 +133,7 @@ def test_fingerprint_covers_function_and_constants() -> None:
 def test_function_from_loop_is_refused() -> None:
     expressions = [jr.apply(lambda a: a + step, "a", type="int64") for step in range(2)]  # noqa: B023
     with pytest.raises(jr.SpecError, match="defined in a loop"):
-        check_loop_variables(expressions[0].functions)
+        check_loop_variables(functions_in(expressions[0]))
 
 
 def test_building_does_not_import_arrow() -> None:

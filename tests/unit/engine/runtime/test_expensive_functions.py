@@ -374,7 +374,7 @@ def test_rate_limit_of_a_job_applies_to_its_async_maps() -> None:
         ({"map": yields, "rate_limit": "5"}, "rate_limit"),
         ({"map": whole, "rate_limit": 5}, "@whole_split"),
         ({"steps": [Step(map=yields, rate_limit=1)], "rate_limit": 5}, "both"),
-        ({"map": yields, "reduce": returns}, "reduce: found an async"),
+        ({"map": yields, "reduce": returns}, "reduce= cannot be an async"),
     ],
 )
 def test_invalid_limits_are_refused(arguments: dict[str, Any], word: str) -> None:

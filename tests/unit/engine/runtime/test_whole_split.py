@@ -89,5 +89,5 @@ def test_batch_and_whole_split_cannot_be_combined() -> None:
     def both(lines: pa.RecordBatch) -> pa.RecordBatch:
         return lines
 
-    with pytest.raises(SpecError, match="found both @batch and @whole_split"):
+    with pytest.raises(SpecError, match="cannot have both @batch and @whole_split"):
         Job(map=both, reduce=Sum())

@@ -70,7 +70,7 @@ def test_large_files_and_archives_stay_out_of_bundle() -> None:
 
 
 def test_files_must_be_a_list() -> None:
-    with pytest.raises(SpecError, match="files: found 'data', allowed: a list of paths"):
+    with pytest.raises(SpecError, match="files= must be a list of paths, not 'data'"):
         Job(map=str.split, files="data")
 
 
