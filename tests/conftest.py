@@ -169,8 +169,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Any:
 
 def pytest_runtest_teardown() -> None:
     """Stop the cluster that a test's `Job.run` has kept, whose threads and processes the next test would see."""
-    if kept := sys.modules.get("jobrunner.cluster.kept"):
-        kept.keeper.stop()
+    if idle := sys.modules.get("jobrunner.cluster.idle_cluster"):
+        idle.keeper.stop()
 
 
 @pytest.fixture(scope="session")

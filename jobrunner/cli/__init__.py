@@ -8,7 +8,7 @@
 Results (a job id, a JSON object, a table) go to stdout; everything else goes to stderr. Commands import large modules
 lazily to keep `jobrunner --help` fast.
 
-May use: every other package. Validation and planning belong in `client`, and the start of daemons in `cluster`.
+May use: every other package. Commands parse and print; the decisions belong in `client`, `cluster` and `commit`.
 Start reading at `commands/run.py`.
 """
 
@@ -17,9 +17,9 @@ import sys
 
 from jobrunner.support.system.hash_seed import has_hash_seed, restart_with_hash_seed
 
-# These import a job, whose globals must agree with what its tasks compute, or fork the processes that run tasks.
+# These commands import a job, whose globals must agree with what its tasks compute, or fork task processes.
 _NEED_HASH_SEED = frozenset({"run", "submit", "replay", "streaming", "mrjob", "worker"})
-_PROGRAMS = ("jobrunner", os.path.join("jobrunner", "__main__.py"))  # Another program cannot safely start again.
+_PROGRAMS = ("jobrunner", os.path.join("jobrunner", "__main__.py"))  # Only these are safe to re-execute.
 _NOT_EMBEDDED = ("--cluster", "--dir", "--inline", "--ray", "--help", "-h")
 
 
@@ -30,10 +30,10 @@ def main() -> None:
         restart_with_hash_seed()
     from contextlib import ExitStack
 
-    from jobrunner.cli.output.stdio import escape_unprintable, guard_streams, open_closed
+    from jobrunner.cli.output.stdio import escape_unprintable, guard_streams, reopen_closed_streams
     from jobrunner.support.system.gc_pause import gc_paused
 
-    open_closed()
+    reopen_closed_streams()
     escape_unprintable()
     guard_streams()
     with ExitStack() as stack:
@@ -49,7 +49,7 @@ def main() -> None:
 
 
 def _looks_like_embedded_run(arguments: list[str]) -> bool:
-    """Guess before the arguments are parsed. A wrong guess costs only time."""
+    """Guess from the raw arguments whether the command starts its own cluster. A wrong guess costs only time."""
     if arguments[:1] != ["run"] or os.environ.get("JOBRUNNER_CLUSTER"):
         return False
     return not any(argument.startswith(_NOT_EMBEDDED) for argument in arguments)

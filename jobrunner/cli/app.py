@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
+import jobrunner
 from jobrunner.cli.help import JobCommand, write_section
 from jobrunner.cli.output.stdio import redirect_to_devnull
 from jobrunner.support.errors import INTERRUPTED, JobrunnerError, SpecError
@@ -57,7 +58,7 @@ class ErrorReportingGroup(TyperGroup):
 
 
 class _MainGroup(ErrorReportingGroup):
-    """The program itself, whose help lists its commands in sections, and its own options last."""
+    """The top-level command. Its help lists the subcommands in sections, followed by the options."""
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         width = max(map(len, _COMMANDS))
@@ -69,7 +70,7 @@ class _MainGroup(ErrorReportingGroup):
 
 
 class _ScriptCommand(JobCommand):
-    """A command whose script has options too."""
+    """A command that passes the arguments after `--` on to the user's script."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         try:
@@ -78,7 +79,7 @@ class _ScriptCommand(JobCommand):
             if not hasattr(error, "possibilities"):  # Typer does not export the class of an unknown option's error.
                 raise
             option = vars(error)["option_name"]
-            raise SpecError(f"found {option}, allowed: an option of jobrunner; put the script's own after --") from None
+            raise SpecError(f"{option} is not an option of jobrunner; put the script's own after --") from None
 
 
 def report(error: JobrunnerError) -> None:
@@ -98,8 +99,6 @@ def _print_notes(error: BaseException) -> None:
 
 def _version(requested: bool) -> None:
     if requested:
-        import jobrunner
-
         print(f"jobrunner {jobrunner.__version__}")
         raise typer.Exit
 
@@ -172,12 +171,12 @@ _SECTIONS = {
     },
 }
 _COMMANDS = {name: path for commands in _SECTIONS.values() for name, path in commands.items()}
-# The command parses Hadoop's options itself. With -h, an option such as -archives would count as several short ones.
-_FOREIGN_OPTIONS = {"ignore_unknown_options": True, "help_option_names": ["--help", "-help", "-info"]}
+# `streaming` parses Hadoop's options itself. If -h meant help, Click would find it inside an option such as -archives.
+_HADOOP_CONTEXT = {"ignore_unknown_options": True, "help_option_names": ["--help", "-help", "-info"]}
 
 
 def make_app(only: str = "") -> typer.Typer:
-    """Build the app with all commands. If `only` names one, the others are left out and not imported."""
+    """Build the app. If `only` is the name of a command, the other commands are left out and not imported."""
     app = typer.Typer(
         name="jobrunner",
         cls=_MainGroup,
@@ -198,7 +197,7 @@ def make_app(only: str = "") -> typer.Typer:
         if isinstance(command, typer.Typer):
             app.add_typer(command, name=name)
         elif name == "streaming":
-            app.command(name, cls=JobCommand, context_settings=_FOREIGN_OPTIONS)(command)
+            app.command(name, cls=JobCommand, context_settings=_HADOOP_CONTEXT)(command)
         elif name == "mrjob":
             app.command(name, cls=_ScriptCommand)(command)
         elif name in ("run", "submit"):

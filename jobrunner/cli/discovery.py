@@ -4,19 +4,18 @@ import os
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.client.remote.cluster_connection import HOME, TOKEN_FILE, read_token, with_ca_beside
-from jobrunner.protocol.rpc.tls import client_context
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, JobId, TaskId, parse_path
+from jobrunner.support.settings.loader import load_settings
 from jobrunner.support.settings.structs import Settings
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
-    from jobrunner.protocol.rpc.tls import Certificates
 
 
 class ClusterOptions(msgspec.Struct, frozen=True):
@@ -40,8 +39,6 @@ class ClusterAddress(msgspec.Struct, frozen=True):
     cluster_id: str  # Empty if unknown; the token is sufficient.
     token: str
     directory: Path | None  # None if only the addresses are known.
-    certificates: "Certificates | None" = None
-    timeout_s: float = 0.0  # For requests to single daemons. `with_settings` sets it and the certificates.
 
     @property
     def settings_file(self) -> Path | None:
@@ -52,13 +49,6 @@ class ClusterAddress(msgspec.Struct, frozen=True):
         if not file.is_file():
             return None
         return file
-
-    def with_settings(self, settings: Settings) -> "ClusterAddress":
-        """Return the address with which `from_daemon` can reach a cluster that has these settings."""
-        from jobrunner.protocol.rpc.tls import client_certificates
-
-        timeout_s = 2 * settings.probe_timeout_s  # A master may have to ask another daemon in turn.
-        return msgspec.structs.replace(self, certificates=client_certificates(settings.cluster), timeout_s=timeout_s)
 
 
 def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home: Path = HOME) -> ClusterAddress:
@@ -81,11 +71,11 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home
     if directory is None and needs_directory and home.is_dir():
         directory = home
     if directory is not None:
-        found = _read_directory(directory)
-        token = found.token
+        recorded = _read_directory(directory)
+        token = recorded.token
         if token_file is not None:
             token = read_token(token_file)
-        return msgspec.structs.replace(found, addresses=addresses or found.addresses, token=token)
+        return msgspec.structs.replace(recorded, addresses=addresses or recorded.addresses, token=token)
     if not addresses:
         raise SpecError(
             "no cluster: pass --cluster host:port,... or --dir DIR, set JOBRUNNER_CLUSTER, "
@@ -123,15 +113,21 @@ def find_path(client: "Client", text: str) -> JobId | TaskId | AttemptId:
 
 def settings_of(where: ClusterOptions, *, config: Path | None, sets: Sequence[str]) -> Settings:
     """Load settings from `config`, overridden by the environment and then by `sets`. Raises SpecError."""
-    from jobrunner.support.settings.loader import load_settings
-
     settings = load_settings(config, sets)
     if where.connect_timeout_s is None:
         return settings
     if not 0.1 <= where.connect_timeout_s <= 86_400:
-        raise SpecError(f"--connect-timeout: found {where.connect_timeout_s:g}, allowed: seconds from 0.1 to 86400")
+        raise SpecError(f"--connect-timeout must be from 0.1 to 86400 seconds, not {where.connect_timeout_s:g}")
     limits = msgspec.structs.replace(settings.limits, connect_timeout_ms=round(where.connect_timeout_s * 1000))
     return msgspec.structs.replace(settings, limits=limits)
+
+
+def existing_directory(directory: Path | None) -> Path:
+    """Return the value of --dir, or its default. Raises SpecError if that directory does not exist."""
+    directory = directory or HOME
+    if not directory.is_dir():
+        raise SpecError(f"--dir: no cluster directory {str(directory)!r}")
+    return directory
 
 
 def _read_directory(directory: Path) -> ClusterAddress:
@@ -147,28 +143,3 @@ def _cluster_id_beside(token_file: Path) -> str:
         return _read_directory(token_file.absolute().parent).cluster_id
     except SpecError:
         return ""
-
-
-def from_daemon(located: ClusterAddress, address: str, path: str) -> bytes:
-    """Fetch `path` from the master or worker at `address`. Raises OSError if the request fails."""
-    with open_at_daemon(located, address, path) as response:
-        return response.read()
-
-
-def open_at_daemon(located: ClusterAddress, address: str, path: str) -> BinaryIO:
-    """Like `from_daemon`, but return the body as a stream."""
-    import urllib.request  # Slow to import, and most commands do not need it.
-
-    if not address:
-        raise OSError("no worker")
-    scheme = "http"
-    # Bypass proxies, which would see the token.
-    handlers: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]
-    if located.certificates:
-        scheme = "https"
-        handlers.append(urllib.request.HTTPSHandler(context=client_context(located.certificates)))
-    opener = urllib.request.build_opener(*handlers)
-    headers = {"Authorization": f"Bearer {located.token}"}
-    request = urllib.request.Request(f"{scheme}://{address}{path}", headers=headers)
-    response: BinaryIO = opener.open(request, timeout=located.timeout_s)
-    return response

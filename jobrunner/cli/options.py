@@ -30,7 +30,7 @@ StaleOpt = Annotated[
     bool, typer.Option("--stale", help="Read from any master. Works without a leader, but may be stale.")
 ]
 ClusterOpt = Annotated[
-    str | None, typer.Option("--cluster", metavar="ADDR,ADDR", help="Comma-separated master addresses (host:port).")
+    str | None, typer.Option("--cluster", metavar="HOST:PORT,...", help="Comma-separated master addresses.")
 ]
 DirOpt = Annotated[Path | None, typer.Option("--dir", metavar="DIR", help="Cluster directory.  [default: .jobrunner]")]
 TokenFileOpt = Annotated[
@@ -54,13 +54,13 @@ JobArg = Annotated[
 class JobArguments(msgspec.Struct, frozen=True):
     """The arguments of `run` and `submit` that describe a job."""
 
-    target: str | Callable[[], Any]  # A front end gives a function that returns the `target.JobTarget`.
+    target: str | Callable[[], Any]  # `streaming` and `mrjob` pass a function that returns a `target.JobTarget`.
     options: dict[str, Any]  # The run options that were given, not yet validated.
     overrides: dict[str, Any]  # The fields of Job that were given.
 
     @property
-    def is_foreign(self) -> bool:
-        """True for a job that was written for Hadoop or mrjob, which print its counters at the end."""
+    def is_hadoop_job(self) -> bool:
+        """True for a Hadoop Streaming or mrjob job. As in those systems, its counters are printed at the end."""
         return not isinstance(self.target, str)
 
 
@@ -183,7 +183,7 @@ def takes_job(group: Any, **optional: str) -> Callable[[Command], Command]:
         return JobArguments(
             target,
             options={name: _option_value(name, options[name], given[name]) for name in options if name in given},
-            overrides={one.name: given[one.name] for one in overrides if one.name in given},
+            overrides={field.name: given[field.name] for field in overrides if field.name in given},
         )
 
     before = [*_parameters(_job_positionals), *parameters, *overrides]
@@ -192,7 +192,7 @@ def takes_job(group: Any, **optional: str) -> Callable[[Command], Command]:
 
 def takes_options_of(other: Command, *, without: Container[str]) -> Callable[[Command], Command]:
     """Add the parameters of another command, passed to the command as the dict `options`."""
-    after = [one for one in _parameters(other) if one.name not in without]
+    after = [parameter for parameter in _parameters(other) if parameter.name not in without]
     return lambda command: _add_options(command, "options", dict, after=after)
 
 
@@ -225,7 +225,7 @@ def _option_value(name: str, option: Option, value: Any) -> object:
     for text in value:
         key, equals, rest = text.partition("=")
         if not equals or not key:
-            raise SpecError(f"{flag_of(name, option)}: found {text!r}, allowed: NAME=VALUE")
+            raise SpecError(f"{flag_of(name, option)} must have the form NAME=VALUE, not {text!r}")
         pairs[key] = rest
     return pairs
 
@@ -241,15 +241,14 @@ def _add_options(
     """Add parameters before and after the command's own. The command gets `make(**their values)` as `name`."""
 
     def with_options(**given: Any) -> None:
-        value = make(**{one.name: given.pop(one.name) for one in (*before, *after)})
+        value = make(**{parameter.name: given.pop(parameter.name) for parameter in (*before, *after)})
         command(**{name: value}, **given)
 
     # Typer reads the options from the signature.
-    own = [one for one in _parameters(command) if one.name != name]
-    shown = [*before, *own, *after]
-    keyword = inspect.Parameter.KEYWORD_ONLY
-    with_options.__signature__ = inspect.Signature([one.replace(kind=keyword) for one in shown])  # type: ignore[attr-defined]
-    with_options.__annotations__ = {one.name: one.annotation for one in shown}
+    own = [parameter for parameter in _parameters(command) if parameter.name != name]
+    parameters = [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in (*before, *own, *after)]
+    with_options.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    with_options.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     with_options.__name__ = command.__name__
     with_options.__doc__ = command.__doc__
     return with_options

@@ -5,10 +5,9 @@
     certificates.py   TLS certificate generation
     daemons.py        runs one master or worker in the foreground, as under systemd or Kubernetes
     local.py          `cluster up` and `cluster down`: the same daemons in the background on this machine
-    job_cluster.py    base class for clusters that exist for a single job
     embedded.py       masters and workers forked from one `jobrunner run`
-    kept.py           keeps it for the next run of a Python program
-    prefork.py        starts its fork server before the job is known
+    idle_cluster.py   keeps an embedded cluster for the next run of a Python program
+    prefork.py        starts an embedded cluster's fork server before the job is known
     run_directory.py  a run's temporary directory, and cleanup after killed runs
     ray/              the same daemons on a Ray cluster
     web/              the web UI, the REST API and metrics, which the daemons serve

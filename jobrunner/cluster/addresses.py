@@ -64,7 +64,7 @@ def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
     bind, bind_port = parse_host_port(section.bind, "--bind (worker.bind)")
     if _is_wildcard(host):
         raise SpecError(
-            f"--host (worker.host): found {host}, allowed: an address at which other machines reach this worker; to "
+            f"--host (worker.host) must be an address at which other machines reach this worker, not {host}; to "
             f"listen on all interfaces, use --bind {host}"
         )
     masters = [split_address(address)[0] for address in directory.addresses]
@@ -75,7 +75,7 @@ def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
         if bind and not _is_wildcard(bind):
             host = bind
         else:
-            host = _wait_for(lambda: _own_host(masters))
+            host = _wait_for(lambda: _default_host(masters))
     if is_loopback(host) and not all(map(is_loopback, masters)):
         logger.warning("this worker advertises %s: workers on other machines cannot fetch its map output", host)
     listening = _wait_for(lambda: _listening_host(bind or host))
@@ -98,21 +98,21 @@ def _listening_host(host: str) -> str:
         return host
     if is_loopback(host):
         return "127.0.0.1"
-    found = _resolve(host)
-    own = [address for address in found if _is_own(address)]
-    if not own:
+    resolved = _resolve(host)
+    local = [address for address in resolved if _is_local(address)]
+    if not local:
         raise Unavailable(
-            f"{host} resolves to {', '.join(found)}, which is not an address of this machine (behind NAT, add "
+            f"{host} resolves to {', '.join(resolved)}, which is not an address of this machine (behind NAT, add "
             "--bind 0.0.0.0)"
         )
-    if len(own) == 1 and not is_loopback(own[0]):
-        return own[0]
+    if len(local) == 1 and not is_loopback(local[0]):
+        return local[0]
     if socket.has_dualstack_ipv6():
         return "::"
     return "0.0.0.0"
 
 
-def _own_host(masters: Sequence[str]) -> str:
+def _default_host(masters: Sequence[str]) -> str:
     """Return the host that a worker advertises by default: its address on the route to the masters.
 
     Raises Unavailable if there is no route yet.
@@ -143,17 +143,17 @@ def _own_host(masters: Sequence[str]) -> str:
 def _resolve(host: str) -> list[str]:
     """Return the IP addresses of `host`. Raises Unavailable: at boot, even "no such name" may be temporary."""
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError as error:
         raise Unavailable(f"cannot resolve {host}: {error.strerror}") from None
-    return list(dict.fromkeys(str(address[0]) for *_, address in found))
+    return list(dict.fromkeys(str(address[0]) for *_, address in entries))
 
 
 def _probe_socket(address: str) -> socket.socket:
     return socket.socket(family_of(address), socket.SOCK_DGRAM)
 
 
-def _is_own(address: str) -> bool:
+def _is_local(address: str) -> bool:
     try:
         with _probe_socket(address) as probe:
             probe.bind((address, 0))

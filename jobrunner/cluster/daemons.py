@@ -1,5 +1,6 @@
 """Foreground entry points for one master or worker, as started by systemd, Kubernetes or `cluster up`."""
 
+import asyncio
 import contextlib
 import fcntl
 import itertools
@@ -24,7 +25,8 @@ from jobrunner.cluster.directory import (
     prepare_joining,
     set_aside,
 )
-from jobrunner.consensus.storage.store import MEMBER_FILE
+from jobrunner.consensus.storage.store import MEMBER_FILE, is_unused
+from jobrunner.master.config import MasterConfig, consensus_settings
 from jobrunner.protocol.host import ui_address
 from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.values import Capacity
@@ -33,6 +35,7 @@ from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.loader import override_worker, read_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.directory_watch import check_own_directory, run_in_own_directory
+from jobrunner.support.system.event_loop import new_event_loop
 from jobrunner.support.system.gc_freezing import with_short_collections
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.hash_seed import has_hash_seed
@@ -40,7 +43,6 @@ from jobrunner.support.system.hash_seed import has_hash_seed
 if TYPE_CHECKING:
     from jobrunner.cluster.web.servers.master_handler import MasterWebHandler
     from jobrunner.cluster.web.servers.worker_handler import WorkerWebHandler
-    from jobrunner.master.config import MasterConfig
     from jobrunner.worker.process.forkserver import ForkServerHandle
 
 T = TypeVar("T")
@@ -62,10 +64,6 @@ def start_logging() -> None:
 
 def run_loop(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion, on uvloop if it is installed."""
-    import asyncio
-
-    from jobrunner.support.system.event_loop import new_event_loop
-
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(work)
 
@@ -115,9 +113,7 @@ def serve_master_of(directory: ClusterDir, master_id: int, address: BindAddress,
         raise
 
 
-def _master_config(directory: ClusterDir, master_id: int) -> "MasterConfig":
-    from jobrunner.master.config import MasterConfig
-
+def _master_config(directory: ClusterDir, master_id: int) -> MasterConfig:
     settings = directory.settings()
     ui_address(settings.web)  # Validate before anything starts; raises SpecError.
     directory.check_rules(settings)
@@ -210,7 +206,7 @@ def redirect_to_log(home: Path) -> None:
     log = os.open(home / f"{role}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     os.dup2(log, 1)
     os.dup2(log, 2)
-    if log > 2:  # It is one of the three if the process was started without them.
+    if log > 2:  # The log itself gets descriptor 0, 1 or 2 if that standard stream was closed.
         os.close(log)
 
 
@@ -238,7 +234,7 @@ def run_master(config: Path, master_id: int, *, init: bool, join: bool, bind: st
 
 
 def _master_settings(directory: ClusterDir, bind: str | None) -> Settings:
-    """Return the cluster's settings with the address to bind. That is free text until `master_address` parses it."""
+    """Return the cluster's settings with `bind` applied. `master_address` validates that address later."""
     settings = directory.settings()
     bind = bind or os.environ.get("JOBRUNNER_CLUSTER__BIND", settings.cluster.bind)
     return replace(settings, cluster=replace(settings.cluster, bind=bind))
@@ -285,10 +281,6 @@ def _is_unused(directory: ClusterDir, master_id: int) -> bool:
 
     Such a directory does not prove that the master is new: an operator may have copied it again after a disk loss.
     """
-    with gc_paused():
-        from jobrunner.consensus.storage.store import is_unused
-        from jobrunner.master.config import consensus_settings
-
     return is_unused(str(directory.path / f"master-{master_id}"), consensus_settings(directory.settings()))
 
 
@@ -308,7 +300,7 @@ def run_worker(config: Path, number: int | None, options: WorkerOptions) -> int:
     """
     directory = ClusterDir.read(config.parent)
     if number is not None and number < 0:
-        raise SpecError(f"--id: found {number}, allowed: 0 and above")
+        raise SpecError(f"--id must be at least 0, not {number}")
     start_logging()
     from jobrunner.worker.process.forkserver import start_fork_server
 
@@ -333,7 +325,7 @@ def _worker_settings(directory: ClusterDir, number: int | None, options: WorkerO
         settings = replace(settings, worker=replace(settings.worker, host=host, port=port))
         environ = {}
     settings = override_worker(settings, {"port": options.port, "slots": options.slots}, environ)
-    # Addresses are free text until `worker_address` parses them, so they need not wait for the validator.
+    # `worker_address` validates the addresses, which saves starting the settings validator for them.
     worker = settings.worker
     return replace(settings, worker=replace(worker, host=options.host or worker.host, bind=options.bind or worker.bind))
 

@@ -124,7 +124,7 @@ class ClusterFile(msgspec.Struct, omit_defaults=True):
         return GroupRules(self.consensus, self.commit_quorum)
 
     def quorums(self, masters: int) -> Quorums:
-        """Return the quorums that this cluster has with so many voting masters."""
+        """Return the quorums that this cluster has with this number of voting masters."""
         return quorums_of(masters, self.commit_quorum)
 
 
@@ -170,11 +170,14 @@ class ClusterDir(msgspec.Struct, frozen=True):
         host, _, _ = self.file.masters[0].address.rpartition(":")
         return host
 
-    def check_original(self) -> None:
-        """Raise SpecError if this is a copy of a cluster directory that still exists.
+    def check_local(self) -> None:
+        """Raise SpecError if the cluster runs on Ray, or if this is a copy of a cluster directory that still exists.
 
         The daemons write to the original, so the masters' logs in the copy are stale.
         """
+        if self.file.ray is not None:
+            fix = "its masters are replaced automatically, and `jobrunner cluster up --ray` starts what is missing"
+            raise SpecError(f"the cluster in {self.path} runs on Ray: {fix}")
         for daemon in (*self.file.masters, *self.file.workers):
             if not daemon.pid:  # Never started from this directory.
                 continue
@@ -210,7 +213,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
             if daemon.id == master_id:
                 return daemon
         ids = ", ".join(str(daemon.id) for daemon in self.file.masters)
-        raise SpecError(f"master: found {master_id}, allowed: {ids} (masters of this cluster)")
+        raise SpecError(f"this cluster has no master {master_id}; its masters are {ids}")
 
     def has_member(self, master_id: int) -> bool:
         """Return True if this directory contains the identity and log of master `master_id`."""
@@ -248,7 +251,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
 
         Raises CorruptData if the directory was created earlier and is now missing.
         """
-        self.settle()
+        self.install_staged()
         daemon = self.master(master_id)
         directory = self.path / f"master-{master_id}"
         if not self.has_member(master_id):
@@ -280,7 +283,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
         )
 
     # The masters' directories are replaced atomically: new ones are staged under temporary names, replacing
-    # cluster.json is the commit point, and `settle` renames them. If the command is killed, the next one finishes.
+    # cluster.json is the commit point, and `install_staged` renames them. After a crash, the next command does that.
 
     def staged(self, master_id: int) -> Path:
         """Return the staging path for a master's new directory."""
@@ -291,7 +294,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
         for path in self.path.glob(".master-*.*"):
             shutil.rmtree(path)
 
-    def settle(self) -> None:
+    def install_staged(self) -> None:
         """Rename staged directories into place, keeping the old ones under other names."""
         for daemon in self.file.masters:
             staged = self.staged(daemon.id)
@@ -323,7 +326,7 @@ def create_cluster_dir(
     workers: int,
     slots: int,
     addresses: Sequence[str] = (),
-    begin: Callable[[ClusterDir], None] = lambda made: None,
+    begin: Callable[[ClusterDir], None] = lambda directory: None,
 ) -> ClusterDir:
     """Create a new cluster's files in `path`, without starting anything. Raises SpecError.
 
@@ -332,14 +335,14 @@ def create_cluster_dir(
     overrides `worker.slots`; if it is 0, each worker decides at startup.
     """
     check_new_group(settings.cluster, len(addresses) or settings.cluster.masters)
-    own = ["lock", SETTINGS_FILE, TOKEN_FILE]
+    expected = ["lock", SETTINGS_FILE, TOKEN_FILE]
     certificates = Path(settings.cluster.tls_ca).parent
     if certificates.parent == path.absolute():
-        own.append(certificates.name)
+        expected.append(certificates.name)
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         check_writers(path, is_new=True)
-        foreign = [entry.name for entry in path.iterdir() if entry.name not in own]
+        foreign = [entry.name for entry in path.iterdir() if entry.name not in expected]
     except OSError as error:
         raise SpecError(f"cannot use {path} as a cluster directory: {error.strerror or error}") from None
     if foreign:
@@ -384,7 +387,7 @@ def add_master_entry(directory: ClusterDir, master_id: int) -> Daemon:
         master_id, address, daemon_argv("master", directory.path, master_id), member=uuid.uuid4().hex, joins=True
     )
     directory.file.masters.append(daemon)
-    directory.file.masters.sort(key=lambda one: one.id)
+    directory.file.masters.sort(key=lambda master: master.id)
     return daemon
 
 
@@ -393,7 +396,7 @@ def prepare_joining(directory: ClusterDir, master_id: int) -> None:
 
     If only the directory is missing, the master gets a new UUID.
     """
-    daemon = next((one for one in directory.file.masters if one.id == master_id), None)
+    daemon = next((master for master in directory.file.masters if master.id == master_id), None)
     if daemon is None:
         daemon = add_master_entry(directory, master_id)
     elif not directory.has_member(master_id):
@@ -442,10 +445,10 @@ def check_hosts(hosts: Iterable[str], settings: Settings) -> None:
 
 
 def check_writers(path: Path, *, is_new: bool) -> None:
-    """Raise SpecError if a stranger could choose the token, settings and code in a cluster directory.
+    """Raise SpecError if another user could replace the token, settings and code in a cluster directory.
 
-    A user who names an existing directory trusts its owner and its group, such as the account of a service. Nobody has
-    named the default directory, which may lie in a shared one.
+    A user who names an existing directory trusts its owner and its group, such as a service account. The default
+    directory gets no such trust, because the current directory may be shared.
     """
     reason = other_writers(path)
     if not reason:
@@ -461,7 +464,7 @@ def write_private(path: Path, data: bytes) -> None:
 
 
 def free_ports(host: str, count: int) -> list[int]:
-    """Return unused ports, which no process gets again for about a minute. Raises SpecError if there are too few."""
+    """Return unused ports, which no other call returns for about a minute. Raises SpecError if there are too few."""
     ports: list[int] = []
     host = canonical_host(host)
     tries_max = min(len(_PORTS), 200 + 20 * count)

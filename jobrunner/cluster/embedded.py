@@ -68,11 +68,11 @@ _STOP_S = 3.0  # Grace period between SIGTERM and SIGKILL.
 _CHECK_S = 1.0  # Interval for checking that the cluster directory still exists.
 _LISTEN_S = 0.5
 _LISTEN_POLL_S = 0.004
-_JOBS_MAX = 100  # Each leaves records and logs, so the cluster is then replaced.
-_FORKED_BYTES_MAX = 1 << 30  # A kept fork of a larger program would hold on to the memory that the program frees.
+_JOBS_MAX = 100  # A cluster is replaced after this many jobs, because each job leaves records and logs.
+_FORKED_BYTES_MAX = 1 << 30  # Larger programs do not fork the supervisor, which would pin memory that they free.
 _RESTARTS_MAX = 100
-_EARLY_EXITS_MAX = 5  # This many consecutive false starts are a crash loop.
-_EARLY_EXIT_S = 10.0  # An exit within this time of starting is a false start.
+_EARLY_EXITS_MAX = 5  # This many consecutive early exits are a crash loop.
+_EARLY_EXIT_S = 10.0  # An exit within this time of starting is early.
 _RESTART_DELAY_S = 0.2
 _FINAL_STATUSES = (2, 5, 6, 7)  # Exit statuses that a restart would only repeat.
 
@@ -85,17 +85,19 @@ class EmbeddedCluster:
     Leaving the `with` block stops it and deletes its files, unless `keep` was called.
     """
 
-    def __init__(self, directory: "ClusterDir", supervisor: socket.socket, pids: list[int], held: int) -> None:
-        """Take ownership of `held`, the descriptor from `run_directory.hold`, which `stop` closes."""
+    def __init__(
+        self, directory: "ClusterDir", supervisor: socket.socket, pids: list[int], directory_lock: int
+    ) -> None:
+        """Take ownership of `directory_lock`, the descriptor from `run_directory.hold`, which `stop` closes."""
         self.ray_workers: RayWorkers | None = None
         self._cluster = directory
         self._kept = False
-        self._committed = ""
+        self._committed_lineage = ""
         self._stopped = False
         self._is_between_jobs = False
         self._supervisor = supervisor
         self._pids = pids
-        self._held = held
+        self._directory_lock = directory_lock
         self._limits: ResumeSection | None = None  # Set once there is a job.
         self._jobs = 0
         self._watcher: threading.Thread | None = None
@@ -147,7 +149,7 @@ class EmbeddedCluster:
 
     def job_committed(self, lineage: str) -> None:
         """Note that the finished work of this lineage, and of earlier ones with the same output, is obsolete."""
-        self._committed = lineage
+        self._committed_lineage = lineage
 
     def job_cleaned_up(self) -> None:
         """Note that the job has committed, and that the cluster has nothing left to do for it."""
@@ -183,7 +185,7 @@ class EmbeddedCluster:
             self._supervisor.settimeout(_CHECK_S)
             self._watcher = threading.Thread(target=self._watch, name="crash-loop", daemon=True)
             self._watcher.start()
-        elif self._failure:  # It happened while this job was planned.
+        elif self._failure:  # The cluster failed while this job was being planned.
             callback(self._failure)
 
     def _watch(self) -> None:
@@ -204,25 +206,25 @@ class EmbeddedCluster:
 
     @property
     def is_reusable(self) -> bool:
-        """True if its last job has committed, and it can run another."""
+        """True if the last job has committed, and the cluster can run another job."""
         is_running = self._watcher is not None and self._watcher.is_alive() and not self._stopped
         is_running = is_running and all(map(portability.process_alive, self._pids))
         is_running = is_running and (self.ray_workers is None or self.ray_workers.scaler.is_alive)
         return is_running and self._is_between_jobs and self._jobs < _JOBS_MAX and not self.is_deleted
 
     def end_job(self) -> None:
-        """Do for a committed job what `stop` would."""
-        self._settle_finished_work()
+        """Clean up after a committed job as `stop` does, but keep the cluster running."""
+        self._save_or_delete_finished_work()
         forget_job(self.directory)
-        self._committed = ""
+        self._committed_lineage = ""
         self._limits = None
         self._abort = None
 
     def close_descriptors(self) -> None:
-        """Let go of the cluster in a fork of its owner."""
+        """Close the descriptors that a forked child of the owner has inherited. The cluster keeps running."""
         if not self._stopped:
             self._supervisor.close()
-            os.close(self._held)
+            os.close(self._directory_lock)
             if self.ray_workers is not None:
                 self.ray_workers.close_descriptors()
 
@@ -237,15 +239,15 @@ class EmbeddedCluster:
             _end_supervisor(self._supervisor, self._pids)
             if self._watcher is not None:
                 self._watcher.join(_CHECK_S)  # A process with threads cannot fork its next cluster.
-            self._settle_finished_work()
+            self._save_or_delete_finished_work()
             if not self._kept:
                 remove_tree(str(self.directory))
-            os.close(self._held)
+            os.close(self._directory_lock)
 
-    def _settle_finished_work(self) -> None:
-        if self._committed:
+    def _save_or_delete_finished_work(self) -> None:
+        if self._committed_lineage:
             with contextlib.suppress(OSError):
-                for lineage in cache_store().superseded_by(self._committed):
+                for lineage in cache_store().superseded_by(self._committed_lineage):
                     cache_store().delete(lineage)
         elif self._limits is not None:
             save_finished(self.directory, self._limits)
@@ -276,7 +278,7 @@ class EmbeddedLauncher:
         from jobrunner.cluster.directory import create_cluster_dir
 
         path = Path(tempfile.mkdtemp(prefix=PREFIX))
-        held = hold(path)
+        directory_lock = hold(path)
         try:
             section = msgspec.structs.replace(settings.cluster, masters=masters or settings.cluster.masters)
             settings = msgspec.structs.replace(settings, cluster=section)
@@ -290,13 +292,13 @@ class EmbeddedLauncher:
                 directory.init_master(master_id)
             mark_temporary(path)
             self._supervisor.sendall(str(path).encode() + b"\n")
-            cluster = EmbeddedCluster(directory, self._supervisor, self._pids, held)
+            cluster = EmbeddedCluster(directory, self._supervisor, self._pids, directory_lock)
             if ray is not None:
                 cluster.ray_workers = RayWorkers(directory, ray)
         except BaseException as error:
             self.discard()
             remove_tree(str(path))
-            os.close(held)
+            os.close(directory_lock)
             if isinstance(error, OSError) and not isinstance(error, JobrunnerError):
                 raise Unavailable(f"cannot start a cluster in {path}: {error}") from error
             raise
@@ -333,14 +335,14 @@ def prefork_embedded(*, forks_tasks: bool, has_workers: bool = True) -> Embedded
             _import_for_rpc()
             if next(_launches):  # A program that runs many jobs should not import these for each.
                 _import_for_daemons()
-    ours, theirs = socket.socketpair()
-    main = partial(run_child, partial(_supervisor_main, theirs, fork_server, forks_tasks, os.getpid()))
-    pid = portability.start_process(main, close=[ours], may_fork=may_fork)
-    theirs.close()
+    command_end, supervisor_end = socket.socketpair()
+    main = partial(run_child, partial(_supervisor_main, supervisor_end, fork_server, forks_tasks, os.getpid()))
+    pid = portability.start_process(main, close=[command_end], may_fork=may_fork)
+    supervisor_end.close()
     if fork_server is None:
-        return EmbeddedLauncher(ours, [pid])
+        return EmbeddedLauncher(command_end, [pid])
     fork_server.close()
-    return EmbeddedLauncher(ours, [pid, fork_server.pid])
+    return EmbeddedLauncher(command_end, [pid, fork_server.pid])
 
 
 def _supervisor_main(
@@ -350,7 +352,7 @@ def _supervisor_main(
         signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])  # See `start_process`.
     sockets = [command] if fork_server is None else [command, fork_server.socket]
-    replace_all_but([sock.fileno() for sock in sockets])  # The program's pipes, ports and locks are its own.
+    replace_all_but([sock.fileno() for sock in sockets])  # Do not hold the program's pipes, ports and locks open.
     with gc_paused():
         _import_for_rpc()
         _import_for_daemons(has_workers=fork_server is not None)
@@ -379,7 +381,7 @@ class _Child(msgspec.Struct):
     main: Callable[[], int]
     restarts: int = 0
     started: float = 0.0
-    false_starts: int = 0
+    early_exits: int = 0
     is_crash_looping: bool = False  # If so, it is not restarted.
     due: float = 0.0  # Time of the next restart, or 0 for none.
     pid: int = 0  # 0 if not running.
@@ -443,12 +445,12 @@ class _Supervisor:
         pid = os.fork()
         if pid == 0:
 
-            def life() -> int:
+            def child_main() -> int:
                 die_with_parent()
                 _become_daemon(self._path, child.name, [self._command, self._wake, self._waker])
                 return child.main()
 
-            run_child(life)
+            run_child(child_main)
         child.pid = pid
         child.started = time.monotonic()
         if child.name == "worker-0" and self._fork_server is not None:
@@ -521,11 +523,11 @@ class _Supervisor:
         child.pid = 0
         has_exited = os.WIFEXITED(status)  # Otherwise a signal killed it.
         if has_exited and time.monotonic() - child.started < _EARLY_EXIT_S:
-            child.false_starts += 1
+            child.early_exits += 1
         else:
-            child.false_starts = 0
+            child.early_exits = 0
         is_final = has_exited and os.WEXITSTATUS(status) in _FINAL_STATUSES
-        if is_final or child.restarts == _RESTARTS_MAX or child.false_starts == _EARLY_EXITS_MAX:
+        if is_final or child.restarts == _RESTARTS_MAX or child.early_exits == _EARLY_EXITS_MAX:
             child.is_crash_looping = True
             self._report_crash_loop(child)
         else:

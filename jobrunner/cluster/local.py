@@ -54,13 +54,13 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
     with locked(directory):
         if (directory / CLUSTER_FILE).exists():
             cluster = ClusterDir.read(directory)
-            cluster.check_original()
+            cluster.check_local()
             cluster.check_rules(settings)
             mark_kept(directory)  # It may belong to a killed run whose job now resumes.
             _add_workers(cluster, workers)
         else:
             cluster = create_cluster_dir(directory, settings, workers=workers, slots=slots or 0)
-        cluster.settle()
+        cluster.install_staged()
         for daemon in cluster.file.masters:
             if not daemon.founded:
                 cluster.init_master(daemon.id)
@@ -160,7 +160,7 @@ def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
     daemon.move_to(cluster.path)
     home = cluster.path / f"{role}-{daemon.id}"
     home.mkdir(mode=0o700, exist_ok=True)
-    env = environment_with_hash_seed()  # Spares a worker a restart.
+    env = environment_with_hash_seed()  # Without the seed, a worker would have to re-execute itself.
     with open(home / f"{role}.log", "ab") as log:
         process = subprocess.Popen(
             ["/bin/sh", "-c", _ONCE_RECORDED, "sh", *daemon.argv],
@@ -249,7 +249,7 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float) -> list[Jobrunn
 
 def _missing(cluster: ClusterDir, info: ClusterInfo) -> list[str]:
     """Describe the daemons that are running but have not yet joined."""
-    # By pid, since a worker is given another id if its own is taken, for example by a session in a restored backup.
+    # Match by pid, since a worker gets another id if its own is taken, for example by a session in a restored backup.
     joined = {
         worker.pid
         for worker in info.workers
@@ -257,8 +257,8 @@ def _missing(cluster: ClusterDir, info: ClusterInfo) -> list[str]:
     }
     down = {master.member for master in info.masters if master.role == "down"}
     # Do not wait for masters started by an earlier command: they may be down for a long time.
-    late = [("master", one) for one in cluster.file.masters if one.member in down and one.pid in _CHILDREN]
-    late += [("worker", one) for one in cluster.file.workers if one.pid not in joined]
+    late = [("master", master) for master in cluster.file.masters if master.member in down and master.pid in _CHILDREN]
+    late += [("worker", worker) for worker in cluster.file.workers if worker.pid not in joined]
     return [
         f"{role} {daemon.id} (pid {daemon.pid}) has not joined the cluster (see {_log_of(cluster, role, daemon)})"
         for role, daemon in late
@@ -325,7 +325,7 @@ def cluster_down(directory: Path) -> list[str]:
     """Stop all daemons, workers first, and return a line for each one stopped. Raises SpecError."""
     directory = directory.absolute()
     cluster = ClusterDir.read(directory)
-    cluster.check_original()
+    cluster.check_local()
     with locked(directory):
         lines = []
         for role, daemons in (("worker", cluster.file.workers), ("master", cluster.file.masters)):

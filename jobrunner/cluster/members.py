@@ -55,7 +55,7 @@ class MasterGroup(msgspec.Struct, frozen=True):
         """Return True if the leader is in contact with this member."""
         info = await self.masters.call(GetCluster(), deadline_s=self.timeout_s)
         assert isinstance(info, ClusterInfo), info
-        return any(one.member == member and one.role != "down" for one in info.masters)
+        return any(master.member == member and master.role != "down" for master in info.masters)
 
 
 @asynccontextmanager
@@ -83,7 +83,7 @@ def add_master(directory: Path, master_id: int | None, *, timeout_s: float, log:
             log(f"master {daemon.id} (member {daemon.member}) is now a voter")
 
     with locked(directory):
-        asyncio.run(work(_read_original(directory)))
+        asyncio.run(work(_read_local_cluster(directory)))
 
 
 def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Log) -> None:
@@ -114,10 +114,10 @@ def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Lo
                 log(f"the old member {member.member} is removed")
 
     with locked(directory):
-        asyncio.run(work(_read_original(directory)))
+        asyncio.run(work(_read_local_cluster(directory)))
 
 
-def remove_master(directory: Path, which: str, *, timeout_s: float, log: Log) -> None:
+def remove_master(directory: Path, id_or_member: str, *, timeout_s: float, log: Log) -> None:
     """Remove a master, given by id or UUID, from the group. Then stop its process and rename its directory.
 
     Raises SpecError, Unavailable, or MemberRefused if it is the last voter or too few others are reachable.
@@ -125,13 +125,13 @@ def remove_master(directory: Path, which: str, *, timeout_s: float, log: Log) ->
 
     async def leave(cluster: ClusterDir) -> tuple[str, int]:
         async with group_of(cluster, timeout_s) as group:
-            member, master_id = _find_member(cluster, await group.members(), which)
+            member, master_id = _find_member(cluster, await group.members(), id_or_member)
             await group.call(RemoveMaster(member))
             log(f"master {master_id} (member {member}) is removed")
             return member, master_id
 
     with locked(directory):
-        cluster = _read_original(directory)
+        cluster = _read_local_cluster(directory)
         member, master_id = asyncio.run(leave(cluster))
         for daemon in [daemon for daemon in cluster.file.masters if daemon.member == member]:
             _wait_ended(daemon, timeout_s=cluster.settings().probe_timeout_s)
@@ -146,9 +146,9 @@ def remove_master(directory: Path, which: str, *, timeout_s: float, log: Log) ->
 # --- files and processes ---------------------------------------------------------------------------------------------
 
 
-def _read_original(directory: Path) -> ClusterDir:
+def _read_local_cluster(directory: Path) -> ClusterDir:
     cluster = ClusterDir.read(directory)
-    cluster.check_original()
+    cluster.check_local()
     cluster.check_rules(cluster.settings())
     return cluster
 
@@ -207,8 +207,8 @@ def _master_to_add(cluster: ClusterDir, members: list[MasterMember], master_id: 
                 return entry
         return add_master_entry(cluster, _free_master_id(cluster, members))
     if master_id < 0:
-        raise SpecError(f"--id: found {master_id}, allowed: 0 and above")
-    daemon = next((one for one in cluster.file.masters if one.id == master_id), None)
+        raise SpecError(f"--id must be at least 0, not {master_id}")
+    daemon = next((master for master in cluster.file.masters if master.id == master_id), None)
     voter = next((member for member in members if member.votes and member.id == master_id), None)
     if voter is not None and (daemon is None or daemon.member != voter.member):
         raise SpecError(f"--id: {master_id} belongs to member {voter.member}: to replace it, use --replace {master_id}")
@@ -222,24 +222,20 @@ def _free_master_id(cluster: ClusterDir, members: list[MasterMember]) -> int:
 
 def _daemon_of(cluster: ClusterDir, master_id: int, members: list[MasterMember]) -> Daemon:
     """Return the entry for master `master_id`, creating one if the master is in the group but not in cluster.json."""
-    for daemon in cluster.file.masters:
-        if daemon.id == master_id:
-            return daemon
-    if not members:
-        ids = ", ".join(str(daemon.id) for daemon in cluster.file.masters)
-        raise SpecError(f"--replace: found {master_id}, allowed: {ids} (masters of this cluster)")
-    return add_master_entry(cluster, master_id)
+    if members and all(daemon.id != master_id for daemon in cluster.file.masters):
+        return add_master_entry(cluster, master_id)
+    return cluster.master(master_id)
 
 
-def _find_member(cluster: ClusterDir, members: list[MasterMember], which: str) -> tuple[str, int]:
+def _find_member(cluster: ClusterDir, members: list[MasterMember], name: str) -> tuple[str, int]:
     """Return a master's UUID and id, even if it remains only in cluster.json."""
     known = {member.member: member.id for member in members}
     known.update({daemon.member: daemon.id for daemon in cluster.file.masters if daemon.id not in known.values()})
-    matches = [(member, master_id) for member, master_id in known.items() if which in (member, str(master_id))]
+    matches = [(member, master_id) for member, master_id in known.items() if name in (member, str(master_id))]
     if len(matches) > 1:
         uuids = ", ".join(member for member, _ in matches)
-        raise SpecError(f"number {which} has {len(matches)} members; name one of them: {uuids}")
+        raise SpecError(f"number {name} has {len(matches)} members; name one of them: {uuids}")
     if not matches:
         ids = ", ".join(map(str, sorted(known.values())))
-        raise SpecError(f"masters: found {which!r}, allowed: {ids}, or a uuid")
+        raise SpecError(f"this cluster has no master {name!r}; give one of the ids {ids}, or a member's UUID")
     return matches[0]

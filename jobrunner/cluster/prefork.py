@@ -23,19 +23,19 @@ from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_ser
 _INSTALLED = ("-info", ".pth", ".egg-link")  # An installer writes such an entry for each package.
 
 
-class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
+class InheritedState(msgspec.Struct, frozen=True, kw_only=True):
     """The state of this process that a cluster gets at its start, and whose later changes it would miss."""
 
     environment: dict[str, str]
-    directory: tuple[str, int] | None  # With its inode, since a new directory may have the same name.
+    directory: tuple[str, int] | None  # The working directory, with its inode in case it is recreated.
     temporary_directory: str
-    packages: list[tuple[str, dict[str, int] | None]]  # For each entry of `sys.path`.
+    packages: list[tuple[str, dict[str, int] | None]]  # The installation times for each entry of `sys.path`.
     attributes: list[str]
 
     @classmethod
-    def read(cls) -> "Inheritance":
+    def read(cls) -> "InheritedState":
         directory = None
-        with contextlib.suppress(OSError):  # It has been deleted.
+        with contextlib.suppress(OSError):  # The working directory has been deleted.
             directory = os.getcwd(), os.stat(".").st_ino
         return cls(
             environment=dict(os.environ),
@@ -47,7 +47,7 @@ class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _installed_in(path: str) -> dict[str, int] | None:
-    """Return when each package was installed. The time of the directory itself also changes with a job's output."""
+    """Return when each package was installed. The directory's own time is useless, since job outputs change it too."""
     try:
         if os.path.isfile(path):
             return {path: os.stat(path).st_ctime_ns}
@@ -60,7 +60,7 @@ def _installed_in(path: str) -> dict[str, int] | None:
 class _PreforkedServer(msgspec.Struct, frozen=True):
     fork_server: ForkServerHandle
     forks_tasks: bool
-    inheritance: Inheritance | None
+    inheritance: InheritedState | None
 
 
 _waiting: ContextVar[_PreforkedServer | None] = ContextVar("waiting_fork_server", default=None)
@@ -68,7 +68,7 @@ _waiting: ContextVar[_PreforkedServer | None] = ContextVar("waiting_fork_server"
 
 @contextlib.contextmanager
 def head_start(
-    *, forks_tasks: bool, preload: Sequence[str] = (), inheritance: Inheritance | None = None
+    *, forks_tasks: bool, preload: Sequence[str] = (), inheritance: InheritedState | None = None
 ) -> Iterator[None]:
     """Start the fork server for a run that is expected in the block. It is killed at the end if no run has taken it."""
     if _waiting.get() is None:
@@ -80,16 +80,16 @@ def head_start(
         _discard()
 
 
-def next_inheritance() -> Inheritance:
-    """Return what the next fork server inherits. One with a head start has missed the changes since."""
+def next_inheritance() -> InheritedState:
+    """Return the state that the next fork server inherits, which is an earlier state if it has already started."""
     waiting = _waiting.get()
     if waiting is None or waiting.inheritance is None:
-        return Inheritance.read()
+        return InheritedState.read()
     return waiting.inheritance
 
 
 def take_fork_server(*, forks_tasks: bool) -> ForkServerHandle:
-    """Return the fork server that had a head start, if it fits, or else a new one. Raises SpecError.
+    """Return the fork server that `head_start` has started with the same option, or a new one. Raises SpecError.
 
     With `forks_tasks`, tasks share this process's hash seed and the modules that it has imported, where that is safe.
     """

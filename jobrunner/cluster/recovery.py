@@ -24,12 +24,16 @@ from jobrunner.consensus.storage.store import LogSummary, replay
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.config import consensus_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, reset_for_new_group, state_of
+from jobrunner.master.group.bootstrap import fetch_peer_statuses
 from jobrunner.master.state.commands import StopMaster, decode_entry
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.protocol.rpc.dialer import ClusterSession
+from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.support.errors import CorruptData, JobrunnerError, LogTooNew, SpecError
 from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.cluster_file import dump_toml
+from jobrunner.support.settings.loader import load_settings, load_settings_text
 from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.directory import adopt_directory
 
@@ -80,18 +84,20 @@ class Recovery:
         self.cluster = cluster
         _check_stopped(cluster)
         _check_unreachable(cluster)
-        cluster.settle()
+        cluster.install_staged()
         self.settings = cluster.settings()
+        daemons = (*cluster.file.masters, *cluster.file.workers)
+        self.is_started_by_operator = cluster.file.ray is None and not any(daemon.pid for daemon in daemons)
         cluster.check_rules(self.settings)
         self.masters = [_examine(cluster, daemon.id) for daemon in cluster.file.masters]
-        usable = [one for one in self.masters if not one.problem]
+        usable = [master for master in self.masters if not master.problem]
         if not usable:
-            problems = "; ".join(f"master {one.master_id}: {one.problem}" for one in self.masters)
+            problems = "; ".join(f"master {master.master_id}: {master.problem}" for master in self.masters)
             raise CorruptData(
                 f"no master of {directory} can be used: {problems}. Restore a backup instead: "
                 "jobrunner masters restore BACKUP --dir NEW"
             )
-        self.best = max(usable, key=lambda one: one.order)
+        self.best = max(usable, key=lambda master: master.order)
 
     @property
     def best_log(self) -> LogSummary:
@@ -102,7 +108,7 @@ class Recovery:
     def has_quorum(self) -> bool:
         """True if no acknowledged write can be missing: an election quorum survives, and the best log is its latest."""
         left = self._voters_left()
-        return len(left) >= self.best_log.election_quorum and all(one.order <= self.best_log.order for one in left)
+        return len(left) >= self.best_log.election_quorum and all(log.order <= self.best_log.order for log in left)
 
     def _voters_left(self) -> list[LogSummary]:
         """Return the logs of the surviving voters.
@@ -110,7 +116,7 @@ class Recovery:
         Unused directories do not count: each machine of a restored cluster has every master's directory but runs only
         one.
         """
-        logs = [one.log for one in self.masters if one.log is not None and one.log.took_part]
+        logs = [master.log for master in self.masters if master.log is not None and master.log.took_part]
         return [log for log in logs if log.identity.member in self.best_log.voters]
 
     def losses(self) -> str:
@@ -168,7 +174,7 @@ class Recovery:
         for worker in sorted(cluster.path.glob("worker-*/directory.json")):
             adopt_directory(str(worker.parent), cluster.cluster_id)
         cluster.write()
-        cluster.settle()
+        cluster.install_staged()
 
     def _replay(self) -> _ReplayedState:
         replayed = _ReplayedState()
@@ -212,6 +218,19 @@ def restore_cluster(
     )
 
 
+def restored_settings(backup: Backup, *, masters: int | None, config: Path | None, sets: Sequence[str]) -> Settings:
+    """Return the settings from `config` or else the backup, overridden by the environment and then by `sets`."""
+    if masters is None:
+        masters = backup.about.masters
+    sets = [f"cluster.masters={masters}", *sets]
+    if config is not None:
+        return load_settings(config, sets)
+    try:
+        return load_settings_text(backup.about.settings, "the backup's settings", sets)
+    except SpecError as error:
+        raise SpecError(f"{error}; use others with --config FILE") from error
+
+
 def wall_ms() -> int:
     return int(time.time() * 1000)
 
@@ -222,7 +241,7 @@ def _snapshot(cluster: ClusterDir, state: MasterState, *, index: int, epoch: int
 
 
 def _highest_term(masters: list[SurvivingMaster]) -> int:
-    return max(one.log.term for one in masters if one.log is not None)
+    return max(master.log.term for master in masters if master.log is not None)
 
 
 def _examine(cluster: ClusterDir, master_id: int) -> SurvivingMaster:
@@ -269,9 +288,6 @@ def _check_stopped(cluster: ClusterDir) -> None:
 
 def _check_unreachable(cluster: ClusterDir) -> None:
     """Raise SpecError if any master responds: two groups with the same state would run the same jobs."""
-    from jobrunner.master.group.bootstrap import fetch_peer_statuses
-    from jobrunner.protocol.rpc.dialer import ClusterSession
-    from jobrunner.protocol.rpc.tls import certificates_of
 
     async def check() -> list[MemberId]:
         http = ClusterSession(cluster.token, certificates_of(cluster.settings().cluster))

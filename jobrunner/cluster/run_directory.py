@@ -6,7 +6,7 @@ disposable once the lock is free. A failed run deletes that file to keep its dir
 The run keeps its finished work in the user's cache. If that is on another file system, map output would have to be
 copied there, so it stays in this directory and moves only if the job does not commit.
 
-The file also records the run's job and output. The job's only masters lived in this directory, so a free lock proves
+`temporary` also records the run's job and output. The job's only masters used this directory, so a free lock proves
 that the job is dead and its staged files can be deleted.
 """
 
@@ -100,17 +100,17 @@ def mark_kept(path: Path) -> None:
 
 
 def finished_directories(path: Path) -> tuple[str, ...]:
-    """Return the `AgentConfig.finished` of a run's workers."""
-    own = str(path / FINISHED)
+    """Return the directories in which a run's workers keep finished work (`AgentConfig.finished`)."""
+    in_run = str(path / FINISHED)
     try:
         cache = create_cache()
     except OSError:
-        return (own,)
+        return (in_run,)
     probe = os.path.join(cache, f".probe-{os.getpid()}")
     try:
         os.link(path / TEMPORARY, probe)
     except OSError:
-        return own, cache
+        return in_run, cache
     os.unlink(probe)
     return (cache,)
 
@@ -118,7 +118,7 @@ def finished_directories(path: Path) -> tuple[str, ...]:
 def save_finished(path: Path, limits: ResumeSection) -> None:
     """Move the finished work of a run that has ended to the user's cache, and apply the cache's limits."""
     move_to_cache(str(path / FINISHED), limits)
-    for leftover in (path / FINISHED, *path.glob("worker-*/blocks/*")):  # Their links would hide the work's size.
+    for leftover in (path / FINISHED, *path.glob("worker-*/blocks/*")):  # These hard links would mislead `prune`.
         remove_tree(str(leftover))
     prune(cache_store().url, limits)
 
@@ -221,7 +221,7 @@ def _is_killed(descriptor: int) -> bool:
 
 
 def is_temporary_output(url: str) -> bool:
-    """Return whether this is the directory of a `temporary_output` that is still in use, or of a cluster's."""
+    """Return whether `url` is a temporary output: from a `temporary_output` that is still open, or on a cluster."""
     return bool(temporary_name(url)) or os.path.exists(os.path.join(os.path.dirname(url), TEMPORARY))
 
 
@@ -234,7 +234,7 @@ def temporary_output() -> Iterator[str]:
 
 @cache
 def _delete_killed_results() -> None:
-    """Run once in each process, which may never start the cluster that would delete them."""
+    """Delete the temporary outputs of killed processes, once. An inline run starts no cluster that would do so."""
     for path in killed_runs(_RESULT_PREFIX):
         delete_killed_run(path)
 
@@ -244,10 +244,10 @@ def held_directory() -> Iterator[Path]:
     """Yield a temporary directory, which a later run deletes if this process is killed."""
     _delete_killed_results()
     directory = Path(tempfile.mkdtemp(prefix=_RESULT_PREFIX))
-    held = hold(directory)
+    lock = hold(directory)
     try:
         mark_temporary(directory)
         yield directory
     finally:
         remove_tree(str(directory))
-        os.close(held)
+        os.close(lock)

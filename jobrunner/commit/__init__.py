@@ -16,7 +16,7 @@ Each protocol commits with one atomic operation, and has its own `committer.py` 
     committer.py, registry.py                   the interface, and the choice of a committer for an output
     manifest.py, listing.py                     COMMIT.json, _SUCCESS, and the file listings of attempts
     open_output.py, reader.py, bad_records.py   reading and verifying a committed output
-    recovery.py                                 the interface of `recover` and `gc`, which need no masters
+    maintenance.py, recovery.py                 `verify`, `recover` and `gc`, and what they need from a committer
     nesting.py                                  the check for nested outputs
 
 May use: `protocol`, `data` and `support`. It knows nothing of worker liveness, the replicated log or planning.

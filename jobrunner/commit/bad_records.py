@@ -43,7 +43,7 @@ class KeptRecords(Output, frozen=True, kw_only=True):
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         for manifest in self.manifests:
-            # The files lack the id, because a resumed run copies those of an earlier one.
+            # The files do not contain the job's id, because a resumed run copies files from an earlier run.
             job_id = text_of(manifest.key) or manifest.job
             blank = dict.fromkeys(_TYPES) | {"job_id": job_id, "is_cut": False}
             for part in manifest.bad_records:

@@ -20,10 +20,11 @@ from jobrunner.commit.manifest import Manifest, commit_of
 from jobrunner.protocol.run_report import Commit, RunReport, as_repeat
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import CommitOutcome, Winners
-from jobrunner.support.errors import CommitRefused, CorruptData, StorageFailed
+from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, StorageFailed
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.job_key import is_same_key, text_of
 from jobrunner.support.spec.plan_values import CommitPlan, FileMode, OutputTarget, PlannedFormat
+from jobrunner.support.spelling import option
 
 if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
     from jobrunner.commit.reader import VerifyReport
@@ -83,12 +84,12 @@ class OutputCommitter(ABC):
 
     @classmethod
     def supports(cls, url: str) -> bool:
-        """Return whether this kind of URL selects the committer, which otherwise a format does. Does no I/O."""
+        """Return whether the committer handles this kind of URL, or False if a format selects it. Does no I/O."""
         return False
 
     @classmethod
     def early_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
-        """Return the slow steps of `validate` that share their results, and so can begin in the background."""
+        """Return slow calls to start in the background. Their results are cached, and `validate` reuses them."""
         return []
 
     @classmethod
@@ -110,7 +111,7 @@ class OutputCommitter(ABC):
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
         """Return the job that has committed this key to the output, or None. Raises SpecError or OSError.
 
-        Unless the output `needs_lock`, first finish any decided commit with the key. Its cluster may still be alive.
+        Unless the output `needs_lock`, first finish any decided commit with the key, even if its cluster still runs.
         """
 
     def check_resumable(self, earlier: Iterable[JobId]) -> None:  # noqa: B027 - only appends need it
@@ -162,8 +163,8 @@ class OutputCommitter(ABC):
 
         Must be called only after CommitJob is applied. Raises CommitRefused for a permanent error or one that persists
         for `publish_attempts_max` tries, and CorruptData if a winner's file is missing or has the wrong size. Raises
-        StageGone instead if this host cannot see the job's storage. Another job's commit with the same key is a
-        permanent error, and the publishing operation itself must exclude one.
+        StageGone instead if this host cannot see the job's storage. If another job has committed the same key, that is
+        a permanent error, which the atomic operation itself must detect.
         """
 
     @abstractmethod
@@ -175,7 +176,7 @@ class OutputCommitter(ABC):
 
     @abstractmethod
     def stored_commit(self) -> Commit | None:
-        """Return the commit of this job, or else that of its key. Raises StorageFailed or OSError."""
+        """Return this job's commit, or else that of another job with the same key. Raises StorageFailed or OSError."""
 
     @abstractmethod
     def clean_up(self) -> bool:
@@ -207,7 +208,7 @@ class OutputCommitter(ABC):
 def retract_job(committer: OutputCommitter, plan: CommitPlan) -> tuple[CommitOutcome, RunReport | None]:
     """Retract a job, and return the outcome with the report if there is one. Raises as `retract` does.
 
-    A job that has lost the race against another run of itself counts as published, whatever the refusal was.
+    If another run of the same job has committed first, the job counts as published, whatever caused the refusal.
     """
     outcome = committer.retract()
     key = plan.output.key
@@ -225,7 +226,7 @@ def retract_job(committer: OutputCommitter, plan: CommitPlan) -> tuple[CommitOut
 
 
 def own_commit(manifest: Manifest | None, plan: CommitPlan) -> Commit | None:
-    """Return the commit that a directory holds, if it is that of the planned job or of its key."""
+    """Return the commit that a manifest describes, if it belongs to the planned job or has the same key."""
     if manifest is None or not (manifest.job == plan.job or is_same_key(plan.output.key, manifest.key)):
         return None
     return commit_of(manifest, plan.output.url)
@@ -243,8 +244,20 @@ def find_in_directory(location: "ManifestLocation", request: OutputRequest, *, u
     return commit_of(manifest, url)
 
 
+def trial_refusal() -> str:
+    return f"a trial with {option('limit')} must not change it"
+
+
+def already_appended(job: JobId, table: str) -> SpecError:
+    """Return the error of `check_resumable`."""
+    return SpecError(
+        f"job {job} was interrupted after it had appended its rows to {table}, so there is nothing to resume; "
+        f"a run without {option('resume', True)} would append them again"
+    )
+
+
 @contextmanager
-def proving_refusals(committer: OutputCommitter) -> Iterator[None]:
+def refusals_need_access(committer: OutputCommitter) -> Iterator[None]:
     """Convert a refusal into StageGone if this host cannot see the job's storage."""
     try:
         yield

@@ -1,4 +1,4 @@
-"""File listings of attempts that write partitions or several files, which keep them out of the masters' log.
+"""File listings, which keep the names of an attempt's files out of the masters' log if it writes many.
 
     seal ──► summarize ──► the listing, staged next to the files ──────────────────┐
                       └──► one OutputFile for each output ──► log ──► Winners ──► expand ──► all files
@@ -24,15 +24,15 @@ _decoder = msgspec.json.Decoder(list[OutputFile])
 
 def summarize(files: list[OutputFile], store_listing: Callable[[bytes], None]) -> list[OutputFile]:
     """Return the files to report for an attempt. If it may have many, store their listing and return summaries."""
-    is_one_each = len({file.output for file in files}) == len(files)
-    if is_one_each and not any("=" in file.file for file in files):
+    has_one_file_per_output = len({file.output for file in files}) == len(files)
+    if has_one_file_per_output and not any("=" in file.file for file in files):
         return files
     data = msgspec.json.encode(files)
     store_listing(data)
     by_output: dict[str, list[OutputFile]] = {}
     for file in files:
         by_output.setdefault(file.output, []).append(file)
-    return [_summary(some, _checksum(data)) for some in by_output.values()]
+    return [_summary(output_files, _checksum(data)) for output_files in by_output.values()]
 
 
 def _summary(files: Sequence[OutputFile], checksum: str) -> OutputFile:
@@ -60,13 +60,7 @@ def expand(winners: Sequence[Winner], read_listing: Callable[[Winner], bytes]) -
     """Return the winners with all their files. Raises CorruptData, and propagates errors from `read_listing`."""
     summarized = [winner for winner in winners if is_summarized(winner)]
     listings = iter(map_concurrently(read_listing, summarized, serial_max=1))
-    expanded = []
-    for winner in winners:
-        if is_summarized(winner):
-            expanded.append(_expanded(winner, next(listings)))
-        else:
-            expanded.append(winner)
-    return expanded
+    return [_expanded(winner, next(listings)) if is_summarized(winner) else winner for winner in winners]
 
 
 def _expanded(winner: Winner, data: bytes) -> Winner:

@@ -69,10 +69,19 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An output file and the attempt that wrote it. It is stored at `path`, or else `name`, relative to the output.
+    """An output file, as the manifest describes it.
 
-    `types` holds the column types (`jobrunner.support.spec.column_types`) of the keys and values, if the format
-    separates them.
+    Attributes:
+        name: The file's name within the output, such as "day=1/part-00000.csv".
+        output: "main", or the named output to which the file belongs.
+        partition: The number of the task that wrote the file.
+        attempt: The number of that task's winning attempt.
+        token: The fencing token of that attempt.
+        records: The number of records in the file.
+        bytes: The size of the file as it is stored.
+        checksum: "crc32:" and eight hexadecimal digits.
+        path: Where the file is stored, relative to the output, or "" if that is `name`.
+        types: The types of the keys and the values, if the format separates them.
     """
 
     name: str
@@ -95,14 +104,14 @@ class RowSchema(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
-    """_SUCCESS. `commit` and `not_promised` are copied from the record."""
+    """The content of _SUCCESS: the job that wrote an output, and its files, counters and inputs."""
 
     job: JobId
     parts: list[Part]
     counters: dict[str, int]
     inputs: list[InputEntry]
-    commit: str = "directory"
-    not_promised: list[str] = []
+    commit: str = "directory"  # The name of the committer.
+    not_promised: list[str] = []  # The guarantees that the output's store lacks.
     bad_records: list[Part] = []  # Files of skipped records, which are not part of the result.
     named_parts: list[Part] = []  # The parts of all outputs other than the main one.
     formats: list[FormatEntry] = []  # One per output.
@@ -119,7 +128,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def columns_of(self, output: str) -> dict[str, ColumnType] | None:
         """Return the types of an output's fields, or None unless it has rows."""
-        return next((json.loads(one.columns) for one in self.row_schemas if one.output == output), None)
+        return next((json.loads(schema.columns) for schema in self.row_schemas if schema.output == output), None)
 
     @property
     def all_parts(self) -> list[Part]:
@@ -127,6 +136,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
         return [*self.parts, *self.named_parts]
 
     def format_of(self, output: str) -> FormatEntry | None:
+        """Return the recorded format of an output, or None if there is none."""
         return next((entry for entry in self.formats if entry.output == output), None)
 
     @property
@@ -140,10 +150,10 @@ _record_decoder = msgspec.json.Decoder(CommitRecord)
 _manifest_decoder = msgspec.json.Decoder(Manifest)
 
 
-def _input_entry(one: PlannedInput) -> InputEntry:
-    if isinstance(one, OpaqueSplit):
-        return InputEntry(shown_url(one.url), UNSIZED, -1, "")
-    return InputEntry(shown_url(one.url), one.bytes, one.mtime_ns, one.etag)
+def _input_entry(planned: PlannedInput) -> InputEntry:
+    if isinstance(planned, OpaqueSplit):
+        return InputEntry(shown_url(planned.url), UNSIZED, -1, "")
+    return InputEntry(shown_url(planned.url), planned.bytes, planned.mtime_ns, planned.etag)
 
 
 def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
@@ -168,7 +178,7 @@ def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
 
 
 def report_of(record: CommitRecord) -> RunReport:
-    """Return the report of a job, for when its record is published."""
+    """Return the report that a job has once its record is published."""
     files = (file for winner in record.winners for file in winner.files)
     rows = sum(file.records for file in files if file.output not in RESERVED_OUTPUTS)
     return make_report(record.job, record.key, record.output, record.counters, rows_written=rows)
@@ -191,9 +201,9 @@ def refuse_same_key(record: CommitRecord, current: Manifest | None) -> None:
 
 
 def _without_columnless_parts(winners: Sequence[Winner], formats: Sequence[FormatEntry]) -> list[Winner]:
-    """Omit the parts of an output that has neither records nor a schema, unless the job is one of pairs.
+    """Omit the parts of an output that has neither records nor a schema, unless the job writes pairs.
 
-    They have the columns `key` and `value`, and most readers refuse a file without any columns.
+    Such parts have the placeholder columns `key` and `value`, because most readers refuse a file without columns.
     """
     empty = {entry.output for entry in formats if not entry.expects_pairs}
     for winner in winners:
@@ -217,16 +227,16 @@ def partitions_of(files: Iterable[tuple[str, str]]) -> dict[tuple[str, str], str
 
     A key is an output and a directory below the output's own, such as "day=1/". Its value is the whole directory.
     """
-    found = {}
+    partitions = {}
     for output, name in files:
         directory = name[: name.rfind("/") + 1]
         if "=" in directory:
-            found[output, directory.removeprefix(f"{output}/")] = directory
-    return found
+            partitions[output, directory.removeprefix(f"{output}/")] = directory
+    return partitions
 
 
 def refuse_dropped_partitions(record: CommitRecord, old: Iterable[Part]) -> None:
-    """Raise CommitRefused if `replace` would drop partitions of the old output. The record must have all its files."""
+    """Raise CommitRefused if overwriting would drop old partitions. The record must list all its files."""
     if record.mode != "overwrite":
         return
     before = partitions_of((part.output, part.name) for part in old)
@@ -243,9 +253,9 @@ def describe_dropped(output: str, partitions: Sequence[str]) -> str:
     if len(partitions) > 1:
         more = f" and {len(partitions) - 1} more"
     return (
-        f"--mode overwrite replaces all of {output}, which would drop the partition {min(partitions)[:200]}{more}; "
+        f"overwriting replaces all of {output}, which would drop the partition {min(partitions)[:200]}{more}; "
         'to keep the others, write a Delta or Iceberg table with mode="overwrite_partitions", or one output for each '
-        "day or other partition; to drop them, use --mode overwrite_all"
+        'day or other partition; to drop them, use mode="overwrite_all" (--mode overwrite_all)'
     )
 
 

@@ -1,6 +1,6 @@
 """The check that a new output is not inside another output or a table, on any store.
 
-Readers of the outer one would miss the new rows, although the directories look like one dataset. Replacing an outer
+Readers of the outer output would miss the new rows, although the directories look like one dataset. Replacing that
 output, or vacuuming an outer table, would delete them.
 """
 
@@ -24,11 +24,11 @@ def refuse_nested(output: str) -> None:
     """Raise SpecError if an ancestor of this canonical URL is an output or a table. Raises OSError."""
     ancestors = []
     checks = []
-    above, _, child = output.rpartition("/")
-    while above and not above.endswith("/"):
-        ancestors += [above, above]
-        checks += [partial(_describe_output, above), partial(_describe_table, above, child)]
-        above, _, child = above.rpartition("/")
+    parent, _, child = output.rpartition("/")
+    while parent and not parent.endswith("/"):
+        ancestors += [parent, parent]
+        checks += [partial(_describe_output, parent), partial(_describe_table, parent, child)]
+        parent, _, child = parent.rpartition("/")
     for ancestor, owner in zip(ancestors, concurrently(output, *checks), strict=True):
         if owner:
             raise SpecError(f"output: {shown_url(output)} is inside {shown_url(ancestor)}, {owner}")

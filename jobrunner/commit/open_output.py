@@ -4,6 +4,7 @@ import os
 import sys
 
 from jobrunner.commit import reader
+from jobrunner.commit.bad_records import kept_records
 from jobrunner.commit.reader import NoOutput, Output
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import is_table
@@ -11,26 +12,34 @@ from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT
 from jobrunner.support.errors import SpecError
 
-# An audit event for reads that raise none themselves. A task that raises it is not reused by a resumed job.
+# An audit event for reads that Python's own audit events miss. A resumed job does not reuse a task that raises it.
 _UNOBSERVED = "jobrunner.unobserved_output"
 
 
 def open_output(
     url: str | os.PathLike[str], *, name: str = MAIN_OUTPUT, format: OutputFormat | str | None = None
 ) -> Output:
-    """Open the committed output at a path or URL. If the job wrote several outputs, `name` selects one.
+    """Open the committed output of a job, or the current snapshot of a Delta or Iceberg table.
 
-    The name "bad_records" selects the records that `on_error="keep"` and `input.bad_records` have kept: those of a
-    directory's job, or of all jobs that have committed to a table. Each is a dict with `job_id`, `function`, `file`,
-    `byte`, `line`, `reason`, `record` and `is_cut`.
+    Args:
+        url: The path or URL of the directory, or the identifier of an Iceberg table.
+        name: Selects one of a job's named outputs. "bad_records" selects the records that `on_error="keep"` has kept,
+            for a table those of all its jobs. Each is a dict with `job_id`, `function`, `file`, `byte`, `line`,
+            `reason`, `record` and `is_cut`.
+        format: Needed for a custom format that no entry point registers, and as `Iceberg(catalog=...)` for an
+            identifier outside the default catalog.
 
-    `format` is needed to iterate over an output whose format is neither built in nor registered by an entry point.
+    Returns:
+        An `Output`, which you can iterate over, or pass to pyarrow, Polars or DuckDB.
 
-    For a Delta or Iceberg table, the result has all rows of the current snapshot. An Iceberg table is named by its
-    directory or its identifier; for an identifier in another catalog than the default, pass `Iceberg(catalog=...)`.
+    Raises:
+        SpecError: There is no such committed output, or it cannot be read.
+        CorruptData: Its _SUCCESS file is damaged or belongs to a failed job.
 
-    Raises SpecError if there is no committed output or it cannot be read, and CorruptData if its _SUCCESS is corrupt or
-    belongs to a failed job.
+    Examples:
+        >>> result = jr.from_items([{"id": 1}]).write_json("out")
+        >>> list(jr.open_output("out"))
+        [{'id': 1}]
     """
     from jobrunner.data.formats.database.address import is_database_url
 
@@ -48,8 +57,7 @@ def open_output(
             if (table := _open_table(url, name, None)) is None:
                 raise
     if name not in (MAIN_OUTPUT, BAD_RECORDS_NAME):
-        allowed = f"{MAIN_OUTPUT} or {BAD_RECORDS_NAME}"
-        raise SpecError(f"name: found {name!r}, allowed: {allowed}, because {shown_url(url)} is a table")
+        raise SpecError(f"{shown_url(url)} is a table, so name= must be 'main' or 'bad_records', not {name!r}")
     assert table is not None
     return table
 
@@ -57,8 +65,6 @@ def open_output(
 def _open_directory(url: str, name: str, format: OutputFormat | str | None) -> Output:
     if name != BAD_RECORDS_NAME:
         return reader.open_output(url, name=name, format=format)
-    from jobrunner.commit.bad_records import kept_records
-
     output = reader.open_output(url)
     return kept_records(output.url, [output.manifest])
 

@@ -48,24 +48,33 @@ class NoOutput(SpecError):
 class Output(msgspec.Struct, frozen=True):
     """A committed output, returned by `open_output`. Iterate over it to get (key, value) pairs, or rows as dicts.
 
-    If the output is replaced after it was opened, reading pairs or lines raises CorruptData.
+    If the output is replaced after it was opened, reading records or lines raises CorruptData.
+
+    Attributes:
+        url: The absolute path or URL of the output's directory.
+        manifest: The content of its _SUCCESS file.
+        name: "main", or the named output that was opened.
+        format: The format that was passed to `open_output`, or None to use the manifest's.
     """
 
     url: str
     manifest: Manifest
-    name: str = MAIN_OUTPUT  # Selects one of the job's outputs.
-    format: OutputFormat | None = None  # Overrides the format that the manifest names.
+    name: str = MAIN_OUTPUT
+    format: OutputFormat | None = None
 
     @property
     def job(self) -> JobId:
+        """The id of the job that wrote the output."""
         return self.manifest.job
 
     @property
     def counters(self) -> dict[str, int]:
+        """The final values of that job's counters, by name."""
         return dict(self.manifest.counters)
 
     @property
     def parts(self) -> list[Part]:
+        """The output's files, in partition order."""
         return [part for part in self.manifest.all_parts if part.output == self.name]
 
     @property
@@ -97,11 +106,11 @@ class Output(msgspec.Struct, frozen=True):
         return pa.schema([(name, pa.string()) for name in names or ()])
 
     def path(self, part: Part) -> str:
-        """Return the URL of a part."""
+        """Return the URL of `part`, which is one of `parts`."""
         return f"{self.url}/{part.path or part.name}"
 
     def open(self, part: Part) -> BinaryIO:
-        """Open a part as a binary file. Raises CorruptData if it is missing."""
+        """Open one of `parts` as a binary file, without decompressing it. Raises CorruptData if it is missing."""
         try:
             return open_input(self.path(part))
         except FileNotFoundError as error:
@@ -196,7 +205,7 @@ class Output(msgspec.Struct, frozen=True):
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         """Export the records as a stream of record batches, for DuckDB, Polars, pandas and pyarrow.
 
-        Rows have the types that the job wrote. Pairs, and text whose schema the job did not know, are as in `arrow`.
+        Rows have the types that the job wrote. Pairs, and text without a schema, have the same columns as in `arrow`.
         """
         return self._batch_reader().__arrow_c_stream__(requested_schema)
 
@@ -236,7 +245,13 @@ class Output(msgspec.Struct, frozen=True):
 
         Rows have their own columns, followed by the partition columns. Text output has the columns `key` and `value`,
         with escape sequences left as is, and pairs in CSV have `f0`, `f1` and so on. These columns are strings, so
-        "007" stays "007". `options`, such as `schema`, are passed to pyarrow.dataset.dataset.
+        "007" stays "007".
+
+        Args:
+            **options: Arguments for `pyarrow.dataset.dataset`, such as `schema`.
+
+        Raises:
+            SpecError: Arrow cannot read the format or the compression of the parts.
         """
         import pyarrow.dataset
 
@@ -269,12 +284,12 @@ class Output(msgspec.Struct, frozen=True):
 
     def _dataset_format(self, part: Part, columns: dict[str, ColumnType] | None) -> "ds.FileFormat | str":
         if columns:
-            found = self._format().row_dataset_format(columns)
+            file_format = self._format().row_dataset_format(columns)
         else:
-            found = self._format().dataset_format()
-        if found is None:
+            file_format = self._format().dataset_format()
+        if file_format is None:
             raise SpecError(f"{shown_url(self.url)}: Arrow cannot read {part.name}; pass format=, or use open(part)")
-        return found
+        return file_format
 
 
 def _partition_values(part: Part, columns: dict[str, ColumnType]) -> dict[str, object]:
@@ -327,7 +342,7 @@ def open_output(
         _check_links(output, manifest)
     names = manifest.outputs
     if name not in names:
-        raise SpecError(f"name: found {name!r}, allowed: {', '.join(names)} (the outputs at {shown_url(output)})")
+        raise SpecError(f"{shown_url(output)} has no output named {name!r}; its outputs are {', '.join(names)}")
     if format is None:
         return Output(output, manifest, name)
     return Output(output, manifest, name, output_format(format))
@@ -391,40 +406,38 @@ def _arrow_schema(paths: list[str], options: dict[str, object], columns: dict[st
     is_json = bool(columns) and options["format"] == "json"
 
     def schema_of(path: str) -> "pa.Schema":
-        found = pyarrow.dataset.dataset(path, **options).schema
+        schema = pyarrow.dataset.dataset(path, **options).schema
         if is_json:
-            row_type = pyarrow.struct(list(found))
+            row_type = pyarrow.struct(list(schema))
             return pyarrow.schema(list(_written_type(row_type, columns)))
-        return found
+        return schema
 
     return pyarrow.unify_schemas(list(map(schema_of, paths)), promote_options="permissive")
 
 
-def _written_type(found: "pa.DataType", kind: ColumnType) -> "pa.DataType":
+def _written_type(inferred: "pa.DataType", kind: ColumnType) -> "pa.DataType":
     """Correct the type that Arrow has inferred from JSON, given the column type that the tasks recorded.
 
     Arrow takes text for a timestamp if it looks like one, drops the time zone of a real one, and rounds large integers.
     """
-    from jobrunner.data.columns.rows import arrow_type
-
-    if pa.types.is_struct(found):
+    if pa.types.is_struct(inferred):
         if isinstance(kind, dict):
             kinds = kind
         else:
-            kinds = dict.fromkeys((field.name for field in found), kind)
-        return pa.struct([field.with_type(_written_type(field.type, kinds.get(field.name))) for field in found])
-    if pa.types.is_list(found):
+            kinds = dict.fromkeys((field.name for field in inferred), kind)
+        return pa.struct([field.with_type(_written_type(field.type, kinds.get(field.name))) for field in inferred])
+    if pa.types.is_list(inferred):
         if isinstance(kind, list) and len(kind) > 1:
             kind = kind[1]  # The type of the items.
-        return pa.list_(_written_type(found.value_type, kind))
+        return pa.list_(_written_type(inferred.value_type, kind))
     name = str(kind).split()[0]
-    if name in ("str", "datetime") and (pa.types.is_timestamp(found) or found in (pa.string(), pa.null())):
-        return arrow_type(kind)
-    if name in ("int", "uint", "bigint") and pa.types.is_floating(found):
-        return arrow_type("bigint")
-    if pa.types.is_timestamp(found) and name != "date":
+    if name in ("str", "datetime") and (pa.types.is_timestamp(inferred) or inferred in (pa.string(), pa.null())):
+        return row_values.arrow_type(kind)
+    if name in ("int", "uint", "bigint") and pa.types.is_floating(inferred):
+        return row_values.arrow_type("bigint")
+    if pa.types.is_timestamp(inferred) and name != "date":
         return pa.string()
-    return found
+    return inferred
 
 
 class VerifyReport(msgspec.Struct, frozen=True):
@@ -535,7 +548,7 @@ def _format_of(manifest: Manifest, part: Part) -> OutputFormat:
 
 
 def _has_line_per_record(manifest: Manifest, part: Part) -> bool:
-    """Return False for a custom format, whose code is not run, and for the format of a newer version."""
+    """Return whether each record is one line. False if unknown, as for a custom format, whose code is not run."""
     if part.output == BAD_RECORDS:
         return True
     entry = manifest.format_of(part.output)

@@ -1,4 +1,4 @@
-"""Output maintenance without masters: finish decided commits (`recover`), and list or delete leftovers (`gc`).
+"""The interface through which `recover` finishes decided commits, and `gc` lists and deletes leftovers.
 
 COMMIT.json exists only once a commit has been decided, so finishing such a job is always safe, even concurrently with
 the cluster. Staging files without COMMIT.json may belong to a running job; delete them only if none is running.

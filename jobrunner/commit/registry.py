@@ -10,7 +10,7 @@ from jobrunner.support.spec.plan_values import CommitPlan
 
 BUILT_IN = ("directory", "rename", "multipart", "move", "manifest")  # A URL's default is the first that supports it.
 TABLE = "table"  # For Delta and Iceberg. The output format selects it.
-DATABASE = "database"  # The same for PostgreSQL and SQLite.
+DATABASE = "database"  # For PostgreSQL and SQLite. The output format selects it too.
 
 # The module and class of each committer that a job with a local output does not need.
 _ON_DEMAND = {
@@ -28,7 +28,7 @@ def committer_named(name: str) -> type[OutputCommitter]:
     if name == "directory":
         return DirectoryCommitter
     if name not in _ON_DEMAND:
-        raise SpecError(f"output.commit: found {name!r}, allowed: auto, {', '.join(BUILT_IN)}")
+        raise SpecError(f"the setting output.commit must be one of auto, {', '.join(BUILT_IN)}, not {name!r}")
     module, class_name = _ON_DEMAND[name]
     committer: type[OutputCommitter] = getattr(import_module(f"jobrunner.commit.{module}"), class_name)
     return committer

@@ -549,7 +549,7 @@ def test_stale_setup_does_not_disturb_running_job(output: FaultyOutput) -> None:
 
 
 def test_unknown_committer_error_lists_known_ones() -> None:
-    with pytest.raises(SpecError, match="found 'delta', allowed: auto, directory, rename, multipart, move, manifest"):
+    with pytest.raises(SpecError, match="one of auto, directory, rename, multipart, move, manifest, not 'delta'"):
         choose_committer("/out", "delta")
 
 

@@ -269,9 +269,9 @@ def test_equal_rows_and_losers_may_tie(delta: Lake) -> None:
 @pytest.mark.parametrize(
     ("new", "options", "message"),
     [
-        ([{"key": 1}], {"on": "key"}, "on: found 'key', allowed: a column of the Delta table .*: id, x"),
-        ([{"id": 1}], {"on": "x"}, "on: found 'x' of type list"),
-        ([{"id": 1}], {"sequence_by": "seq"}, "sequence_by: found 'seq'"),
+        ([{"key": 1}], {"on": "key"}, "on= names 'key', which is not a column of the Delta table .*: id, x"),
+        ([{"id": 1}], {"on": "x"}, "on= names 'x' of type list"),
+        ([{"id": 1}], {"sequence_by": "seq"}, "sequence_by= names 'seq'"),
         (pa.table({"x": [[1.0]]}), {}, "on= names 'id', which is not a column of the new rows: x"),
         (pa.table({"id": [1]}), {"delete_if": "gone"}, "delete_if= names 'gone'"),
         (pa.table({"id": [1], "gone": [1]}), {"delete_if": "gone"}, "a column of booleans"),

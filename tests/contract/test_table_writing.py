@@ -501,7 +501,7 @@ def test_trial_creates_a_table_but_does_not_change_one(lake: Lake) -> None:
     request = make_request(job, items=[1, 2], output=lake.name, limit=1)
     assert prepare(request, Settings(), slots=lambda: 1).plan.output.format.target.mode == "error"
     lake.write(ONE)
-    with pytest.raises(SpecError, match=r"limit: .* exists"):
+    with pytest.raises(SpecError, match=r"exists, and a trial with limit="):
         prepare(request, Settings(), slots=lambda: 1)
 
 

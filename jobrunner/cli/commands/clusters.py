@@ -6,9 +6,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobrunner.cli.discovery import ClusterOptions, locate, open_client, settings_of
+from jobrunner.cli.discovery import ClusterOptions, existing_directory, locate, open_client, settings_of
 from jobrunner.cli.options import ConfigOpt, DirOpt, JsonOpt, SetOpt, SlotsOpt, StaleOpt, takes_cluster
 from jobrunner.client.remote.cluster_connection import HOME
+from jobrunner.cluster.certificates import make_certificates
+from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
+from jobrunner.master.config import consensus_info
 from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:
@@ -29,7 +32,7 @@ def up(
     ] = None,
     workers: Annotated[
         int | None,
-        typer.Option("--workers", metavar="N", help="Number of workers, or their limit on Ray.  [default: 2]"),
+        typer.Option("--workers", metavar="N", help="Number of workers.  [default: 2; on Ray, as many as needed]"),
     ] = None,
     slots: SlotsOpt = None,
     config: ConfigOpt = None,
@@ -54,7 +57,7 @@ def up(
       jobrunner cluster up --ray head:6379 --workers 8
     """
     if ray_address is not None and not ray:
-        raise SpecError(f"cluster up: found {ray_address!r}, allowed: options only (--dir DIR names the directory)")
+        raise SpecError(f"unexpected argument {ray_address!r}; use --dir for a directory, or --ray for Ray's address")
     from jobrunner.cluster.local import cluster_up, ignored_options
 
     home = directory or HOME
@@ -73,6 +76,8 @@ def up(
         from jobrunner.cluster.ray.placement import with_limits
 
         started, warnings = ray_up(home, ray_address or "", with_limits(settings, workers=workers, slots=slots))
+        if workers and settings.ray.workers_max not in (0, workers):
+            warnings.append(f"--workers is ignored, because the setting ray.workers_max is {settings.ray.workers_max}")
         for line in warnings:
             print(f"warning: {line}", file=sys.stderr)
     else:
@@ -86,7 +91,7 @@ def up(
 
 def _check_slots(slots: int | None) -> None:
     if slots is not None and slots < 1:
-        raise SpecError(f"--slots: found {slots}, allowed: an integer, at least 1")
+        raise SpecError(f"--slots must be at least 1, not {slots}")
 
 
 @cluster.command("status")
@@ -112,8 +117,6 @@ def status(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = Fa
 
 def _ray_status(where: ClusterOptions) -> "RayStatus | None":
     """Return the status of the cluster's Ray actors, or None if it is not on Ray or has no directory."""
-    from jobrunner.cluster.directory import ClusterDir
-
     try:
         directory = locate(where).directory
         if directory is None:
@@ -140,11 +143,7 @@ def down(directory: DirOpt = None) -> None:
     """
     from jobrunner.cluster.local import cluster_down
 
-    home = directory or HOME
-    if not home.is_dir():
-        raise SpecError(f"--dir: no cluster directory {str(home)!r}")
-    from jobrunner.cluster.directory import ClusterDir
-
+    home = existing_directory(directory)
     if ClusterDir.read(home).file.ray is not None:
         from jobrunner.cluster.ray.launch import ray_down
 
@@ -182,17 +181,16 @@ def init(
     """
     from jobrunner.cli.output.formatting import consensus_text
     from jobrunner.client.remote.client import parse_addresses
-    from jobrunner.cluster.directory import create_cluster_dir
-    from jobrunner.master.config import consensus_info
 
     parsed = parse_addresses(addresses)
     if len(set(parsed)) < len(parsed):
-        raise SpecError(f"--address: found {', '.join(addresses)}, allowed: a distinct address for each master")
+        raise SpecError(f"--address must be different for each master, but is {', '.join(addresses)}")
     settings = settings_of(ClusterOptions(), config=config, sets=[*(sets or ()), f"cluster.masters={len(parsed)}"])
     _check_slots(slots)
-    made = create_cluster_dir(directory, settings, workers=0, slots=slots or 0, addresses=parsed)
+    created = create_cluster_dir(directory, settings, workers=0, slots=slots or 0, addresses=parsed)
     print(consensus_text(consensus_info(settings.cluster, len(parsed))), file=sys.stderr)
-    print(f"cluster {made.cluster_id}: copy {directory} to its machines, and start its daemons there", file=sys.stderr)
+    next_step = f"copy {directory} to its machines, and start its daemons there"
+    print(f"cluster {created.cluster_id}: {next_step}", file=sys.stderr)
 
 
 @cluster.command("certificates")
@@ -208,10 +206,8 @@ def certificates(
     Example:
       jobrunner cluster certificates /etc/jobrunner/tls
     """
-    from jobrunner.cluster.certificates import make_certificates
-
-    made = make_certificates(directory)
-    print(f'[cluster]\ntls_ca = "{made.ca}"\ntls_cert = "{made.cert}"\ntls_key = "{made.key}"')
+    paths = make_certificates(directory)
+    print(f'[cluster]\ntls_ca = "{paths.ca}"\ntls_cert = "{paths.cert}"\ntls_key = "{paths.key}"')
 
 
 BindOpt = Annotated[
@@ -252,7 +248,7 @@ def master(
       jobrunner master --config /var/lib/jr/cluster.toml --id 0 --init --bind 0.0.0.0      behind NAT
     """
     if init and join:
-        raise SpecError("--init and --join: found both, allowed: one of them")
+        raise SpecError("--init and --join cannot be used together")
     from jobrunner.cluster.daemons import run_master
 
     if not init:  # --init can create the file.

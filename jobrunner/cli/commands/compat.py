@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from jobrunner.client.job import Job
     from jobrunner.compat.steps import SideFiles
 
-# The options of `run` that these jobs have their own way to express, or that would have no effect.
+# The options of `run` that these commands omit, because Hadoop and mrjob have their own or they would have no effect.
 # `resume` would be unsafe, because no fingerprint shows whether an external program has changed.
 # `limit` could not limit a `mapper_raw`, which reads its file itself.
-_REPLACED = (
+_OMITTED = (
     "target", "inputs", "input", "params", "files", "archives", "input_format", "output_format", "concurrency",
     "rate_limit", "resume", "ignore_code_changes", "depends_on", "limit",
 )  # fmt: skip
@@ -38,7 +38,7 @@ def _refuse_resume(is_given: bool) -> None:
 _RefusedResume = Annotated[bool, typer.Option("--resume", hidden=True, callback=_refuse_resume)]
 
 
-@takes_options_of(run, without=(*_REPLACED, "output", "reducers"))
+@takes_options_of(run, without=(*_OMITTED, "output", "reducers"))
 def streaming(
     options: dict[str, Any],
     words: Annotated[list[str] | None, typer.Argument(metavar="HADOOP_OPTIONS", show_default=False)] = None,
@@ -74,7 +74,7 @@ def streaming(
     _run(build, "streaming", options | {"output": line.output})
 
 
-@takes_options_of(run, without=_REPLACED)
+@takes_options_of(run, without=_OMITTED)
 def mrjob(
     options: dict[str, Any],
     script: Annotated[
@@ -99,7 +99,7 @@ def mrjob(
     arguments = words or []
     outputs = {options["output"], *_output_dirs(arguments)} - {None}
     if len(outputs) > 1:
-        raise SpecError(f"--output: found {' and '.join(sorted(outputs))}, allowed: one output")
+        raise SpecError(f"a job has only one output, but the arguments name {' and '.join(sorted(outputs))}")
     output = next(iter(outputs), None)
 
     def build(files: "SideFiles") -> "Job":
@@ -125,5 +125,5 @@ def _run(build: "Callable[[SideFiles], Job]", name: str, options: dict[str, Any]
 
             return JobTarget(build(stack.enter_context(SideFiles())), name)
 
-        defaults = {one.name: one.default for one in inspect.signature(run).parameters.values()}
+        defaults = {parameter.name: parameter.default for parameter in inspect.signature(run).parameters.values()}
         run(**defaults | options | {"target": load})

@@ -5,6 +5,7 @@ from typing import Annotated
 import typer
 
 from jobrunner.cli.options import ConfigOpt, SetOpt
+from jobrunner.support.settings.loader import load_settings
 
 PathArg = Annotated[
     str, typer.Argument(metavar="PATH", help="File, directory, glob, URL or name of a table.", show_default=False)
@@ -14,8 +15,8 @@ FormatOpt = Annotated[
     str | None,
     typer.Option(
         "--format",
-        metavar="NAME[:OPTIONS]",
-        help="Input format, if the extension, the manifest or the table's log does not tell it.",
+        metavar="NAME[:K=V,...]",
+        help="Input format, if it cannot be detected from the extension, the manifest or the table's log.",
     ),
 ]
 
@@ -39,6 +40,5 @@ def head(
     """
     from jobrunner.dataset.display import format_table
     from jobrunner.dataset.first_rows import first_rows
-    from jobrunner.support.settings.loader import load_settings
 
     print(format_table(first_rows(path, rows, format=format, settings=load_settings(config, sets or ()))))

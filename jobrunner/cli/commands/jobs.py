@@ -9,12 +9,22 @@ import typer
 
 from jobrunner.cli.discovery import ClusterOptions, find_path, open_client
 from jobrunner.cli.options import JobArg, JsonOpt, StaleOpt, takes_cluster
+from jobrunner.cli.output.formatting import (
+    attempt_history,
+    cluster_history_text,
+    history_text,
+    jobs_text,
+    status_text,
+    to_json,
+)
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.operations import by_operation
+from jobrunner.protocol.status import JobList
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, TaskId
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
-    from jobrunner.protocol.client import JobState
 
 
 @takes_cluster
@@ -50,41 +60,38 @@ def jobs(
       jobrunner jobs --user ann --name 'etl-*' --day today --long
       jobrunner jobs --state failed --since 12h --json | jq -r '.jobs[].id'
     """
-    from jobrunner.cli.output.formatting import jobs_text, to_json
-    from jobrunner.protocol.status import JobList
-
     if since is not None and day is not None:
-        raise SpecError("--since, --day: found both, allowed: one of them")
+        raise SpecError("--since and --day cannot be used together")
     begin = None
     end = None
     if day is not None:
-        begin, end = day_of(day)
+        begin, end = _parse_day(day)
     elif since is not None:
-        begin = time_of(since)
+        begin = _parse_since(since)
     with open_client(where) as client:
-        listed = client.jobs(user=user, name=name, states=_states(states or []), since=begin, until=end, stale=stale)
+        listed = client.jobs(
+            user=user, name=name, states=_parse_states(states or []), since=begin, until=end, stale=stale
+        )
     if as_json:
         print(to_json(JobList(listed)))
     else:
         print(jobs_text(listed, long=long, now_ms=time.time_ns() // 1_000_000))
 
 
-def _states(texts: list[str]) -> "list[JobState]":
-    from jobrunner.protocol.client import JobState
-
+def _parse_states(texts: list[str]) -> list[JobState]:
     states = []
     for text in texts:
         try:
             states.append(JobState(text.lower()))
         except ValueError:
-            raise SpecError(f"--state: found {text}, allowed: {', '.join(JobState)}") from None
+            raise SpecError(f"--state must be one of {', '.join(JobState)}, not {text!r}") from None
     return states
 
 
 _UNITS = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 
 
-def time_of(text: str) -> datetime:
+def _parse_since(text: str) -> datetime:
     """Parse a relative time such as "2h", or an ISO date or datetime (UTC by default). Raises SpecError."""
     amount = text[:-1]
     unit = _UNITS.get(text[-1:])
@@ -93,20 +100,21 @@ def time_of(text: str) -> datetime:
             return datetime.now(UTC) - timedelta(**{unit: int(amount)})
         moment = datetime.fromisoformat(text)
     except (ValueError, OverflowError):
-        raise SpecError(f"--since: found {text!r}, allowed: 30m, 2h, 3d, 1w, 2026-11-22 or 2026-11-22T18:00") from None
+        examples = "30m, 2h, 3d, 1w, 2026-11-22 or 2026-11-22T18:00"
+        raise SpecError(f"--since must be an age or a time, such as {examples}, not {text!r}") from None
     if moment.tzinfo:
         return moment
     return moment.replace(tzinfo=UTC)
 
 
-def day_of(text: str) -> tuple[datetime, datetime]:
+def _parse_day(text: str) -> tuple[datetime, datetime]:
     """Return the start and end of a UTC day, given a date, "today" or "yesterday". Raises SpecError."""
     today = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
     days = {"today": today, "yesterday": today - timedelta(days=1)}
     try:
         begin = days.get(text) or datetime.strptime(text, "%Y-%m-%d").replace(tzinfo=UTC)
     except ValueError:
-        raise SpecError(f"--day: found {text!r}, allowed: a date, such as 2026-11-22, today or yesterday") from None
+        raise SpecError(f"--day must be today, yesterday or a date such as 2026-11-22, not {text!r}") from None
     return begin, begin + timedelta(days=1)
 
 
@@ -129,14 +137,11 @@ def status(
       jobrunner status j-06f0
       jobrunner status j-06f0 --json | jq .state
     """
-    from jobrunner.cli.output.formatting import status_text, to_json
-    from jobrunner.protocol.operations import by_operation
-
     with open_client(where) as client:
-        current = client.job(client.find_job(job, stale=stale)).status(stale=stale)
+        job_status = client.job(client.find_job(job, stale=stale)).status(stale=stale)
     if not (stages or as_json):
-        current = by_operation(current)
-    print(to_json(current) if as_json else status_text(current, time.time_ns() // 1_000_000))
+        job_status = by_operation(job_status)
+    print(to_json(job_status) if as_json else status_text(job_status, time.time_ns() // 1_000_000))
 
 
 @takes_cluster
@@ -149,8 +154,6 @@ def kill(where: ClusterOptions, job: JobArg) -> None:
     Example:
       jobrunner kill j-06f0
     """
-    from jobrunner.protocol.client import JobState
-
     with open_client(where) as client:
         killed = client.job(client.find_job(job)).kill("killed by `jobrunner kill`")
     if killed.commit_lacks_lock:
@@ -178,18 +181,17 @@ def priority(
       jobrunner priority j-06f0 high
     """
     with open_client(where) as client:
-        current = client.job(client.find_job(job)).prioritize(level)
-    if current.priority != level:
-        print(f"job {current.id} is {current.state.value}: it was too late to change its priority", file=sys.stderr)
-
-
-CLUSTER = "cluster"
+        job_status = client.job(client.find_job(job)).prioritize(level)
+    if job_status.priority != level:
+        print(
+            f"job {job_status.id} is {job_status.state.value}: it was too late to change its priority", file=sys.stderr
+        )
 
 
 @takes_cluster
 def history(
     where: ClusterOptions,
-    what: Annotated[
+    subject: Annotated[
         str,
         typer.Argument(
             metavar="JOB|TASK|ATTEMPT|cluster",
@@ -211,26 +213,22 @@ def history(
       jobrunner history j-06f0/reduce/3
       jobrunner history cluster                  worker and leadership changes
     """
-    from jobrunner.cli.output import formatting
-
     value: object
     with open_client(where) as client:
-        if what == CLUSTER:
+        if subject == "cluster":
             value = client.cluster_history()
-            text = formatting.cluster_history_text(value)
+            text = cluster_history_text(value)
         else:
-            value, text = _job_history(client, what)
-    print(formatting.to_json(value) if as_json else text)
+            value, text = _job_history(client, subject)
+    print(to_json(value) if as_json else text)
 
 
-def _job_history(client: "Client", what: str) -> tuple[object, str]:
-    from jobrunner.cli.output.formatting import history_text, of_attempt
-
-    wanted = find_path(client, what)
-    if isinstance(wanted, AttemptId):
-        events = of_attempt(client.job(wanted.job).history(wanted.task), wanted)
-    elif isinstance(wanted, TaskId):
-        events = client.job(wanted.job).history(wanted)
+def _job_history(client: "Client", id_text: str) -> tuple[object, str]:
+    subject = find_path(client, id_text)
+    if isinstance(subject, AttemptId):
+        events = attempt_history(client.job(subject.job).history(subject.task), subject)
+    elif isinstance(subject, TaskId):
+        events = client.job(subject.job).history(subject)
     else:
-        events = client.job(wanted).history()
+        events = client.job(subject).history()
     return events, history_text(events)

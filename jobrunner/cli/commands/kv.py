@@ -1,5 +1,6 @@
 """The `kv` subcommands for the key-value store: `get`, `put`, `delete`, `list` and `watch`."""
 
+import json
 import sys
 from typing import Annotated
 
@@ -7,6 +8,7 @@ import typer
 
 from jobrunner.cli.discovery import ClusterOptions, open_client
 from jobrunner.cli.options import JsonOpt, takes_cluster
+from jobrunner.cli.output.formatting import change_object, key_object, to_json
 from jobrunner.support.errors import Refused
 
 kv = typer.Typer(
@@ -38,16 +40,14 @@ def get(where: ClusterOptions, key: KeyArg, as_json: JsonOpt = False) -> None:
     Example:
       jobrunner kv get config/rate
     """
-    from jobrunner.cli.output.formatting import key_object, to_json
-
     with open_client(where) as client:
-        item = client.kv.get(key)
-    if item is None:
+        entry = client.kv.get(key)
+    if entry is None:
         raise Refused(f"no key {key}")
     if as_json:
-        print(to_json(key_object(item)))
+        print(to_json(key_object(entry)))
     else:
-        sys.stdout.buffer.write(item.value)
+        sys.stdout.buffer.write(entry.value)
         sys.stdout.buffer.flush()
 
 
@@ -110,15 +110,13 @@ def list_keys(
     Example:
       jobrunner kv list config/ --json
     """
-    from jobrunner.cli.output.formatting import key_object, to_json
-
     with open_client(where) as client:
-        items = client.kv.list(prefix)
+        entries = client.kv.list(prefix)
     if as_json:
-        print(to_json({"keys": [key_object(item) for item in items]}))
+        print(to_json({"keys": [key_object(entry) for entry in entries]}))
         return
-    for item in items:
-        print(item.key)
+    for entry in entries:
+        print(entry.key)
 
 
 @kv.command("watch")
@@ -138,10 +136,6 @@ def watch(
     Example:
       jobrunner kv watch config/
     """
-    import json
-
-    from jobrunner.cli.output.formatting import change_object
-
     with open_client(where) as client:
         for change in client.kv.watch(prefix, revision=revision):
             print(json.dumps(change_object(change), ensure_ascii=False), flush=True)

@@ -14,7 +14,10 @@ import typer
 
 from jobrunner.cli.discovery import ClusterOptions, open_client
 from jobrunner.cli.options import JsonOpt, takes_cluster
+from jobrunner.cli.output.formatting import locks_text, to_json
+from jobrunner.client.remote.lease import LeaseState
 from jobrunner.support.errors import LockLost, SpecError
+from jobrunner.support.system.portability import kill_group, parent_death_hook, reap_child
 from jobrunner.support.system.signals import signal_handler
 
 if TYPE_CHECKING:
@@ -70,21 +73,18 @@ def lock(
         held = client.lock(name, ttl=ttl, wait=wait, shared=shared, delay=delay)
         held.acquire()
         try:
-            status = run_under(held, command)
+            status = run_while_locked(held, command)
         finally:
-            kept = held.release()
+            was_held_throughout = held.release()
         if status is None:
             raise LockLost(f"lock {name} was lost, and the command killed", name=name)
-        if not kept and status == 0:  # The command may have finished without the lock, so do not report success.
+        if not was_held_throughout and status == 0:  # The command may have finished without the lock.
             raise LockLost(f"lock {name} could not be confirmed up to the end of the command", name=name)
     raise typer.Exit(status)
 
 
-def run_under(held: "Lock", command: Sequence[str]) -> int | None:
+def run_while_locked(held: "Lock", command: Sequence[str]) -> int | None:
     """Run `command` and return its exit status, or None if it was killed on losing the lock. Raises SpecError."""
-    from jobrunner.client.remote.lease import LeaseState
-    from jobrunner.support.system.portability import kill_group, parent_death_hook, reap_child
-
     try:
         process = subprocess.Popen(
             command,
@@ -107,7 +107,7 @@ def run_under(held: "Lock", command: Sequence[str]) -> int | None:
                     process.returncode = status
                     if status >= 0:
                         return status
-                    return 128 - status  # As a shell reports a signal.
+                    return 128 - status  # Shells report signal N as 128 + N.
                 time.sleep(_POLL_S)
             return None
         finally:
@@ -119,17 +119,17 @@ def run_under(held: "Lock", command: Sequence[str]) -> int | None:
 @contextmanager
 def _in_foreground(group: int) -> Iterator[None]:
     """Put the command in the terminal's foreground so that it receives input and Ctrl-C."""
-    is_ours = False
+    owns_terminal = False
     with suppress(OSError):  # Standard input is not this process's terminal.
-        is_ours = os.tcgetpgrp(0) == os.getpgrp()
-    if not is_ours:
+        owns_terminal = os.tcgetpgrp(0) == os.getpgrp()
+    if not owns_terminal:
         yield
         return
     with signal_handler(signal.SIG_IGN, signal.SIGTTOU):
         try:
             os.tcsetpgrp(0, group)
             with suppress(ProcessLookupError, PermissionError):
-                os.killpg(group, signal.SIGCONT)  # It was stopped if it has tried to read already.
+                os.killpg(group, signal.SIGCONT)  # The kernel has stopped the command if it already tried to read.
             yield
         finally:
             os.tcsetpgrp(0, os.getpgrp())
@@ -151,8 +151,6 @@ def show(
     """List locks with their holders, ages and number of waiters."""
     if ctx.invoked_subcommand is not None:
         return
-    from jobrunner.cli.output.formatting import locks_text, to_json
-
     with open_client(where) as client:
         listed = client.locks()
     print(to_json(listed) if as_json else locks_text(listed))

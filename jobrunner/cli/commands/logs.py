@@ -1,39 +1,36 @@
 """The `logs` command, which prints the stdout, stderr and tracebacks of a job's functions.
 
-The masters list the attempts and their workers. Logs are fetched from the worker, falling back to `worker.logs_url` and
-then the cluster directory. As a last resort, the masters keep the final lines.
+The masters list the attempts and their workers. If an attempt's log is gone, they still have its final lines.
 """
 
-import os
 import sys
 import time
-from collections.abc import Iterator, Sequence
-from pathlib import Path
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
 
-from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, find_path, from_daemon, locate, open_client
+from jobrunner.cli.discovery import ClusterOptions, find_path, locate, open_client
 from jobrunner.cli.options import takes_cluster
+from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.status import WorkerState
 from jobrunner.support.error_text import first_few
 from jobrunner.support.ids import AttemptId, TaskId
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
-    from jobrunner.protocol.client import AttemptInfo
+    from jobrunner.client.remote.worker_files import WorkerFiles
 
 STREAMS = ("stdout", "stderr", "traceback")
 _FOLLOW_S = 0.5
-_OTHERS_MAX = 2  # Number of other workers to try for the log of an unreachable one.
 _NAMED_MAX = 10  # Maximum number of attempts listed per traceback.
 
 
 @takes_cluster
 def logs(
     where: ClusterOptions,
-    what: Annotated[
+    id_text: Annotated[
         str,
         typer.Argument(
             metavar="JOB|TASK|ATTEMPT", help="For example j-06f0, j-06f0/map/17 or j-06f0/map/17/2.", show_default=False
@@ -52,17 +49,21 @@ def logs(
       jobrunner logs j-06f0 --failed
       jobrunner logs j-06f0/map/17 --follow
     """
+    from jobrunner.client.remote.handle import ENDED
+    from jobrunner.client.remote.worker_files import WorkerFiles
+
     located = locate(where)
     printer = LogPrinter()
     with open_client(where) as client:
-        wanted = find_path(client, what)
-        located = located.with_settings(client.settings)
-        others = []
+        subject = find_path(client, id_text)
+        handle = client.job(subject if isinstance(subject, str) else subject.job)
+        fallbacks = []
         if client.settings.worker.logs_url:
-            others = [one.address for one in client.cluster().workers if one.state != WorkerState.LOST]
+            fallbacks = [worker.address for worker in client.cluster().workers if worker.state != WorkerState.LOST]
+        files = WorkerFiles(located.token, client.settings, located.directory, fallbacks)
         while True:
-            ended = not follow or _job_ended(client, wanted)  # Check first, so that no final lines are missed.
-            _print_all(client, located, wanted, printer, failed=failed, others=others)
+            ended = not follow or handle.status().state in ENDED  # Check first, so that no final lines are missed.
+            _print_all(_attempts(client, subject, failed=failed), files, printer)
             if ended:
                 break
             time.sleep(_FOLLOW_S)
@@ -82,28 +83,28 @@ class LogPrinter(msgspec.Struct):
     heading: str = ""
     tracebacks: dict[str, AttemptId] = msgspec.field(default_factory=dict)  # The first attempt with each traceback.
 
-    def write(self, info: "AttemptInfo", stream: str, data: bytes) -> None:
+    def write(self, info: AttemptInfo, stream: str, data: bytes) -> None:
         key = info.attempt, stream
-        self._head(f"{info.attempt} {stream} ({info.state})")
+        self._print_heading(f"{info.attempt} {stream} ({info.state})")
         self.offsets[key] = self.offsets.get(key, 0) + len(data)
         text = data.decode(errors="replace")
         print(text.removesuffix("\n"), flush=True)
 
-    def write_traceback(self, info: "AttemptInfo", alike: "Sequence[AttemptInfo]") -> None:
-        """Print a traceback once, listing `alike`, the attempts currently known to share it."""
+    def write_traceback(self, info: AttemptInfo, same_traceback: Sequence[AttemptInfo]) -> None:
+        """Print a traceback once, under a heading that lists the attempts known to share it."""
         if (info.attempt, "traceback") in self.offsets:
             return
         first = self.tracebacks.setdefault(info.traceback, info.attempt)
-        names = [str(one.attempt) for one in alike if (one.attempt, "traceback") not in self.offsets]
+        names = [str(other.attempt) for other in same_traceback if (other.attempt, "traceback") not in self.offsets]
         shown = first_few(names, _NAMED_MAX)
-        self.offsets |= {(one.attempt, "traceback"): 0 for one in alike}
+        self.offsets |= {(other.attempt, "traceback"): 0 for other in same_traceback}
         if first != info.attempt:
-            self._head(f"{shown} traceback ({info.state}): the same as that of {first}")
+            self._print_heading(f"{shown} traceback ({info.state}): the same as that of {first}")
             return
-        self._head(f"{shown} traceback ({info.state})")
+        self._print_heading(f"{shown} traceback ({info.state})")
         print(info.traceback.rstrip("\n"), flush=True)
 
-    def _head(self, text: str) -> None:
+    def _print_heading(self, text: str) -> None:
         heading = f"==> {text} <=="
         if heading == self.heading:
             return
@@ -113,19 +114,10 @@ class LogPrinter(msgspec.Struct):
         self.heading = heading
 
 
-def _print_all(
-    client: "Client",
-    located: ClusterAddress,
-    wanted: AttemptId | TaskId | str,
-    printer: LogPrinter,
-    *,
-    failed: bool,
-    others: Sequence[str],
-) -> None:
-    infos = _attempts(client, wanted, failed=failed)
-    alike: dict[str, list[AttemptInfo]] = {}
+def _print_all(infos: Sequence[AttemptInfo], files: "WorkerFiles", printer: LogPrinter) -> None:
+    same_traceback: dict[str, list[AttemptInfo]] = {}
     for info in infos:
-        alike.setdefault(info.traceback, []).append(info)
+        same_traceback.setdefault(info.traceback, []).append(info)
     for info in infos:
         printer.has_attempts = True
         wrote = False
@@ -133,7 +125,7 @@ def _print_all(
             if stream == "traceback" and info.traceback:
                 continue
             offset = printer.offsets.get((info.attempt, stream), 0)
-            for data in _read(located, info, stream, offset, others):
+            for data in files.read_log(info, stream, offset):
                 printer.write(info, stream, data)
             if (info.attempt, stream) in printer.offsets:
                 wrote = True
@@ -145,55 +137,13 @@ def _print_all(
                 if text and (info.attempt, stream) not in printer.offsets:
                     printer.write(info, stream, text.encode())
         if info.traceback:
-            printer.write_traceback(info, alike[info.traceback])
+            printer.write_traceback(info, same_traceback[info.traceback])
 
 
-def _attempts(client: "Client", wanted: AttemptId | TaskId | str, *, failed: bool) -> "list[AttemptInfo]":
-    if isinstance(wanted, AttemptId):
-        infos = client.job(wanted.job).attempts(wanted.task, failed_only=failed)
-        return [info for info in infos if info.attempt == wanted]
-    if isinstance(wanted, TaskId):
-        return client.job(wanted.job).attempts(wanted, failed_only=failed)
-    return client.job(wanted).attempts(failed_only=failed)
-
-
-def _job_ended(client: "Client", wanted: AttemptId | TaskId | str) -> bool:
-    from jobrunner.client.remote.handle import ENDED
-
-    if isinstance(wanted, str):
-        job = wanted
-    else:
-        job = wanted.job
-    return client.job(job).status().state in ENDED
-
-
-def _read(
-    located: ClusterAddress, info: "AttemptInfo", stream: str, offset: int, others: Sequence[str]
-) -> Iterator[bytes]:
-    """Yield the stream from `offset`, reading from the worker, the log store or the cluster directory.
-
-    `others` are workers that can read the log store.
-    """
-    for worker in (info.worker, *others[:_OTHERS_MAX]):
-        try:
-            while data := from_daemon(located, worker, f"/logs/{info.attempt}?stream={stream}&offset={offset}"):
-                yield data
-                offset += len(data)
-        except OSError:
-            continue
-        return
-    if located.directory is not None:
-        data = _from_directory(located.directory, info, stream, offset)
-        if data:
-            yield data
-
-
-def _from_directory(directory: Path, info: "AttemptInfo", stream: str, offset: int) -> bytes:
-    from jobrunner.worker.logs import log_directory
-
-    try:
-        with open(os.path.join(log_directory(str(directory), info.attempt), stream), "rb") as file:
-            file.seek(offset)
-            return file.read()
-    except OSError:
-        return b""
+def _attempts(client: "Client", subject: AttemptId | TaskId | str, *, failed: bool) -> list[AttemptInfo]:
+    if isinstance(subject, AttemptId):
+        infos = client.job(subject.job).attempts(subject.task, failed_only=failed)
+        return [info for info in infos if info.attempt == subject]
+    if isinstance(subject, TaskId):
+        return client.job(subject.job).attempts(subject, failed_only=failed)
+    return client.job(subject).attempts(failed_only=failed)

@@ -2,22 +2,22 @@
 
 import os
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobrunner.cli.discovery import ClusterOptions, open_client, settings_of
+from jobrunner.cli.discovery import ClusterOptions, existing_directory, open_client, settings_of
 from jobrunner.cli.options import ConfigOpt, ConnectTimeoutOpt, DirOpt, JsonOpt, SetOpt, StaleOpt, takes_cluster
+from jobrunner.cli.output.formatting import masters_text, to_json
 from jobrunner.client.remote.cluster_connection import HOME
+from jobrunner.cluster.directory import locked, write_private
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system.clock import rfc3339
 
 if TYPE_CHECKING:
     from jobrunner.cluster.recovery import Recovery, SurvivingMaster
     from jobrunner.master.group.backup import Backup
-    from jobrunner.support.settings.structs import Settings
 
 
 masters = typer.Typer(
@@ -91,27 +91,25 @@ def backup(
       jobrunner masters backup state.backup
       jobrunner masters backup state.backup --offline --dir /var/lib/jr     for a stopped cluster
     """
-    from jobrunner.cli.output.formatting import to_json
-    from jobrunner.cluster.directory import write_private
     from jobrunner.master.group.backup import decode_backup, encode_backup, state_of
 
     if offline:
         from jobrunner.cluster.recovery import Recovery
 
-        data = encode_backup(Recovery(_existing(where.directory)).backup())
+        data = encode_backup(Recovery(existing_directory(where.directory).absolute()).backup())
     else:
         with open_client(where) as client:
             data = client.backup()
-    made = decode_backup(data, "the backup")
-    state_of(made, "the backup")  # Fail now if the backup cannot be restored.
+    saved = decode_backup(data, "the backup")
+    state_of(saved, "the backup")  # Fail now if the backup cannot be restored.
     try:
         write_private(file, data)
     except OSError as error:
         raise SpecError(f"{file}: cannot be written: {error.strerror or error}") from error
     if as_json:
-        print(to_json(_backup_object(file, made, len(data))))
+        print(to_json(_backup_object(file, saved, len(data))))
     else:
-        print(_backup_text(file, made, len(data)))
+        print(_backup_text(file, saved, len(data)))
 
 
 def restore(
@@ -152,9 +150,8 @@ def restore(
       jobrunner cluster up --dir /var/lib/jr-new
       jobrunner masters restore state.backup --dir new --address a:7100 --address b:7100 --address c:7100
     """
-    from jobrunner.cli.output.formatting import to_json
     from jobrunner.client.remote.client import parse_addresses
-    from jobrunner.cluster.recovery import restore_cluster, wall_ms
+    from jobrunner.cluster.recovery import restore_cluster, restored_settings, wall_ms
     from jobrunner.master.group.backup import decode_backup
 
     saved = decode_backup(_read(file), str(file))
@@ -162,14 +159,14 @@ def restore(
     if addresses:
         parsed = parse_addresses(addresses)
         if masters not in (None, len(parsed)):
-            raise SpecError(f"--masters: found {masters}, allowed: {len(parsed)}, as many as --address, or nothing")
+            raise SpecError(f"--masters is {masters}, but --address names {len(parsed)}; omit --masters")
         masters = len(parsed)
     sets = list(sets or ())
     if workers is not None:
         if workers < 0:
-            raise SpecError(f"--workers: found {workers}, allowed: 0 and above")
+            raise SpecError(f"--workers must be at least 0, not {workers}")
         sets.append(f"cluster.workers={workers}")  # Otherwise `cluster up` would add the rest.
-    settings = _restored_settings(saved, masters=masters, config=config, sets=sets)
+    settings = restored_settings(saved, masters=masters, config=config, sets=sets)
     count = 0 if parsed else settings.cluster.workers  # Remote workers are started on their own machines.
     cluster = restore_cluster(
         saved, str(file), directory.absolute(), settings, workers=count, now_ms=wall_ms(), addresses=parsed
@@ -179,7 +176,7 @@ def restore(
         start = f"copy {directory} to its machines, and start all its daemons there"
     else:
         start = f"start it: jobrunner cluster up --dir {directory}"
-    print(f"a new cluster, from the state of {rfc3339(saved.about.made_ms)}; {start}", file=sys.stderr)
+    print(f"created a new cluster from the state of {rfc3339(saved.about.made_ms)}; {start}", file=sys.stderr)
     if as_json:
         print(to_json({"cluster_id": cluster.cluster_id, "dir": str(directory), "masters": cluster.addresses}))
     else:
@@ -210,35 +207,24 @@ def recover(
       jobrunner masters recover --yes
       jobrunner cluster up
     """
-    from jobrunner.cli.output.formatting import to_json
-    from jobrunner.cluster.directory import locked
     from jobrunner.cluster.recovery import Recovery, wall_ms
 
-    home = _existing(directory)
+    home = existing_directory(directory).absolute()
     with locked(home):
         recovery = Recovery(home)
         for line in _recovery_lines(recovery):
             print(line, file=sys.stderr)
-        file = recovery.cluster.file
-        is_by_hand = file.ray is None and not any(daemon.pid for daemon in (*file.masters, *file.workers))
         if yes:
             recovery.make_new_group(wall_ms())
     if as_json:
         print(to_json(_recovery_object(recovery, done=yes)))
     if not yes:
         raise SpecError("nothing was changed; pass --yes to create the new masters")
-    if is_by_hand:
+    if recovery.is_started_by_operator:
         start = f"copy {home} to all its machines, in place of the directories there, and start the daemons there"
     else:
         start = f"start it: jobrunner cluster up --dir {home}"
     print(f"done; {start}", file=sys.stderr)
-
-
-def _existing(directory: Path | None) -> Path:
-    home = (directory or HOME).absolute()
-    if not home.is_dir():
-        raise SpecError(f"--dir: no cluster directory {str(home)!r}")
-    return home
 
 
 def _read(file: Path) -> bytes:
@@ -246,23 +232,6 @@ def _read(file: Path) -> bytes:
         return file.read_bytes()
     except OSError as error:
         raise SpecError(f"{file}: cannot be read: {error.strerror or error}") from error
-
-
-def _restored_settings(
-    backup: "Backup", *, masters: int | None, config: Path | None, sets: Sequence[str]
-) -> "Settings":
-    """Return the settings from `config` or else the backup, with environment and flag overrides applied."""
-    from jobrunner.support.settings.loader import load_settings, load_settings_text
-
-    if masters is None:
-        masters = backup.about.masters
-    sets = [f"cluster.masters={masters}", *sets]
-    if config is not None:
-        return load_settings(config, sets)
-    try:
-        return load_settings_text(backup.about.settings, "the backup's settings", sets)
-    except SpecError as error:
-        raise SpecError(f"{error}; use others with --config FILE") from error
 
 
 # --- output ----------------------------------------------------------------------------------------------------------
@@ -278,7 +247,6 @@ def _print_unfinished_jobs(backup: "Backup", file: Path) -> None:
 
 
 def _backup_object(file: Path, backup: "Backup", size: int) -> dict[str, object]:
-
     about = backup.about
     return {
         "file": os.fspath(file),
@@ -372,7 +340,7 @@ def add(
     from jobrunner.cluster.members import add_master, replace_master
 
     if master_id is not None and replace is not None:
-        raise SpecError("--id and --replace: found both, allowed: one of them")
+        raise SpecError("--id and --replace cannot be used together")
     home = directory or HOME
     timeout_s = _timeout_s(directory, connect_timeout)
     if replace is not None:
@@ -383,7 +351,7 @@ def add(
 
 
 def remove(
-    which: Annotated[
+    id_or_member: Annotated[
         str,
         typer.Argument(metavar="ID|MEMBER", help="Master id or member UUID, from `masters list`.", show_default=False),
     ],
@@ -402,7 +370,7 @@ def remove(
     """
     from jobrunner.cluster.members import remove_master
 
-    remove_master(directory or HOME, which, timeout_s=_timeout_s(directory, connect_timeout), log=_log)
+    remove_master(directory or HOME, id_or_member, timeout_s=_timeout_s(directory, connect_timeout), log=_log)
     _show(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout), as_json=as_json)
 
 
@@ -420,8 +388,6 @@ def _timeout_s(directory: DirOpt, connect_timeout: ConnectTimeoutOpt) -> float:
 
 
 def _show(where: ClusterOptions, *, as_json: bool, stale: bool = False) -> None:
-    from jobrunner.cli.output.formatting import masters_text, to_json
-
     with open_client(where) as client:
         info = client.cluster(stale=stale)
     print(to_json({"masters": info.masters}) if as_json else masters_text(info))

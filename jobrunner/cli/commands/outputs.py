@@ -1,9 +1,7 @@
 """The `verify`, `recover`, `gc` and `compact` commands, which check and repair outputs without a cluster."""
 
-import os
 import shlex
 import sys
-from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -12,7 +10,11 @@ from msgspec.structs import replace
 
 from jobrunner.cli.discovery import ClusterOptions, locate, open_client, settings_of
 from jobrunner.cli.options import ConfigOpt, JsonOpt, SetOpt, takes_cluster
+from jobrunner.cli.output.formatting import to_json
+from jobrunner.data.storage.filesystem import use_config_dir
+from jobrunner.data.storage.urls import is_local
 from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, Unavailable
+from jobrunner.support.settings.loader import load_settings
 
 if TYPE_CHECKING:
     from jobrunner.commit.recovery import Leftover
@@ -32,26 +34,22 @@ def recover(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as
     Example:
       jobrunner recover /data/counts
     """
-    from jobrunner.cli.output.formatting import to_json
+    from jobrunner.commit import maintenance
     from jobrunner.commit.recovery import RecoveryOutcome
-    from jobrunner.commit.registry import committer_at
 
-    use_stores(output, config, sets)
-    try:
-        recovered = committer_at(output).open_location(output).recover()
-    except OSError as error:
-        raise unreadable(output, error) from error
+    _load_store_options(output, config, sets)
+    recovered = maintenance.recover(output)
     if as_json:
         print(to_json({"jobs": recovered}))
     else:
-        for one in recovered:
-            line = f"job {one.job}: {one.outcome}"
-            if one.detail:
-                line += f": {one.detail}"
+        for result in recovered:
+            line = f"job {result.job}: {result.outcome}"
+            if result.detail:
+                line += f": {result.detail}"
             print(line)
         if not recovered:
             print("nothing to recover")
-    refused = [one for one in recovered if one.outcome is RecoveryOutcome.REFUSED]
+    refused = [result for result in recovered if result.outcome is RecoveryOutcome.REFUSED]
     if refused:
         text = f"{len(refused)} of {len(recovered)} jobs cannot be published: {refused[0].detail}"
         raise CommitRefused(text, url=output)
@@ -77,47 +75,43 @@ def gc(
     Files of jobs running on your cluster are never deleted. If an output is ready to be published, use
     `jobrunner recover` instead.
 
-    Without OUTPUT, searches this machine for directories left by killed `jobrunner run` commands. Your finished work
-    for OUTPUT, or for all outputs, is looked for in your cache directory and on the workers of your cluster.
+    Without OUTPUT, searches this machine for directories left by killed `jobrunner run` commands. In both cases, also
+    searches your cache directory and your cluster's workers for the finished work of your jobs.
 
     \b
     Examples:
       jobrunner gc /data/counts
       jobrunner gc /data/counts --delete
     """
-    use_stores(checkpoint or output or "", config, sets)
+    _load_store_options(checkpoint or output or "", config, sets)
     if output is None:
         _gc_runs(delete=delete)
     else:
-        use_stores(output, config, sets)
+        _load_store_options(output, config, sets)
         _gc_output(where, output, delete=delete, yes=yes)
     _gc_finished_work(where, output, checkpoint, delete=delete)
 
 
 def _gc_output(where: ClusterOptions, output: str, *, delete: bool, yes: bool) -> None:
-    from jobrunner.commit.registry import committer_at
+    from jobrunner.client.remote.work_collector import running_jobs
+    from jobrunner.commit.maintenance import OutputGarbage
 
-    try:
-        location = committer_at(output).open_location(output)
-        leftovers = location.leftovers()
-        if not leftovers:
-            print("no leftovers from dead jobs")
-            return
-        running = _running(where)
-        needed = {one.job for one in leftovers if one.is_decided or one.job in running}
-        # Unfinished uploads do not identify their job, so keep them all while any job might need one.
-        unneeded = [one for one in leftovers if one.job not in needed and (one.job or not needed)]
-        for one in leftovers:
-            print(_line(one, running, output))
-        if not delete or not unneeded:
-            return
-        if not yes:
-            typer.confirm("Are you sure that none of these jobs is running on another cluster?", abort=True, err=True)
-        for one in unneeded:
-            location.delete(one)
-            print(f"deleted: {one.job or 'unfinished uploads'}")
-    except OSError as error:
-        raise unreadable(output, error) from error
+    garbage = OutputGarbage(output)
+    if not garbage.leftovers:
+        print("no leftovers from dead jobs")
+        return
+    running = set[str]()
+    if _has_cluster(where):
+        with open_client(where) as client:
+            running = running_jobs(client)
+    for leftover in garbage.leftovers:
+        print(_leftover_line(leftover, running, output))
+    deletable = garbage.deletable(running) if delete else []
+    if deletable and not yes:
+        typer.confirm("Are you sure that none of these jobs is running on another cluster?", abort=True, err=True)
+    for leftover in deletable:
+        garbage.delete(leftover)
+        print(f"deleted: {leftover.job or 'unfinished uploads'}")
 
 
 def _gc_runs(*, delete: bool) -> None:
@@ -136,20 +130,9 @@ def _gc_runs(*, delete: bool) -> None:
 
 
 def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str | None, *, delete: bool) -> None:
-    from jobrunner.client.submission.preparation import this_user
-    from jobrunner.data.storage.urls import canonical_url
-    from jobrunner.engine.resume.matching import History
-    from jobrunner.engine.resume.retention import cache_store, stores_in_cluster_directory
-    from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, scope_of
-    from jobrunner.protocol.rpc.tokens import AccessRole
+    from jobrunner.client.remote.work_collector import WorkCollector
 
-    user = this_user()
-    users = {user}
-    running = set[str]()
-    shared = None
-    if checkpoint:
-        shared = checkpoint_store(canonical_url(checkpoint))
-    stores: list[WorkStore] = [cache_store()]
+    collector = WorkCollector(output=output, checkpoint=checkpoint)
     if _has_cluster(where):
         located = locate(where)
         settings = settings_of(ClusterOptions(), config=located.settings_file, sets=())
@@ -157,45 +140,18 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
         timeout_s = where.connect_timeout_s or settings.probe_timeout_s
         try:
             with open_client(replace(where, connect_timeout_s=timeout_s)) as client:
-                if client.grant is not None:
-                    client.grant.require(AccessRole.SUBMIT)
-                    users.add(client.grant.user)
-                stores += client._kept_work(user, "").stores
-                running = {job.id for job in client.jobs() if not job.cleaned_up}
+                collector.add_cluster(client)
         except Unavailable:
             print("the cluster is not reachable: skipping its workers on other machines", file=sys.stderr)
             if located.directory is not None:
-                stores += stores_in_cluster_directory(located.directory)
-    if shared is not None:
-        stores.append(shared)
-    for store, user in product(stores, sorted(users)):
-        try:
-            for lineage in store.lineages(scope_of(user, output and canonical_url(output))):
-                if not store.names(lineage):  # Some object stores list deleted directories for a while.
-                    continue
-                history = History(lineage)
-                history.add(store)
-                if history.runs:
-                    what = f"job {history.latest.job} with output {history.latest.output}"
-                else:
-                    what = lineage
-                line = f"{what}: {len(history.tasks)} finished tasks in {store}"
-                if any(run.job in running for run in history.runs.values()):
-                    print(f"{line}; still running")
-                elif delete:
-                    store.delete(lineage)
-                    print(f"deleted: {line}")
-                else:
-                    print(line)
-        except OSError as error:
-            if store is shared:
-                raise SpecError(f"checkpoint: {store}: {error.strerror or error}") from error
-            print(f"{store}: {error.strerror or error}", file=sys.stderr)
+                collector.add_stopped_cluster(located.directory)
+    for line in collector.collect(delete=delete, warn=lambda text: print(text, file=sys.stderr)):
+        print(line)
 
 
 def compact(
     table: Annotated[str, typer.Argument(metavar="TABLE", help="Directory, URL or identifier.", show_default=False)],
-    format: Annotated[str | None, typer.Option("--format", metavar="NAME[:OPTIONS]", help="The table's kind.")] = None,
+    format: Annotated[str | None, typer.Option("--format", metavar="NAME[:K=V,...]", help="delta or iceberg.")] = None,
     config: ConfigOpt = None,
     sets: SetOpt = None,
     as_json: JsonOpt = False,
@@ -209,10 +165,9 @@ def compact(
       jobrunner compact s3://lake/orders
       jobrunner compact shop.sales --format iceberg:catalog=./lake
     """
-    from jobrunner.cli.output.formatting import to_json
     from jobrunner.commit.lakehouse import compaction
 
-    use_stores(table, config, sets)
+    _load_store_options(table, config, sets)
     report = compaction.compact(table, format)
     if as_json:
         print(to_json(report))
@@ -220,22 +175,10 @@ def compact(
         print(f"data files: {report.files_removed} removed, {report.files_added} added, {report.files_kept} kept")
 
 
-def use_stores(url: str, config: Path | None, sets: list[str] | None) -> None:
+def _load_store_options(url: str, config: Path | None, sets: list[str] | None) -> None:
     """Load object store credentials and options from `storage.config_dir`, as jobs do."""
-    from jobrunner.data.storage.filesystem import use_config_dir
-    from jobrunner.data.storage.urls import is_local
-    from jobrunner.support.settings.loader import load_settings
-
     if config is not None or sets or not is_local(url):
         use_config_dir(load_settings(config, sets or ()).storage.config_dir)
-
-
-def _running(where: ClusterOptions) -> set[str]:
-    """Return the ids of jobs that are not yet cleaned up, or an empty set if there is no cluster."""
-    if not _has_cluster(where):
-        return set()
-    with open_client(where) as client:
-        return {job.id for job in client.jobs() if not job.cleaned_up}
 
 
 def _has_cluster(where: ClusterOptions) -> bool:
@@ -248,22 +191,16 @@ def _has_cluster(where: ClusterOptions) -> bool:
     return True
 
 
-def _line(one: "Leftover", running: set[str], output: str) -> str:
-    if one.job:
-        what = f"job {one.job}: {one.files} files"
+def _leftover_line(leftover: "Leftover", running: set[str], output: str) -> str:
+    if leftover.job:
+        description = f"job {leftover.job}: {leftover.files} files"
     else:
-        what = f"{len(one.uploads)} unfinished uploads"
-    if one.job in running:
-        return f"{what}; still running"
-    if one.is_decided:
-        return f"{what}; ready to publish: `jobrunner recover {shlex.quote(output)}` finishes it"
-    return what
-
-
-def unreadable(output: str, error: OSError) -> SpecError:
-    from jobrunner.data.storage.urls import shown_url
-
-    return SpecError(f"OUTPUT: {shown_url(output)}: {shown_url(error.strerror or str(error))}")
+        description = f"{len(leftover.uploads)} unfinished uploads"
+    if leftover.job in running:
+        return f"{description}; still running"
+    if leftover.is_decided:
+        return f"{description}; ready to publish: `jobrunner recover {shlex.quote(output)}` finishes it"
+    return description
 
 
 def verify(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as_json: JsonOpt = False) -> None:
@@ -276,19 +213,10 @@ def verify(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as_
     Example:
       jobrunner verify counts
     """
-    from jobrunner.cli.output.formatting import to_json
-    from jobrunner.commit.registry import committer_at
-    from jobrunner.data.storage.urls import is_local, local_path, refuse_password
+    from jobrunner.commit import maintenance
 
-    refuse_password(output, "OUTPUT")
-    use_stores(output, config, sets)
-    try:
-        committer = committer_at(output)
-        if is_local(output) and not os.path.isdir(local_path(output)) and not committer.recognizes(output):
-            raise SpecError(f"OUTPUT: found {output!r}, allowed: the output directory of a job")
-        report = committer.verify(output)
-    except OSError as error:
-        raise unreadable(output, error) from error
+    _load_store_options(output, config, sets)
+    report = maintenance.verify(output)
     if as_json:
         result = {
             "output": report.path,

@@ -24,11 +24,15 @@ from jobrunner.cli.options import (
     takes_cluster,
     takes_job,
 )
-from jobrunner.cli.output.stdio import users_own_output
+from jobrunner.cli.output.display import UserOutput, make_display, print_result, reading_hint
+from jobrunner.cli.output.formatting import end_line, to_json
+from jobrunner.cli.output.stdio import print_outcome, unescaped_output
 from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
 from jobrunner.client.launch.run import Launch, follow_on_cluster, run_job
 from jobrunner.data.formats.registry import is_database, is_table
 from jobrunner.protocol.run_options import LaunchOptions, RunOptions, SubmitOptions, select_options
+from jobrunner.protocol.run_report import describe_idle_run
+from jobrunner.protocol.status import JobStatus, limit_note_of
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.hash_seed import has_hash_seed
@@ -36,7 +40,6 @@ from jobrunner.support.system.hash_seed import has_hash_seed
 if TYPE_CHECKING:
     from jobrunner.client.job import Job
     from jobrunner.engine.planner.request import JobRequest
-    from jobrunner.protocol.status import JobStatus
 
 
 @takes_job(RunOptions, output="print the result")
@@ -78,8 +81,8 @@ def run(
     if ray_address:
         options["ray"] = ray_address
     connect = None
-    chooses_other = options.get("inline") or options.get("ray")  # An option overrides the environment.
-    if cluster or directory or (os.environ.get("JOBRUNNER_CLUSTER") and not chooses_other):
+    runs_elsewhere = options.get("inline") or options.get("ray")  # An option overrides the environment.
+    if cluster or directory or (os.environ.get("JOBRUNNER_CLUSTER") and not runs_elsewhere):
         connect = partial(open_client, where, config=config, sets=sets or [])
     prints = "output" not in arguments.options
     if prints:
@@ -98,7 +101,7 @@ def run(
             handles_signals=True,
         )
         outcome = run_job(launch, progress)
-        _conclude(outcome, as_json=as_json, prints=prints, shows_counters=arguments.is_foreign)
+        _report_outcome(outcome, as_json=as_json, prints=prints, shows_counters=arguments.is_hadoop_job)
 
 
 @takes_cluster
@@ -145,18 +148,16 @@ def wait(
       jobrunner wait j-06f0 --timeout 600 && jobrunner verify counts
     """
     if timeout is not None and timeout < 0:
-        raise SpecError(f"--timeout: found {timeout:g}, allowed: seconds, at least 0")
-    from jobrunner.cli.output.display import make_display
-
+        raise SpecError(f"--timeout must be at least 0 seconds, not {timeout:g}")
     with open_client(where) as client:
         handle = client.job(client.find_job(job))
         options = client._connection.options
         with make_display() as display:
             outcome = follow_on_cluster(handle, display.show, cluster_options=options, timeout_s=timeout)
-    _conclude(outcome, as_json=as_json)
+    _report_outcome(outcome, as_json=as_json)
 
 
-# --- the job ----------------------------------------------------------------------------------------------------------
+# --- loading the job --------------------------------------------------------------------------------------------------
 
 
 def _check_prints(*, as_json: bool, is_remote: bool) -> None:
@@ -167,7 +168,7 @@ def _check_prints(*, as_json: bool, is_remote: bool) -> None:
 
 
 def _output_of(arguments: JobArguments) -> AbstractContextManager[object]:
-    """Return a context with the output that was given, or else with a temporary one."""
+    """Return a context manager that yields the --output, or else a temporary directory."""
     if "output" in arguments.options:
         return nullcontext(arguments.options["output"])
     from jobrunner.cluster.run_directory import temporary_output
@@ -178,7 +179,7 @@ def _output_of(arguments: JobArguments) -> AbstractContextManager[object]:
 def _load(arguments: JobArguments, *, output: object, prints: bool = False) -> "JobRequest":
     """Import the job and validate its options. If it `prints` its result, `output` is temporary."""
     with gc_paused():
-        import jobrunner.client.remote.client  # noqa: F401 - with it come most of the modules that a run needs
+        import jobrunner.client.remote.client  # noqa: F401 - this loads most of the modules that a run needs
         from jobrunner.cli.target import load_target
         from jobrunner.client.submission.preparation import make_request
         from jobrunner.protocol.secret_masking import mask_command
@@ -202,19 +203,17 @@ def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
 
     changes = dict(overrides)
     for name, value in overrides.items():
-        if isinstance(value, list):  # Such as --file, which adds to the job's own files.
+        if isinstance(value, list):  # A list option, such as --file, extends the job's own list.
             changes[name] = [*getattr(job, name), *value]
     return changed_job(job, **changes)
 
 
-# --- its progress -----------------------------------------------------------------------------------------------------
+# --- progress ---------------------------------------------------------------------------------------------------------
 
 
 @contextmanager
 def _shown_progress(started: RunStart) -> Iterator[OnStatus]:
-    """Show the job's progress. If it has its own cluster, also show a link to it and what the functions print."""
-    from jobrunner.cli.output.display import UserOutput, make_display
-
+    """Show the job's progress. For an embedded cluster, also show its web UI and what the job's functions print."""
     with make_display() as display:
         advised = set[str]()
         printed = None
@@ -222,9 +221,9 @@ def _shown_progress(started: RunStart) -> Iterator[OnStatus]:
             printed = UserOutput(started.cluster.directory, display.write)
             display.write(started.cluster.web_ui_line())
 
-        def show(status: "JobStatus") -> None:
+        def show(status: JobStatus) -> None:
             for advice in status.advice:
-                if advice.kind == "idle_slots" and advice.kind not in advised:  # It may be worth a restart.
+                if advice.kind == "idle_slots" and advice.kind not in advised:  # The user may want to restart now.
                     advised.add(advice.kind)
                     display.write(f"jobrunner: {advice}")
             if started.request.is_printed:
@@ -242,24 +241,19 @@ def _shown_progress(started: RunStart) -> Iterator[OnStatus]:
 
 @contextmanager
 def _inline_output(started: RunStart, *, is_piped: bool) -> Iterator[None]:
-    """Leave the terminal to the job's functions and a debugger. What they print stays out of a result that is piped."""
+    """Leave the terminal to the job's functions and the debugger. If the result is piped, they print to stderr."""
     stdout = sys.stderr if is_piped else sys.stdout
-    with redirect_stdout(stdout), users_own_output():
+    with redirect_stdout(stdout), unescaped_output():
         yield
 
 
-# --- its outcome ------------------------------------------------------------------------------------------------------
+# --- outcome ----------------------------------------------------------------------------------------------------------
 
 
-def _conclude(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_counters: bool = False) -> None:
+def _report_outcome(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_counters: bool = False) -> None:
     """Print the job's outcome or result. Raises TaskError or JobKilled, which determine the exit status."""
-    from jobrunner.cli.output.display import print_result, reading_hint
-    from jobrunner.cli.output.formatting import end_line, to_json
-    from jobrunner.cli.output.stdio import print_outcome
     from jobrunner.client.remote.handle import bad_input_lines, job_warnings, result_of, reuse_report
     from jobrunner.engine.functions.context import is_built_in
-    from jobrunner.protocol.run_report import describe_idle_run
-    from jobrunner.protocol.status import limit_note_of
 
     status = outcome.status
     for line in reuse_report(status):
@@ -271,7 +265,7 @@ def _conclude(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_co
     try:
         result_of(status)
     except JobrunnerError as error:
-        _explain(error, outcome)
+        _add_failure_notes(error, outcome)
         raise
     bad_input = bad_input_lines(status, output_stays=not prints)
     for line in (*bad_input, *job_warnings(status)):
@@ -291,14 +285,13 @@ def _conclude(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_co
         print(f"jobrunner: this was a trial, {note} (--limit)", file=sys.stderr)
 
 
-def _explain(error: JobrunnerError, outcome: Outcome) -> None:
-    """Note on the error of a job where it failed, and how to replay and resume it."""
-    from jobrunner.cli.output.formatting import position_note
+def _add_failure_notes(error: JobrunnerError, outcome: Outcome) -> None:
+    """Add notes to a job's error that say where the job failed, and how to replay and resume it."""
     from jobrunner.client.remote.handle import add_resume_note, failure_notes, ran_user_code
 
     status = outcome.status
     if status.error and status.error.input:
-        error.add_note(position_note(status.error.input))
+        error.add_note(f"it read {status.error.input}")
     for note in failure_notes(status):
         error.add_note(note)
     if status.error and ran_user_code(status, status.error.attempt or ""):

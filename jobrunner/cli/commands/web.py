@@ -16,17 +16,16 @@ import typer
 
 from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, find_path, locate, open_client
 from jobrunner.cli.options import takes_cluster
-from jobrunner.cluster.web.access.authorization import Caller
-from jobrunner.cluster.web.access.login import TicketBody
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, check_user, generation_key
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.ids import AttemptId, JobId, TaskId
+from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.event_loop import new_event_loop
 
 if TYPE_CHECKING:
-    from jobrunner.support.settings.structs import Settings
+    from jobrunner.cluster.web.access.login import TicketBody
 
 token = typer.Typer(
     help="Manage access tokens.\n\n"
@@ -40,8 +39,8 @@ RoleOpt = Annotated[
     RoleName, typer.Option("--role", help="view: read-only. submit: also submit and kill own jobs. operate: all.")
 ]
 NameArg = Annotated[str, typer.Argument(metavar="NAME", help="Name of the user or program.", show_default=False)]
-_SOON_S = 60  # Ticket lifetime if we open the browser.
-_LATER_S = 600  # Ticket lifetime if the user does.
+_OPENED_TICKET_S = 60  # The lifetime of a sign-in link that this command opens in a browser.
+_PRINTED_TICKET_S = 600  # The lifetime of a link that is only printed.
 _DAY_S = 86_400
 _DAYS_MAX = 3_650
 
@@ -49,7 +48,7 @@ _DAYS_MAX = 3_650
 @takes_cluster
 def ui(
     where: ClusterOptions,
-    what: Annotated[
+    id_text: Annotated[
         str | None, typer.Argument(metavar="[JOB|ATTEMPT]", help="Job or attempt to open.  [default: all jobs]")
     ] = None,
     role: RoleOpt = "operate",
@@ -73,32 +72,34 @@ def ui(
       jobrunner ui j-06f0
       jobrunner ui --cluster a:7100,b:7100 --token-file token --port 7180
     """
+    from jobrunner.cluster.web.access.login import TicketBody
+
     located = locate(where)
     with open_client(where) as client:
         settings = client.settings
         info = client.cluster(stale=True)
         query = ""
-        if what:
-            query = _query_of(find_path(client, what))
+        if id_text:
+            query = _query_of(find_path(client, id_text))
     user = re.sub(r"[^A-Za-z0-9._@-]", "-", getpass.getuser())[:64]
     if client.grant is not None:
         user = client.grant.user
         role = cast(RoleName, min(AccessRole[role.upper()], client.grant.role).name.lower())
     opens = browser and _has_browser()
-    wanted = TicketBody(role=role, user=user, seconds=_SOON_S if opens else _LATER_S)
-    leaders = [one.address for one in info.masters if one.role == "leader"]
-    addresses = sorted(located.addresses, key=lambda each: each not in leaders)  # The leader first.
+    body = TicketBody(role=role, user=user, seconds=_OPENED_TICKET_S if opens else _PRINTED_TICKET_S)
+    leaders = [master.address for master in info.masters if master.role == "leader"]
+    addresses = sorted(located.addresses, key=lambda address: address not in leaders)  # The leader first.
 
     def show(address: str, ticket: str) -> None:
         _show(f"http://{address}/{query}#t={ticket}", address, opens=opens)
 
     is_direct = client_certificates(settings.cluster) is None and all(map(_is_loopback, addresses))
     if port is None and is_direct and client.grant is None:  # Masters issue tickets only for the cluster token.
-        show(*_request_ticket(addresses, located.token, wanted, timeout_s=settings.probe_timeout_s))
+        show(*_request_ticket(addresses, located.token, body, timeout_s=settings.probe_timeout_s))
         return
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.run(_serve(located, settings, wanted, port or 0, show))
+            runner.run(_serve(located, settings, body, port or 0, show))
     except KeyboardInterrupt:
         print("web UI stopped", file=sys.stderr)
 
@@ -116,7 +117,7 @@ def _query_of(path: JobId | TaskId | AttemptId) -> str:
     return "?" + urlencode({"job": path.job, "attempt": str(path).partition("/")[2]}, safe="/")
 
 
-def _request_ticket(addresses: Sequence[str], token: str, wanted: TicketBody, *, timeout_s: float) -> tuple[str, str]:
+def _request_ticket(addresses: Sequence[str], token: str, body: "TicketBody", *, timeout_s: float) -> tuple[str, str]:
     """Return the address of the first responding master and its ticket. Raises Unavailable."""
     import urllib.request  # Slow to import.
 
@@ -124,7 +125,7 @@ def _request_ticket(addresses: Sequence[str], token: str, wanted: TicketBody, *,
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
     failure: object = ""
     for address in addresses:
-        request = urllib.request.Request(f"http://{address}/tickets", msgspec.json.encode(wanted), headers)
+        request = urllib.request.Request(f"http://{address}/tickets", msgspec.json.encode(body), headers)
         try:
             with opener.open(request, timeout=timeout_s) as response:
                 return address, json.loads(response.read())["ticket"]
@@ -134,15 +135,16 @@ def _request_ticket(addresses: Sequence[str], token: str, wanted: TicketBody, *,
 
 
 async def _serve(
-    located: ClusterAddress, settings: "Settings", wanted: TicketBody, port: int, show: Callable[[str, str], None]
+    located: ClusterAddress, settings: Settings, body: "TicketBody", port: int, show: Callable[[str, str], None]
 ) -> None:
     """Serve the web UI locally until cancelled."""
+    from jobrunner.cluster.web.access.authorization import Caller
     from jobrunner.cluster.web.servers.local_server import ClientBackend, serve_ui
 
     source = ClientBackend(located.addresses, located.token, located.cluster_id, settings)
     try:
-        caller = Caller(AccessRole[wanted.role.upper()], wanted.user)
-        server, address, ticket = await serve_ui(source, caller, port=port, ticket_s=wanted.seconds)
+        caller = Caller(AccessRole[body.role.upper()], body.user)
+        server, address, ticket = await serve_ui(source, caller, port=port, ticket_s=body.seconds)
         show(address, ticket)
         print("serving the web UI until you press Ctrl-C", file=sys.stderr)
         try:
@@ -192,13 +194,13 @@ def create(
     """
     check_user(name)
     if not 1 <= days <= _DAYS_MAX:
-        raise SpecError(f"--days: found {days}, allowed: an integer from 1 to {_DAYS_MAX}")
+        raise SpecError(f"--days must be from 1 to {_DAYS_MAX}, not {days}")
     located = locate(where)
     with open_client(where) as client:
-        found = client.kv.get(generation_key(name))
+        revocation = client.kv.get(generation_key(name))
     generation = 0
-    if found is not None:
-        generation = found.modified
+    if revocation is not None:
+        generation = revocation.modified
     grant = Grant(
         kind=GrantKind.TOKEN,
         role=AccessRole[role.upper()],

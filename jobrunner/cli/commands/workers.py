@@ -19,9 +19,9 @@ workers = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
 )
-WorkerArg = Annotated[int, typer.Argument(metavar="N", help="Worker id, from `cluster status`.")]
-OptionalWorkerArg = Annotated[int | None, typer.Argument(metavar="N", help="Worker id, from `cluster status`.")]
-AllOpt = Annotated[bool, typer.Option("--all", help="All workers that are not lost, instead of N.")]
+WorkerArg = Annotated[int, typer.Argument(metavar="ID", help="Worker id, from `cluster status`.")]
+OptionalWorkerArg = Annotated[int | None, typer.Argument(metavar="[ID]", help="Worker id, from `cluster status`.")]
+AllOpt = Annotated[bool, typer.Option("--all", help="All workers that are not lost, instead of ID.")]
 _POLL_S = 0.2
 
 
@@ -48,24 +48,24 @@ def drain(
       jobrunner workers drain 3 --wait 3600 --reason "new kernel" && ssh node3 systemctl stop jobrunner-worker
     """
     if wait is not None and wait < 0:
-        raise SpecError(f"--wait: found {wait:g}, allowed: seconds, at least 0")
+        raise SpecError(f"--wait must be at least 0 seconds, not {wait:g}")
     with open_client(where) as client:
         deadline = time.monotonic() + (wait or 0.0)
-        numbers = _chosen(client, worker, all_workers=all_workers)
-        for number in numbers[1:]:  # Or they would take new tasks while this waits for the first.
+        numbers = _selected_workers(client, worker, all_workers=all_workers)
+        for number in numbers[1:]:  # Otherwise these workers would take new tasks while the first one drains.
             client.drain_worker(number, reason=reason)
         for number in numbers:
             while True:
-                left = client.drain_worker(number, reason=reason)
-                if left.drained or wait is None:
+                status = client.drain_worker(number, reason=reason)
+                if status.drained or wait is None:
                     break
                 if time.monotonic() > deadline:
-                    raise Unavailable(f"worker {number} is not drained after {wait:g} s: {_remaining_work(left)}")
+                    raise Unavailable(f"worker {number} is not drained after {wait:g} s: {_remaining_work(status)}")
                 time.sleep(_POLL_S)
-            if left.drained:
+            if status.drained:
                 print(f"worker {number} is drained and can be stopped")
             else:
-                print(f"worker {number}: {_remaining_work(left)}")
+                print(f"worker {number}: {_remaining_work(status)}")
 
 
 @workers.command("resume")
@@ -78,7 +78,7 @@ def resume(where: ClusterOptions, worker: OptionalWorkerArg = None, all_workers:
       jobrunner workers resume 3
     """
     with open_client(where) as client:
-        for number in _chosen(client, worker, all_workers=all_workers):
+        for number in _selected_workers(client, worker, all_workers=all_workers):
             client.drain_worker(number, on=False)
             print(f"worker {number} is accepting new attempts")
 
@@ -99,14 +99,14 @@ def forget(where: ClusterOptions, worker: WorkerArg) -> None:
     print(f"worker {worker} is no longer listed as lost")
 
 
-def _remaining_work(left: "DrainStatus") -> str:
-    return f"{left.running} attempts running, {left.needed} of its map outputs are needed"
+def _remaining_work(status: "DrainStatus") -> str:
+    return f"{status.running} attempts running, {status.needed} of its map outputs are needed"
 
 
-def _chosen(client: "Client", worker: int | None, *, all_workers: bool) -> list[int]:
+def _selected_workers(client: "Client", worker: int | None, *, all_workers: bool) -> list[int]:
     """Return the ids of the workers that the arguments name. Raises SpecError."""
     if all_workers == (worker is not None):
         raise SpecError("give either a worker's id or --all")
     if worker is not None:
         return [worker]
-    return sorted({one.id for one in client.cluster().workers if one.state != WorkerState.LOST})
+    return sorted({info.id for info in client.cluster().workers if info.state != WorkerState.LOST})

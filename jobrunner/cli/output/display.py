@@ -125,17 +125,17 @@ class UserOutput:
             file.seek(self._read.get(path, 0))
             while self._bytes_left > 0 and (data := file.read(_READ_BYTES)):
                 if last or len(data) == _READ_BYTES:
-                    whole = data
+                    lines = data
                 else:
-                    whole = data[: data.rfind(b"\n") + 1]
-                if not whole:
+                    lines = data[: data.rfind(b"\n") + 1]
+                if not lines:
                     return
-                self._read[path] = self._read.get(path, 0) + len(whole)
-                self._bytes_left -= len(whole)
-                self._show(whole.decode(errors="replace").removesuffix("\n"))
+                self._read[path] = self._read.get(path, 0) + len(lines)
+                self._bytes_left -= len(lines)
+                self._show(lines.decode(errors="replace").removesuffix("\n"))
                 if self._bytes_left <= 0:
                     self._show("jobrunner: output truncated; on a cluster, `jobrunner logs` shows all of it")
-                if len(whole) < len(data):
+                if len(lines) < len(data):
                     return
 
 
@@ -147,7 +147,7 @@ def reading_hint(url: str, format: OutputFormat) -> str:
 
     try:
         output = open_output(url)
-    except JobrunnerError:  # Only the workers may be able to read it.
+    except JobrunnerError:  # The output may be readable only from the workers.
         return hint
     parts = url
     if len(output.manifest.outputs) > 1:
@@ -174,11 +174,11 @@ def print_result(url: str, format: OutputFormat) -> None:
                 records = iter(output)
         if records is None:
             stdout.writelines(block for part in output.parts for block in output.blocks(part))
-        for is_pair, some in groupby(records or (), lambda record: isinstance(record, tuple) and len(record) == 2):
+        for is_pair, group in groupby(records or (), lambda record: isinstance(record, tuple) and len(record) == 2):
             if is_pair:
-                TextWriter(stdout).write_pairs(some)
+                TextWriter(stdout).write_pairs(group)
             else:
-                stdout.writelines(encode_text(f"{format_text(record)}\n") for record in some)
+                stdout.writelines(encode_text(f"{format_text(record)}\n") for record in group)
         stdout.flush()
     except BrokenPipeError:
         redirect_to_devnull(sys.stdout)

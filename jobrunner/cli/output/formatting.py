@@ -32,14 +32,12 @@ from jobrunner.protocol.status import (
 from jobrunner.protocol.values import DEFAULT_QUEUE, EndCause, Priority
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.error_text import counted
-from jobrunner.support.ids import AttemptId, RecordPosition
+from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec.file_counts import describe_calls
 from jobrunner.support.system.clock import parse_rfc3339
 
 if TYPE_CHECKING:
     from jobrunner.cluster.ray.launch import ActorInfo, RayStatus
-
-ONE_NODE = "the loss of one node may stop the cluster until it is back: masters share nodes"
 
 
 def ray_object(ray: "RayStatus") -> dict[str, object]:
@@ -88,15 +86,15 @@ def ray_lines(ray: "RayStatus") -> list[str]:
     if stopped:
         lines.append(f"warning: placed, but its daemon is not running: {', '.join(stopped)}")
     for node, left_s in ray.draining.items():
-        there = [actor.name for actor in ray.actors if actor.status is not None and actor.status.node == node]
-        if not there:
+        affected = [actor.name for actor in ray.actors if actor.status is not None and actor.status.node == node]
+        if not affected:
             continue
         when = ""
         if not math.isinf(left_s):
             when = f" in {left_s:.0f} s"
-        lines.append(f"warning: Ray is draining node {node}{when}: {', '.join(there)}")
+        lines.append(f"warning: Ray is draining node {node}{when}: {', '.join(affected)}")
     if ray.quorum_survives_node_loss is False:
-        lines.append(f"warning: {ONE_NODE}")
+        lines.append("warning: the loss of one node may stop the cluster until it is back: masters share nodes")
     return lines
 
 
@@ -107,7 +105,7 @@ def to_json(value: object) -> str:
 
 def cluster_object(info: ClusterInfo, ray: "RayStatus | None" = None) -> object:
     """Return the JSON object for `cluster status`. The "ray" key is present only for clusters on Ray."""
-    fields = {name: value for name, value in public_fields(info).items() if name != "next"}  # It has all workers.
+    fields = {name: value for name, value in public_fields(info).items() if name != "next"}  # All pages are merged.
     if ray is None:
         return fields
     return {**fields, "ray": ray_object(ray)}
@@ -115,11 +113,6 @@ def cluster_object(info: ClusterInfo, ray: "RayStatus | None" = None) -> object:
 
 _RECORD_CHARS_MAX = 100
 _PHASE_SHOWN_S = 0.05  # A shorter phase would show as 0.0.
-
-
-def position_note(position: RecordPosition) -> str:
-    """Describe the position of the record that caused a failure."""
-    return f"it read {position}"
 
 
 def end_line(status: JobStatus) -> str:
@@ -154,16 +147,16 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
         f"output     {status.output}",
         f"submitted  {submitted}",
         *_origin_lines(status),
-        *_moved_lines(status),
+        *_io_lines(status),
         *(f"warning    {text}" for text in status.warnings),
         *(f"excluded   {worker}" for worker in status.excluded),
         *_resource_lines(status),
     ]
     if status.finished_at is not None:
         lines.append(f"finished   {status.finished_at}")
-    shows_links = not _is_chain(status.stages)  # Otherwise the order of the lines shows them.
+    shows_edges = not _is_chain(status.stages)  # In a chain, the order of the lines shows the edges.
     for stage in status.stages:
-        lines += _stage_lines(stage, shows_links=shows_links)
+        lines += _stage_lines(stage, shows_edges=shows_edges)
     if status.skew:
         lines += _skew_lines(status.skew)
     lines += _tally_lines(status)
@@ -201,7 +194,7 @@ def _origin_lines(status: JobStatus) -> Iterator[str]:
         yield f"param      {name} = {value}"
 
 
-def _moved_lines(status: JobStatus) -> Iterator[str]:
+def _io_lines(status: JobStatus) -> Iterator[str]:
     """Describe a job's inputs, its output so far and the estimated time remaining."""
     if status.sources:
         yield f"reads      {', '.join(status.sources)}"
@@ -238,7 +231,7 @@ def _resource_lines(status: JobStatus) -> Iterator[str]:
             yield f"resources  {str(stage.resources) or 'one slot'} for each task of {stage.name}"
 
 
-def _stage_lines(stage: StageStatus, *, shows_links: bool) -> Iterator[str]:
+def _stage_lines(stage: StageStatus, *, shows_edges: bool) -> Iterator[str]:
     head = f"{stage.name:<10} {stage_text(stage, named=False)}"
     ends = [f"{name} {count}" for name, count in stage.attempts.items() if count]
     if ends:
@@ -253,14 +246,14 @@ def _stage_lines(stage: StageStatus, *, shows_links: bool) -> Iterator[str]:
     links = [f"reads {edge.source} ({edge.kind.replace('_', '-')})" for edge in stage.edges]
     if stage.output:
         links.append(f"writes output {stage.output}")
-    if links and shows_links:
+    if links and shows_edges:
         yield indent + ", ".join(links)
 
 
 def _tally_lines(status: JobStatus) -> Iterator[str]:
     """Describe a job's time by phase, its counters and its bad input."""
     for kind, phases in status.phases.items():
-        spent = [f"{name} {one.seconds:.1f}" for name, one in phases.items() if one.seconds >= _PHASE_SHOWN_S]
+        spent = [f"{name} {phase.seconds:.1f}" for name, phase in phases.items() if phase.seconds >= _PHASE_SHOWN_S]
         if spent:
             yield f"seconds    {kind}: {', '.join(spent)} (winning attempts)"
     for name, value in status.counters.items():
@@ -277,11 +270,12 @@ def _skew_lines(skew: JobSkew) -> list[str]:
     """Describe skewed partitions and heavy hitters."""
     median = skew.median_bytes
     lines = []
-    for one in skew.partitions:
-        if one.bytes >= SKEW_FACTOR * max(1, median):
-            text = f"partition {one.partition} has {one.bytes} bytes, {one.rows} rows; the median has {median} bytes"
-            if one.parts:
-                text += f"; reduced in {one.parts} parts"
+    for skewed in skew.partitions:
+        if skewed.bytes >= SKEW_FACTOR * max(1, median):
+            size = f"{skewed.bytes} bytes, {skewed.rows} rows"
+            text = f"partition {skewed.partition} has {size}; the median has {median} bytes"
+            if skewed.parts:
+                text += f"; reduced in {skewed.parts} parts"
             lines.append(f"skew       {text}")
     lines += [f"heavy key  {key.key} about {counted(key.rows, 'row')} of map output" for key in skew.keys]
     return lines
@@ -298,15 +292,9 @@ def error_line(error: JobError) -> str:
         position = f", in {error.input.url}"
     record = ""
     if error.record:
-        record = f" ({shown_record(error.record)})"
+        ellipsis = "..." if len(error.record) > _RECORD_CHARS_MAX else ""
+        record = f" ({error.record[:_RECORD_CHARS_MAX] + ellipsis!r})"
     return f"{error.kind}{where}{position}{record}: {error.message}"
-
-
-def shown_record(record: str) -> str:
-    """Return a record truncated and quoted on one line."""
-    if len(record) > _RECORD_CHARS_MAX:
-        record = record[:_RECORD_CHARS_MAX] + "..."
-    return repr(record)
 
 
 def jobs_text(jobs: Sequence[JobStatus], *, long: bool = False, now_ms: int | None = None) -> str:
@@ -425,12 +413,12 @@ def _table_lines(rows: Iterable[Sequence[str]]) -> list[str]:
 # --- locks and keys --------------------------------------------------------------------------------------------------
 
 
-def locks_text(found: LockList) -> str:
+def locks_text(listing: LockList) -> str:
     rows = [("LOCK", "MODE", "TOKEN", "AGE", "OWNER", "WAITING")]
-    for info in found.locks:
+    for info in listing.locks:
         rows += _lock_rows(info)
-    lines = _table_lines(rows) if found.locks else ["no locks"]
-    for forced in found.forced[-5:]:
+    lines = _table_lines(rows) if listing.locks else ["no locks"]
+    for forced in listing.forced[-5:]:
         released = f"{forced.name} (token {forced.token}) was force-released from {forced.owner}"
         lines.append(f"{forced.at} {released}: {forced.reason}")
     return "\n".join(lines)
@@ -443,16 +431,18 @@ def _lock_rows(info: LockInfo) -> list[tuple[str, str, str, str, str, str]]:
     owners = info.holders or info.delayed_by
     if not owners:
         return [(info.name, info.mode, "", "", "", waiting)]
-    return [(info.name, info.mode, str(one.token), f"{one.age_s:.0f} s", one.owner, waiting) for one in owners]
+    return [
+        (info.name, info.mode, str(holder.token), f"{holder.age_s:.0f} s", holder.owner, waiting) for holder in owners
+    ]
 
 
-def key_object(item: KeyValue) -> dict[str, object]:
+def key_object(entry: KeyValue) -> dict[str, object]:
     return {
-        "key": item.key,
-        **_value_object(item.value),
-        "created": item.created,
-        "modified": item.modified,
-        "client": item.client or None,
+        "key": entry.key,
+        **_value_object(entry.value),
+        "created": entry.created,
+        "modified": entry.modified,
+        "client": entry.client or None,
     }
 
 
@@ -475,15 +465,15 @@ def _value_object(value: bytes) -> dict[str, object]:
 # --- event histories -------------------------------------------------------------------------------------------------
 
 
-def of_attempt(history: JobHistory, attempt: AttemptId) -> JobHistory:
+def attempt_history(history: JobHistory, attempt: AttemptId) -> JobHistory:
     """Filter a task's history to the events of one attempt and those not tied to any attempt."""
     events = [event for event in history.events if event.attempt in (attempt.attempt, None)]
-    own = [event for event in events if event.attempt is not None]
+    attempt_events = [event for event in events if event.attempt is not None]
     now = history.now
-    if not own:
+    if not attempt_events:
         now = "this attempt is unknown"
-    elif own[-1].what != "assigned":
-        now = f"ended: {own[-1].what}"
+    elif attempt_events[-1].what != "assigned":
+        now = f"ended: {attempt_events[-1].what}"
     return JobHistory(of=str(attempt), now=now, events=events, dropped=history.dropped)
 
 
@@ -512,11 +502,11 @@ def _event_text(event: JobHistoryEntry) -> str:
     return f"{event.task}/{event.attempt} {_readable(event.what)}"
 
 
-def _readable(what: str) -> str:
-    """Replace underscores with spaces if `what` is an `EndCause`."""
-    if what in {cause.value for cause in EndCause}:
-        return what.replace("_", " ")
-    return what
+def _readable(event: str) -> str:
+    """Replace underscores with spaces if `event` is an `EndCause`."""
+    if event in {cause.value for cause in EndCause}:
+        return event.replace("_", " ")
+    return event
 
 
 def _where(event: JobHistoryEntry) -> str | None:
@@ -525,13 +515,13 @@ def _where(event: JobHistoryEntry) -> str | None:
     return event.worker
 
 
-def cluster_history_text(found: ClusterHistory) -> str:
+def cluster_history_text(history: ClusterHistory) -> str:
     """Return one line per worker or master event."""
     lines = []
-    if found.dropped:
-        lines.append(f"({found.dropped} earlier events were dropped)")
-    width = max((len(event.who) for event in found.events), default=0)
-    for event in found.events:
+    if history.dropped:
+        lines.append(f"({history.dropped} earlier events were dropped)")
+    width = max((len(event.who) for event in history.events), default=0)
+    for event in history.events:
         line = f"{event.at}  {event.who.ljust(width)}  {event.what}"
         if event.cause:
             line += f": {event.cause}"

@@ -13,7 +13,7 @@ from typing import Any, ClassVar, TextIO
 from jobrunner.support.encoding.terminal import escape_encoded_controls
 
 
-def open_closed() -> None:
+def reopen_closed_streams() -> None:
     """Open /dev/null in place of any closed standard stream, as left by a supervisor or `<&-`.
 
     Otherwise the next opened file would reuse the descriptor, and libuv aborts when such a file is closed.
@@ -34,17 +34,17 @@ def escape_unprintable() -> None:
 
 
 class _EscapingFile(io.FileIO):
-    """A file that escapes control characters, except inside `users_own_output`."""
+    """A file that escapes control characters, except inside `unescaped_output`."""
 
     is_escaping: ClassVar[bool] = True
-    _held = b""  # The first byte of a character that may be a control, if the last write ended with it.
+    _pending = b""  # The end of the last write, if that byte may start a two-byte control character.
 
     def write(self, data: Any) -> int:
-        rest = self._held + bytes(data)
-        self._held = b""
+        rest = self._pending + bytes(data)
+        self._pending = b""
         if self.is_escaping:
             if rest.endswith(b"\xc2"):
-                self._held = rest[-1:]
+                self._pending = rest[-1:]
                 rest = rest[:-1]
             rest = escape_encoded_controls(rest)
         while rest:
@@ -90,7 +90,7 @@ def _reopened(stream: TextIO, kind: type[io.FileIO]) -> TextIO:
 
 
 @contextmanager
-def users_own_output() -> Iterator[None]:
+def unescaped_output() -> Iterator[None]:
     """Let the user's code, while it runs in this process, draw on the terminal as it would in a script."""
     was_escaping = _EscapingFile.is_escaping
     _EscapingFile.is_escaping = False

@@ -4,5 +4,6 @@ run            `run_job`, which Python and the command line both call
 progress       what a run reports to its caller
 job_cluster    a job on a cluster that was started for it
 inline         runs one task at a time in this process
+replay_files   finds or downloads the plan and code of a failed job
 replay_plan    the plan with which `jobrunner replay` runs one attempt
 """

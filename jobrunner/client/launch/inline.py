@@ -197,7 +197,7 @@ def run_planned(built: BuiltJob, settings: Settings) -> JobStatus:
     retry = RetryPolicy(settings.output.publish_attempts_max, settings.output.retry_ms)
     with sentinel(built.plan):
         try:
-            retry.run_unrefusable(committer.set_up, what="set up", url=built.plan.output.url)
+            retry.run_mandatory(committer.set_up, step="set up", url=built.plan.output.url)
             error = _run_tasks(local, built.plan, settings)
         except BaseException:
             committer.clean_up()
@@ -259,7 +259,7 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan, retry: 
     ]
     decided = Winners(winners, local.tally.sorted_counters())
     try:
-        return retry.run(lambda: committer.publish(decided), what="publish", url=plan.output.url)
+        return retry.run(lambda: committer.publish(decided), step="publish", url=plan.output.url)
     except CommitRefused as error:
         outcome, report = retract_job(committer, plan)
         if outcome == CommitOutcome.PUBLISHED:

@@ -8,7 +8,7 @@
 
 An embedded cluster is forked before this process has an event loop, threads or the user's code. So this module imports
 nearly everything lazily, and takes the job and the settings as functions, to call them as late as possible.
-A Python program keeps that cluster for its next run: see `cluster/kept.py`.
+A Python program keeps that cluster for its next run: see `cluster/idle_cluster.py`.
 """
 
 import atexit
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
     from jobrunner.client.remote.handle import JobHandle, JobResult
     from jobrunner.cluster.embedded import EmbeddedCluster
-    from jobrunner.cluster.kept import ClusterRecipe
+    from jobrunner.cluster.idle_cluster import ClusterRecipe
     from jobrunner.engine.graph.stages import JobDefinition, JobGraph
     from jobrunner.engine.planner.build import BuiltJob
     from jobrunner.engine.planner.request import JobRequest
@@ -135,13 +135,15 @@ def expecting_run(
         preload = [*preload, *_S3_MODULES]
     with ExitStack() as stack:
         if not any(given.get(name) for name in EXCLUDED_OPTIONS):
-            from jobrunner.cluster.kept import keeper
-            from jobrunner.cluster.prefork import Inheritance, head_start
+            from jobrunner.cluster.idle_cluster import keeper
+            from jobrunner.cluster.prefork import InheritedState, head_start
 
             with exclusive():  # The workers inherit the working directory.
                 keeper.stop_if_stale()
                 if not keeper.has_cluster:
-                    stack.enter_context(head_start(forks_tasks=False, preload=preload, inheritance=Inheritance.read()))
+                    stack.enter_context(
+                        head_start(forks_tasks=False, preload=preload, inheritance=InheritedState.read())
+                    )
         yield
 
 
@@ -281,7 +283,7 @@ def _run_embedded(
 def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple[EmbeddedCluster, ClusterRecipe]]":
     """Yield the kept cluster if it fits, or else a new one. Afterwards, keep it or stop it."""
     from jobrunner.cluster.embedded import prefork_embedded
-    from jobrunner.cluster.kept import ClusterRecipe, keeper
+    from jobrunner.cluster.idle_cluster import ClusterRecipe, keeper
     from jobrunner.cluster.prefork import next_inheritance
     from jobrunner.engine.functions.context import IN_TASK
     from jobrunner.protocol.host import default_slots

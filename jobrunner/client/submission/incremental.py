@@ -23,12 +23,12 @@ from jobrunner.client.submission.source_tables import find_increments, positions
 from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.lakehouse.loaded_files import (
     LoadedFiles,
+    delete_unused_segments,
     encode_files,
     file_key,
     read_loaded_files,
     record_positions,
     shared_paths,
-    tidy_record,
 )
 from jobrunner.commit.lakehouse.maintenance import location_of
 from jobrunner.commit.lakehouse.protocol import TableJob
@@ -182,7 +182,7 @@ def _record_versions(job: TableJob, new_files: NewFiles) -> None:
         job.transact(partial(record_positions, new_files), JobOutcome.COMMITTED)
     except (CommitRefused, StorageFailed) as error:
         logger.warning("incremental: the versions of the sources were not recorded: %s", error.message)
-    tidy_record(job.address, job.job)
+    delete_unused_segments(job.address, job.job)
 
 
 def _warn_if_empty(address: TableAddress, snapshot: TableSnapshot) -> None:

@@ -1,7 +1,7 @@
 """Elastic workers on Ray, for one program's jobs (`ray=`) or for a long-running cluster (`cluster up --ray`).
 
     masters ──how many tasks could run──► scaler ──► reservations: one idle actor for each task that runs at once
-            ◄──the slots of each worker──        └─► workers: on the nodes where Ray has placed those
+            ◄──the slots of each worker──        └─► workers: on the nodes where Ray has placed reservations
 
 Only reservations hold Ray's resources. A worker can therefore give back all its CPUs and still serve its map output.
 Pending reservations make Ray's autoscaler add nodes. Tasks and their data do not pass through Ray.

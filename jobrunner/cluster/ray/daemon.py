@@ -52,7 +52,7 @@ _CERTIFICATES = {"tls_ca": "ca.pem", "tls_cert": "cert.pem", "tls_key": "key.pem
 _FINAL_STATUSES = frozenset(error.exit_status for error in (SpecError, CorruptData, StorageFailed, LogTooNew))
 _BACKOFF = Backoff(first_s=0.1, max_s=5.0)
 _STOP_S = 5.0  # Grace period between SIGTERM and SIGKILL.
-_LOG_BYTES_MAX = 16 << 20  # Of what one worker hands over after a failed job.
+_LOG_BYTES_MAX = 16 << 20  # The total size of the logs that a worker returns after a failed job.
 
 # --- files -----------------------------------------------------------------------------------------------------------
 
@@ -66,7 +66,7 @@ class ClusterFiles(msgspec.Struct, frozen=True):
 
     @classmethod
     def read(cls, cluster: ClusterDir) -> "ClusterFiles":
-        """Raises SpecError if a certificate cannot be read."""
+        """Read the files of a cluster. Raises SpecError if a certificate cannot be read."""
         settings = cluster.settings()
         secrets = {TOKEN_FILE: cluster.token.encode()}
         if certificates_of(settings.cluster) is not None:
@@ -86,7 +86,7 @@ class ClusterFiles(msgspec.Struct, frozen=True):
         try:
             check_home(home)
             make_directories(home, levels=len(home.parts))
-            check_home(home)  # Another user may have been faster.
+            check_home(home)  # Another user may have created the directory first.
         except OSError as error:
             raise SpecError(f"ray.directory: cannot create {home}: {error.strerror}") from None
         settings = self.settings
@@ -106,9 +106,9 @@ def with_certificates_in(settings: Settings, directory: Path) -> Settings:
 
 
 def check_home(home: Path) -> None:
-    """Raise SpecError if another user could exchange a daemon's directory, with its token, settings and code."""
+    """Raise SpecError if another user could replace a daemon's directory, with its token, settings and code."""
     if reason := other_writers_along(home):
-        raise SpecError(f"ray.directory: {reason}; allowed: a directory that only you and root can change")
+        raise SpecError(f"ray.directory: {reason}; choose a directory that only you and root can change")
 
 
 def node_directory(pattern: str, node: str = "") -> Path:
@@ -153,7 +153,7 @@ class DaemonStatus(msgspec.Struct, frozen=True):
 
 
 class _DaemonProcess:
-    """A child that is restarted until its exit status `is_final`. `ended` then has the end of its log."""
+    """A child process that is restarted until its exit status `is_final`. `ended` then resolves to the reason."""
 
     def __init__(self, role: str, home: Path, number: int, is_final: Callable[[int], bool]) -> None:
         self.ended: Future[str] = Future()
@@ -169,7 +169,7 @@ class _DaemonProcess:
         path = os.pathsep.join(entry for entry in sys.path if entry)  # Includes Ray's runtime environment.
         environment = {**environment_with_hash_seed(), **variables, "PYTHONPATH": path}
         self._argv += options
-        # The kernel kills the daemon when its parent thread exits, so it cannot be started by that of a call.
+        # The kernel kills the daemon when its parent thread exits, so that must not be the thread of an actor call.
         threading.Thread(target=self._supervise, args=(directory, environment), daemon=True).start()
 
     def status(self) -> DaemonStatus:
@@ -262,7 +262,7 @@ class WorkerActor:
         return await asyncio.shield(asyncio.wrap_future(self._daemon.ended))
 
     async def stop(self, wants_logs: bool = False) -> dict[str, bytes]:
-        """Stop the worker and delete its files. With `wants_logs`, return those for debugging by relative path."""
+        """Stop the worker and delete its files. With `wants_logs`, return its logs and replay files by path."""
         self._daemon.stop()
         logs = {}
         bytes_left = _LOG_BYTES_MAX if wants_logs else 0

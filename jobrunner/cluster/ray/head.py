@@ -31,7 +31,7 @@ _STOP_S = 20.0
 _POLL_S = 0.05
 _HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\x04" + bytes(5)  # HTTP/2: preface, empty SETTINGS.
 _SETTINGS_FRAME = 4
-_own_nodes: set[str] = set()  # Of the Rays that `connect_for_job` has started.
+_own_nodes: set[str] = set()  # The node ids of the Ray instances that `connect_for_job` has started.
 
 
 def import_ray() -> Any:
@@ -39,26 +39,26 @@ def import_ray() -> Any:
     try:
         import ray
     except ImportError:
-        raise SpecError(f"--ray: Ray is not installed: {install_command('ray')}") from None
+        raise SpecError(f"Ray is not installed: {install_command('ray')}") from None
     return ray
 
 
-def connect(address: str, settings: Settings, *, must: bool = True) -> bool:
+def connect(address: str, settings: Settings, *, required: bool = True) -> bool:
     """Connect this process to Ray at `address`.
 
-    If Ray is unreachable, raise Unavailable, or return False if `must` is false.
+    If Ray is unreachable, raise Unavailable, or return False if `required` is false.
     """
     ray = import_ray()
     if ray.is_initialized():
         return True
     if not is_reachable(address, settings):  # Ray's client would retry for minutes.
-        if not must:
+        if not required:
             return False
         raise Unavailable(f"cannot reach a Ray cluster at {address}: is its head up, and is this the port of its GCS?")
     try:
         _init(address, settings)
     except (ConnectionError, RuntimeError, ValueError) as error:
-        if not must:
+        if not required:
             return False
         reason = first_line(error)
         if reason.startswith("Version mismatch"):  # The other lines have the versions.
@@ -67,7 +67,7 @@ def connect(address: str, settings: Settings, *, must: bool = True) -> bool:
     return True
 
 
-def _init(address: str, settings: Settings, **more: object) -> None:
+def _init(address: str, settings: Settings, **options: object) -> None:
     """Call ray.init(), but keep this process's SIGTERM handler."""
     handler = signal.getsignal(signal.SIGTERM)
     # Ray puts the working directory on the module search path of every actor.
@@ -75,7 +75,7 @@ def _init(address: str, settings: Settings, **more: object) -> None:
     try:
         with redirect_stdout(sys.stderr), safe_directory:
             import_ray().init(
-                address, namespace=settings.ray.namespace, logging_level=logging.ERROR, log_to_driver=False, **more
+                address, namespace=settings.ray.namespace, logging_level=logging.ERROR, log_to_driver=False, **options
             )
     finally:
         if handler is not None and threading.current_thread() is threading.main_thread():
@@ -105,7 +105,7 @@ def _join(address: str, settings: Settings) -> str:
     Raises Unavailable if Ray rejects this process, which then holds state that would break a second Ray.
     """
     if not address:
-        address = _address_here()
+        address = _local_address()
         if not address or not is_reachable(address, settings):
             return ""
     connect(address, settings)
@@ -113,7 +113,7 @@ def _join(address: str, settings: Settings) -> str:
 
 
 def connect_for_job(address: str, settings: Settings) -> bool:
-    """Connect to Ray at `address`, or else the program's, the local one, or a new one that exits with this process.
+    """Connect to Ray at `address`. By default, use the program's or the local Ray, or start one for this process.
 
     Return whether this function has started that Ray, now or earlier. Raises SpecError or Unavailable.
     """
@@ -127,7 +127,7 @@ def connect_for_job(address: str, settings: Settings) -> bool:
                 raise Unavailable(f"Ray did not start: {first_line(error)}") from error
             _own_nodes.add(ray.get_runtime_context().get_node_id())
     elif ray.util.client.ray.is_connected():
-        raise SpecError("ray: found a Ray Client (ray://), allowed: a driver on a node; use `ray job submit`")
+        raise SpecError("jobs need a driver on a Ray node, not a Ray Client (ray://); use `ray job submit`")
     return ray.get_runtime_context().get_node_id() in _own_nodes
 
 
@@ -142,10 +142,10 @@ def is_connected_elsewhere(address: str) -> bool:
     own_address: str = ray.get_runtime_context().gcs_address
     own_host, _, own_port = own_address.rpartition(":")
     try:
-        hosts = {socket.gethostbyname(one) for one in (host, own_host)}
+        hosts = {socket.gethostbyname(name) for name in (host, own_host)}
     except (OSError, UnicodeError):
         return host != own_host or port != own_port
-    is_here = all(is_loopback(one) or one == ray.util.get_node_ip_address() for one in hosts)
+    is_here = all(is_loopback(ip) or ip == ray.util.get_node_ip_address() for ip in hosts)
     return port != own_port or (len(hosts) > 1 and not is_here)
 
 
@@ -183,7 +183,7 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
         if process.poll() is not None:
             reason = last_error(log.read_text(errors="replace"))
             raise Unavailable(f"Ray exited with status {process.returncode}: {reason}; see {log}")
-        if connect(address, settings, must=False):
+        if connect(address, settings, required=False):
             return address, process.pid
         time.sleep(_POLL_S)
     process.kill()
@@ -209,7 +209,7 @@ def is_reachable(address: str, settings: Settings) -> bool:
     host, _, port = address.rpartition(":")
     is_port = port.isdecimal() and 0 < int(port) < 65_536
     if not host or not is_port or address.startswith("ray://"):
-        raise SpecError(f"--ray: found {address!r}, allowed: the host:port of a running Ray's GCS")
+        raise SpecError(f"Ray's address must be the host:port of its GCS, not {address!r}")
     try:
         with socket.create_connection((host, int(port)), settings.probe_timeout_s) as connection:
             if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
@@ -251,7 +251,7 @@ def _create_token() -> None:
     try:
         setup.ensure_token_if_auth_enabled(create_token_if_missing=True)
     except (OSError, RuntimeError) as error:
-        raise SpecError(f"--ray: cannot create a token for Ray: {first_line(error)}; set RAY_AUTH_TOKEN") from None
+        raise SpecError(f"cannot create a token for Ray: {first_line(error)}; set RAY_AUTH_TOKEN") from None
 
 
 @contextmanager
@@ -270,7 +270,7 @@ def _without_uv_hook() -> Iterator[None]:
         constants[UV_HOOK_VARIABLE] = before
 
 
-def _address_here() -> str:
+def _local_address() -> str:
     """Return the address of the local Ray, which may have exited, or "" if this user has started none."""
     import_ray()
     utils = importlib.import_module("ray._private.utils")

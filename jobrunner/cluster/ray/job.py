@@ -79,7 +79,7 @@ class _OwnScaler:
         return planned_slots(self._cluster.settings(), import_ray().cluster_resources().get("CPU", 0))
 
     def wait_until_started(self) -> None:
-        """Raises SpecError or Unavailable. Ray limits the time for installing a runtime environment."""
+        """Raise SpecError or Unavailable if the scaler fails to start. Ray has its own timeout for installations."""
         results_of([self._actor.check.remote()], timeout_s=None)
 
     def stop(self) -> None:
@@ -105,7 +105,7 @@ def _connection() -> str:
 
 
 class _ScalerInChild:
-    """Like _OwnScaler. The child prints the planned slots or an error, and stops when it reads a line or none."""
+    """An _OwnScaler in a child process, which prints the planned slots or an error, and stops at a newline or EOF."""
 
     def __init__(self, cluster: ClusterDir, address: str) -> None:
         self._child = subprocess.Popen(

@@ -87,8 +87,8 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
             raise problem
         _start_scaler(cluster)
         warnings = []
-        kept = cluster.settings()
-        if (kept.ray.workers_max, kept.worker.slots) != (settings.ray.workers_max, settings.worker.slots):
+        current = cluster.settings()
+        if (current.ray.workers_max, current.worker.slots) != (settings.ray.workers_max, settings.worker.slots):
             warnings.append(f"the cluster keeps its limits: edit {directory / SETTINGS_FILE}, and restart it")
         nodes = [status.node for status in _statuses(cluster).values() if status is not None and status.member]
         if len(set(nodes)) < len(nodes):
@@ -118,7 +118,7 @@ def ray_down(directory: Path) -> list[str]:
     ref = ray_ref(cluster)
     with locked(directory), client_of_ray():
         lines = []
-        if connect(ref.address, cluster.settings(), must=not ref.head_pid):
+        if connect(ref.address, cluster.settings(), required=not ref.head_pid):
             lines = _stop_actors(cluster)
     with locked(directory):
         if ref.head_pid and end_head(ref.head_pid, ref.head_started):
@@ -133,7 +133,7 @@ def ray_status(cluster: ClusterDir) -> RayStatus:
     """
     ref = ray_ref(cluster)
     with client_of_ray():
-        if not connect(ref.address, cluster.settings(), must=False):
+        if not connect(ref.address, cluster.settings(), required=False):
             return RayStatus(ref.address, ref.namespace, reachable=False)
         statuses = _statuses(cluster)
         masters = [status for name, status in statuses.items() if "-master-" in name]
@@ -163,7 +163,7 @@ def _reconnect(cluster: ClusterDir, address: str) -> None:
     settings = cluster.settings()
     if address and address != ref.address:
         _record_head(ref, address, pid=0)  # The same nodes have a new head.
-    if ref.head_pid and not connect(ref.address, settings, must=False):
+    if ref.head_pid and not connect(ref.address, settings, required=False):
         address, head_pid = find_or_start(cluster.path, "", settings)
         _record_head(ref, address, head_pid)
     else:
@@ -182,7 +182,6 @@ def _record_head(ref: RayClusterRef, address: str, pid: int) -> None:
 
 def _new_cluster(directory: Path, ref: RayClusterRef, settings: Settings) -> ClusterDir:
     """Create the operator's cluster directory, with no masters yet."""
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     settings = with_tls(with_binding(settings, is_own_ray=bool(ref.head_pid)), directory)
     file = ClusterFile.new(settings, [], slots=0)
     file.ray = ref
@@ -194,7 +193,7 @@ def _new_cluster(directory: Path, ref: RayClusterRef, settings: Settings) -> Clu
 
 
 def _statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
-    """Return the daemons' statuses by actor, with None for a silent one, and record new masters in cluster.json."""
+    """Return the daemons' statuses by actor, or None without a response, and record new masters in cluster.json."""
     actors = actors_of(cluster, "worker") | actors_of(cluster, "master")
     statuses = ask_all(actors, "status", timeout_s=cluster.settings().limits.call_timeout_ms / 1000)
     if cluster.file.masters:
@@ -205,7 +204,7 @@ def _statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
 
 
 def _stop_actors(cluster: ClusterDir) -> list[str]:
-    """Stop the scaler first, since it would replace the others."""
+    """Stop all actors, and return a line for each. The scaler goes first, since it would replace the others."""
     stopped = list(actors_of(cluster, "worker"))
     for role in ("scaler", "worker", "slot", "master"):
         actors = actors_of(cluster, role)

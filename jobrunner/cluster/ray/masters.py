@@ -61,7 +61,7 @@ def better_node(nodes: Mapping[str, RayNode], current: str | None, taken: Sequen
 
 
 def start_masters(cluster: ClusterDir) -> None:
-    """Start a new cluster's masters, or those that are missing of an existing one. Raises Unavailable."""
+    """Start the masters of a new cluster, or the missing masters of an existing cluster. Raises Unavailable."""
     if not cluster.file.masters:
         _start_first_masters(cluster)
         return
@@ -77,7 +77,7 @@ def start_masters(cluster: ClusterDir) -> None:
     taken: list[str] = []
     lost = []
     for daemon in missing:
-        homes = [node for node, found in zip(nodes, stored, strict=True) if daemon.member in found]
+        homes = [node for node, node_members in zip(nodes, stored, strict=True) if daemon.member in node_members]
         if homes:
             taken.append(min(homes, key=taken.count))  # Nodes on one machine may share the directory.
             _create_master(cluster, daemon, taken[-1])
@@ -97,7 +97,7 @@ def _stored_members(pattern: str, members: Collection[str]) -> list[str]:
 
 
 def _start_first_masters(cluster: ClusterDir) -> None:
-    """The members are recorded last, so after a failure, the next `cluster up` begins again with new ones."""
+    """Start a new group. Its members are recorded last, so that after a failure, the next `cluster up` starts over."""
     for actor in actors_of(cluster, "master").values():
         _retire(actor, deletes=True)
     nodes = ray_nodes()
@@ -137,7 +137,7 @@ def _retire(actor: Actor, *, deletes: bool) -> None:
 
 
 def record_masters(cluster: ClusterDir, statuses: Mapping[str, DaemonStatus]) -> None:
-    """Update `cluster.file` with the members that the actors of these names run. It is not written."""
+    """Update `cluster.file` in memory with the members that are running. `statuses` is keyed by actor name."""
     running = {name: status for name, status in statuses.items() if status.address and not status.has_ended}
     members = {status.member for status in running.values()}
     for name, status in running.items():
@@ -148,7 +148,7 @@ def record_masters(cluster: ClusterDir, statuses: Mapping[str, DaemonStatus]) ->
 
 
 class MasterKeeper:
-    """Replaces the masters that are lost or damaged, whose node is draining, or that need not share a node.
+    """Replaces masters that are lost or damaged, are on a draining node, or share a node although another is free.
 
     It decides from the actors and the group's members alone, so it can be interrupted at any point.
     """
@@ -169,14 +169,14 @@ class MasterKeeper:
                 failures += 1
 
     async def _repair(self) -> None:
-        """Change the members of at most one id."""
+        """Remove surplus members and actors, and replace at most one master."""
         nodes = ray_nodes()
         actors = self._live_actors(nodes)
         statuses: dict[str, DaemonStatus] = ask_all(actors, "status", timeout_s=_CALL_S)
         now = time.monotonic()
         self._silent_since = {name: self._silent_since.get(name, now) for name in actors if name not in statuses}
         record_masters(self._cluster, statuses)
-        self._tell_operator()
+        self._write_seeds()
         node_of = {status.member: status.node for status in statuses.values() if status.starts and not status.has_ended}
         async with group_of(self._cluster, 2 * _CALL_S) as group:
             members = await group.members()
@@ -189,8 +189,9 @@ class MasterKeeper:
                 if any(now - self._silent_since.get(name, -math.inf) < _RESTART_S for name in names):
                     continue
                 kept = best.get(number, "")
-                own = [member for member in members if member.id == number]
-                await _remove(group, [member for member in own if member.member != kept and (kept or not member.votes)])
+                with_id = [member for member in members if member.id == number]
+                surplus = [member for member in with_id if member.member != kept and (kept or not member.votes)]
+                await _remove(group, surplus)
                 for name in names:
                     status = statuses.get(name)
                     if status is None or status.member != kept:
@@ -198,7 +199,7 @@ class MasterKeeper:
                 taken = [node_of[member] for other, member in best.items() if other != number]
                 if node := better_node(nodes, node_of.get(kept), taken):
                     await self._add(group, number, node)
-                    await _remove(group, own)
+                    await _remove(group, with_id)
                     for name in names:
                         _retire(actors[name], deletes=True)
                     return
@@ -227,13 +228,15 @@ class MasterKeeper:
 
         await promote(self._cluster, group, daemon, check_alive)
 
-    def _tell_operator(self) -> None:
+    def _write_seeds(self) -> None:
         """Let commands find the masters without Ray, if the directory of `cluster up` is on this node."""
         with contextlib.suppress(OSError, JobrunnerError):
-            theirs = ClusterDir.read(self._operator_directory)
+            operator_copy = ClusterDir.read(self._operator_directory)
             addresses = self._cluster.addresses
-            if theirs.cluster_id == self._cluster.cluster_id and not set(addresses) <= set(theirs.addresses):
-                write_private(theirs.path / SEEDS_FILE, "\n".join(addresses).encode())
+            if operator_copy.cluster_id == self._cluster.cluster_id and not set(addresses) <= set(
+                operator_copy.addresses
+            ):
+                write_private(operator_copy.path / SEEDS_FILE, "\n".join(addresses).encode())
 
 
 async def _remove(group: MasterGroup, members: Sequence[MasterMember]) -> None:

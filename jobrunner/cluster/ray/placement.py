@@ -23,7 +23,7 @@ Actor = Any  # Ray creates the methods of a handle at run time.
 ActorCall = Any  # An ObjectRef.
 _Key = TypeVar("_Key")
 _CALL_TIMEOUT_S = 120.0
-_TLS_DIRECTORY = "tls"
+_TLS_DIRECTORY = "generated-tls"  # It is replaced without asking, so users must not choose this name by chance.
 
 
 def ray_ref(cluster: ClusterDir) -> RayClusterRef:
@@ -40,11 +40,9 @@ def check_section(section: RaySection) -> None:
     try:
         node_directory(section.directory, "node")
     except (KeyError, ValueError, IndexError):
-        raise SpecError(
-            f"ray.directory: found {section.directory!r}, allowed: a path, which may contain {{node}} and {{uid}}"
-        ) from None
+        raise SpecError(f"ray.directory may contain only {{node}} and {{uid}}, but is {section.directory!r}") from None
     if not node_directory(section.directory, "node").is_absolute():
-        raise SpecError(f"ray.directory: found {section.directory!r}, allowed: an absolute path")
+        raise SpecError(f"ray.directory must be an absolute path, not {section.directory!r}")
     with contextlib.suppress(OSError):  # Each node checks its own directory too.
         check_home(node_directory(section.directory, "node") / "daemon")
     _check_packages(json_setting(section, "runtime_env"))
@@ -53,10 +51,10 @@ def check_section(section: RaySection) -> None:
 def _check_packages(value: object) -> None:
     """Raise SpecError if a runtime environment, or a part of it, would install jobrunner by name."""
     if isinstance(value, str) and is_jobrunner(value):
-        raise SpecError(f"ray.runtime_env: found {value!r}, allowed: the path of a wheel; {NOT_ON_PYPI}")
+        raise SpecError(f"ray.runtime_env must give the path of a wheel, not {value!r}; {NOT_ON_PYPI}")
     if isinstance(value, list):
-        for item in value:
-            _check_packages(item)
+        for element in value:
+            _check_packages(element)
     if isinstance(value, dict):
         for key in ("pip", "uv", "conda", "packages", "dependencies"):
             _check_packages(value.get(key))
@@ -69,13 +67,13 @@ def json_setting(section: RaySection, key: str) -> dict[str, Any]:
     try:
         value = json.loads(text)
     except ValueError as error:
-        raise SpecError(f"ray.{key}: found {text!r}, allowed: a JSON object ({error})") from None
+        raise SpecError(f"ray.{key} must be a JSON object, not {text!r} ({error})") from None
     if not isinstance(value, dict):
-        raise SpecError(f"ray.{key}: found {text!r}, allowed: a JSON object")
+        raise SpecError(f"ray.{key} must be a JSON object, not {text!r}")
     if key == "worker_resources" and not all(isinstance(number, int | float) for number in value.values()):
-        raise SpecError(f'ray.{key}: found {text!r}, allowed: {{"resource": number}}')
+        raise SpecError(f'ray.{key} must have the form {{"resource": number}}, not {text!r}')
     if key == "worker_labels" and not all(isinstance(label, str) for label in value.values()):
-        raise SpecError(f'ray.{key}: found {text!r}, allowed: {{"label": "text"}}')
+        raise SpecError(f'ray.{key} must have the form {{"label": "text"}}, not {text!r}')
     return value
 
 
@@ -129,7 +127,7 @@ def _remote_class(actor_class: type) -> Any:
 
 
 def on_node(node: str, *, soft: bool = False) -> object:
-    """Return the scheduling strategy for a node. With `soft`, another one will do once that is gone."""
+    """Return the scheduling strategy for a node. With `soft`, Ray uses another node if that node is gone."""
     return import_ray().util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=soft)
 
 

@@ -19,7 +19,7 @@ from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.ids import SessionId
 
 ANY_NODE = ""
-_PENDING_MIN = 64  # Beyond this many, a request's reservations at most double at a time.
+_PENDING_MIN = 64  # A request may have this many pending reservations, or as many as it holds if that is more.
 _GPU_IDLE_S = 1.0  # Long enough for the commit after a job's last stage.
 _WORKER_IDLE_S = 2.0  # A worker without slots stays this long, since a later stage may need it again.
 
@@ -38,7 +38,7 @@ class RayNode(msgspec.Struct, frozen=True):
 
 class PoolLimits(msgspec.Struct, frozen=True, kw_only=True):
     workers_max: int = 0  # Here and in `slots`, 0 means no limit.
-    slots: int = 0  # Of each worker.
+    slots: int = 0  # The slots of each worker.
     slots_min: int = 0
     idle_s: float = 10.0
     drain_margin_s: float = 5.0
@@ -79,7 +79,7 @@ class PoolWorker(msgspec.Struct, eq=False):
     needed_at: float = 0.0
     reservations: list[SlotReservation] = []  # Those in use come first.
     usage: WorkerUsage | None = None  # None while it has no session.
-    slots: int = 0  # The most that the masters may know of.
+    slots: int = 0  # The largest number of slots that the masters may currently be using.
     wanted_slots: int = 0
     is_leaving: bool = False
 
@@ -216,7 +216,7 @@ class WorkerPool:
         return Counter(worker.grant.node for worker in self._staying() for _ in worker.reservations)
 
     def _workers_left(self, slots_by_node: Counter[str]) -> float:
-        """Return what is left of the limit, for which the slots of a node count as few workers as possible."""
+        """Return how many more workers the limit allows, if each node's slots are packed into the fewest workers."""
         workers = sum(math.ceil(slots / (self.limits.slots or slots)) for slots in slots_by_node.values())
         return (self.limits.workers_max or math.inf) - workers
 

@@ -45,7 +45,7 @@ from jobrunner.support.system.files import remove_tree
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.2
-_FAST_POLL_S = 0.03  # For _CHANGING_S after a change, since tasks are probably waiting for its next step.
+_FAST_POLL_S = 0.03  # Used for _CHANGING_S after a change, when tasks are probably waiting for the scaler.
 _CHANGING_S = 2.0
 _NODES_S = 1.0  # The interval at which the nodes are listed.
 _CALL_S = 10.0
@@ -59,7 +59,7 @@ PoolMember = SlotReservation | PoolWorker
 
 
 class ScalerActor:
-    """`operator_directory` is the directory of a long-running cluster, or "" for an embedded one."""
+    """Runs a Scaler, and also a MasterKeeper if the cluster is long-running and so has an `operator_directory`."""
 
     def __init__(self, files: ClusterFiles, operator_directory: str) -> None:
         self._stopping = threading.Event()
@@ -102,7 +102,7 @@ class ScalerActor:
 
 
 def planned_slots(settings: Settings, cpus: float) -> int:
-    """Return the number of slots for which a job is planned, on a Ray that now has so many CPUs in total."""
+    """Return the number of slots for which a job is planned, on a Ray that now has `cpus` CPUs in total."""
     slots = int(cpus) or _PLANNED_SLOTS
     return min(slots, settings.ray.workers_max * settings.worker.slots or slots)
 
@@ -153,7 +153,7 @@ class Scaler:
                 request = ScaleWorkers(self._pool.resizes(), planned_slots(self._settings, cpus), shortages)
                 demand = await masters.call(request, deadline_s=_CALL_S)
                 assert isinstance(demand, SlotDemand), demand
-                await self._follow(demand, masters)
+                await self._reconcile(demand, masters)
                 shortages = self._shortages(demand)
                 is_changing = time.monotonic() - self._changed_at < _CHANGING_S
                 if not self._pool.resizes():
@@ -171,7 +171,7 @@ class Scaler:
         remove_tree(str(self._cluster.path))
         return logs
 
-    async def _follow(self, demand: SlotDemand, masters: MasterClient) -> None:
+    async def _reconcile(self, demand: SlotDemand, masters: MasterClient) -> None:
         now = time.monotonic()
         if self._must_adopt:
             self._adopt(demand, now)
@@ -183,8 +183,8 @@ class Scaler:
             self._listed_at = now
         for worker in self._pool.adjust(demand, self._nodes, now):
             if worker.usage is not None:  # Otherwise the masters would report it as lost.
-                await _tell(masters, LeaveCluster(worker.usage.session))
-                await _tell(masters, ForgetWorker(worker.number))
+                await _send_ignoring_refusal(masters, LeaveCluster(worker.usage.session))
+                await _send_ignoring_refusal(masters, ForgetWorker(worker.number))
         for worker in list(self._pool.workers):
             await self._check_worker(worker, masters, now)
         self._update_actors(now)
@@ -200,7 +200,8 @@ class Scaler:
             if worker.request in self._failures and worker.usage.slots:  # The job can go on with this worker.
                 self._failures[worker.request] = _StartFailure(retry_at=self._failures[worker.request].retry_at)
             if worker.is_leaving and not worker.usage.is_draining:
-                await _tell(masters, DrainWorker(worker.number, reason="Ray is removing its node"))
+                drain = DrainWorker(worker.number, reason="Ray is removing its node")
+                await _send_ignoring_refusal(masters, drain)
         elif now - worker.seen_at > timeout_s:
             addresses = ", ".join(self._cluster.addresses)
             self._fail(worker, f"it did not reach the masters at {addresses} within {timeout_s:g} s", now)
@@ -341,7 +342,7 @@ class Scaler:
         return f"a new node with {wanted}: no node of this Ray has that much"
 
 
-async def _tell(masters: MasterClient, message: msgspec.Struct) -> None:
+async def _send_ignoring_refusal(masters: MasterClient, message: msgspec.Struct) -> None:
     with contextlib.suppress(Refused):  # The worker has just left, or has joined again.
         await masters.call(message, deadline_s=_CALL_S)
 

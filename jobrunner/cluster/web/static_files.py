@@ -18,7 +18,7 @@ import msgspec
 STATIC = Path(__file__).with_name("static")
 _KINDS = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 _IMMUTABLE = "max-age=31536000, immutable"
-_NEVER = "no-cache"
+_NO_CACHE = "no-cache"
 _IMPORT = re.compile(r'\bimport\s*(?:(\{[^}]*\}|\* as \w+)\s*from\s*)?"(\.[^"]+)";?')
 _EXPORTS = re.compile(r"\bexport\s*\{([^}]*)\};?")
 _EXPORT = re.compile(r"^export (?=(?:async )?(?:const|function|class) (\w+))", re.MULTILINE)
@@ -39,7 +39,7 @@ def read_static_files() -> dict[str, StaticFile]:
         path = f"static/{hashlib.sha256(data).hexdigest()[:16]}/{name}"
         page = page.replace(f'"static/{name}"', f'"{path}"')
         files[f"/{path}"] = StaticFile(data, {"Content-Type": f"{kind}; charset=utf-8", "Cache-Control": _IMMUTABLE})
-    files["/"] = StaticFile(page.encode(), {"Content-Type": "text/html; charset=utf-8", "Cache-Control": _NEVER})
+    files["/"] = StaticFile(page.encode(), {"Content-Type": "text/html; charset=utf-8", "Cache-Control": _NO_CACHE})
     return files
 
 
@@ -68,29 +68,30 @@ def _join(name: str, joined: dict[str, str]) -> None:
     """Add a module to `joined`, after its dependencies."""
     exports: dict[str, str] = {}
 
-    def take(match: re.Match[str]) -> str:
+    def replace_import(match: re.Match[str]) -> str:
         names, path = match.groups()
         other = posixpath.normpath(posixpath.join(posixpath.dirname(name), path))
         if other not in joined:
             _join(other, joined)
-        wanted = (names or "").removeprefix("* as ").replace(" as ", ": ")
-        if not wanted:
+        bindings = (names or "").removeprefix("* as ").replace(" as ", ": ")
+        if not bindings:
             return ""
-        return f"const {wanted} = {_variable(other)};"
+        return f"const {bindings} = {_variable(other)};"
 
-    def give(match: re.Match[str]) -> str:
-        for each in match[1].split(","):
-            own, _, shown = each.strip().partition(" as ")
-            exports[shown or own] = own
+    def record_export_list(match: re.Match[str]) -> str:
+        for specifier in match[1].split(","):
+            local, _, exported = specifier.strip().partition(" as ")
+            exports[exported or local] = local
         return ""
 
-    def mark(match: re.Match[str]) -> str:
+    def record_export(match: re.Match[str]) -> str:
         exports[match[1]] = match[1]
         return ""
 
-    text = _EXPORT.sub(mark, _EXPORTS.sub(give, _IMPORT.sub(take, (STATIC / name).read_text())))
-    shown = ", ".join(f"{shown}: {own}" for shown, own in exports.items())
-    joined[name] = f"const {_variable(name)} = (() => {{\n{text}\nreturn {{ {shown} }};\n}})();"
+    text = _IMPORT.sub(replace_import, (STATIC / name).read_text())
+    text = _EXPORT.sub(record_export, _EXPORTS.sub(record_export_list, text))
+    fields = ", ".join(f"{exported}: {local}" for exported, local in exports.items())
+    joined[name] = f"const {_variable(name)} = (() => {{\n{text}\nreturn {{ {fields} }};\n}})();"
 
 
 def _variable(name: str) -> str:

@@ -3,10 +3,10 @@
     attempts ──► staging: the bytes of each part ──► one transaction: the job's row, and the winners' rows ──► the table
 
 _jobrunner_jobs           a row for each job that runs or has committed; in PostgreSQL, in the table's schema
-_jobrunner_staging_JOB    PostgreSQL's staging, an unlogged table
-FILE-jobrunner-JOB/       SQLite's staging, a directory, so that tasks never lock the database
+_jobrunner_staging_JOB    PostgreSQL's staging area, an unlogged table
+FILE-jobrunner-JOB/       SQLite's staging area, a directory, so that tasks never lock the database
 
-Only the submitter creates the staging, which is also the job's sentinel. Once it is gone, no zombie can leave anything.
+The staging area is also the job's sentinel. Only the submitter creates it, so no stale attempt can write after cleanup.
 
 committer.py    the steps of a job, and validation
 protocol.py     the transactions that publish or abort a job, and cleanup

@@ -9,13 +9,15 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
-from jobrunner.commit.committer import OutputCommitter, OutputRequest
+from jobrunner.commit.committer import OutputCommitter, OutputRequest, already_appended, trial_refusal
+from jobrunner.commit.database.maintenance import DatabaseLocation
 from jobrunner.commit.database.merging import key_terms
 from jobrunner.commit.database.protocol import DatabaseJob, commit_of_key, is_created, opened, resolve_table
 from jobrunner.commit.database.session import OWN_PREFIX
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.commit.manifest import record_of, report_of
+from jobrunner.commit.recovery import OutputLocation
 from jobrunner.data.formats.database.address import DatabaseError, database_errors
 from jobrunner.data.formats.database.format import Database, named_table, output_url
 from jobrunner.data.formats.database.output import DatabaseOutput
@@ -32,7 +34,6 @@ from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 
 if TYPE_CHECKING:
     from jobrunner.commit.reader import VerifyReport
-    from jobrunner.commit.recovery import OutputLocation
 
 T = TypeVar("T")
 
@@ -55,9 +56,9 @@ class DatabaseCommitter(OutputCommitter):
         address = format.address
         table = named_table(format, request.url)
         if table.name.lower().startswith(OWN_PREFIX):
-            raise SpecError(f"table: found {table}, allowed: a name that does not start with {OWN_PREFIX}")
+            raise SpecError(f"cannot write to {table}, because names that start with {OWN_PREFIX} are reserved")
         mode = format.mode
-        if request.is_trial:  # It must not change a table, even one that appears while it runs.
+        if request.is_trial:  # A trial must not change a table, even one that appears while it runs.
             mode = "error"
         table = resolve_table(address, table)
         target = DatabaseTarget(address=address, table=table, mode=mode, merge=format._merge_rule())
@@ -71,7 +72,7 @@ class DatabaseCommitter(OutputCommitter):
                     if target.merge is not None:
                         key_terms(session, target.merge)
         if columns is not None and request.is_trial:
-            raise SpecError(f"limit: {table} exists in {address}, and a trial must not change it; choose another table")
+            raise SpecError(f"{table} exists in {address}, and {trial_refusal()}; choose another table")
         if columns is not None and mode == "error":
             raise SpecError(f"output: {table} exists in {address}; set mode to append, merge or overwrite")
         target = replace(target, columns=columns)
@@ -87,14 +88,12 @@ class DatabaseCommitter(OutputCommitter):
             return commit_of_key(session, key)
 
     @classmethod
-    def open_location(cls, url: str) -> "OutputLocation":
-        from jobrunner.commit.database.maintenance import DatabaseLocation
-
+    def open_location(cls, url: str) -> OutputLocation:
         return DatabaseLocation(url)
 
     @classmethod
     def verify(cls, url: str) -> "VerifyReport":
-        raise SpecError("OUTPUT: found a database, whose tables have no manifest; allowed: a directory, Delta, Iceberg")
+        raise SpecError("a database has no manifest to verify; name an output directory, or a Delta or Iceberg table")
 
     def check_resumable(self, earlier: Iterable[JobId]) -> None:
         target = self._target
@@ -102,11 +101,8 @@ class DatabaseCommitter(OutputCommitter):
             return
         for id in earlier:
             # The abort keeps a publisher that has outlived its run from committing after this check.
-            if DatabaseJob(target.address, target.table, id, self._plan.output_settings).settle():
-                raise SpecError(
-                    f"resume: job {id} was interrupted after it had appended its rows to {self._job}, so there is "
-                    "nothing to resume; a run without --resume would append them again"
-                )
+            if DatabaseJob(target.address, target.table, id, self._plan.output_settings).abort_unless_committed():
+                raise already_appended(id, str(self._job))
 
     def write_sentinel(self) -> None:
         try:
@@ -129,20 +125,20 @@ class DatabaseCommitter(OutputCommitter):
 
     def check_writable(self, *, thorough: bool) -> None:
         file = self._target.address.path
-        for path in (file, os.path.dirname(file), self._job.staging().place):
+        for path in (file, os.path.dirname(file), self._job.staging().location):
             if file and os.path.exists(path) and not os.access(path, os.W_OK):
                 raise OSError(errno.EACCES, os.strerror(errno.EACCES), path)
 
     def set_up(self) -> None:
-        with self._unrefusable():
+        with self._mandatory_step():
             self._job.retrying("open", lambda wait_s: self._job.prove_access())
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> "DatabaseAttempt":
         job = self._job
         try:
-            sink = job.staging().open_new(token, partial(_staged, job))
+            sink = job.staging().open_new(token, partial(_staging_request, job))
         except FileExistsError:
-            raise Refused(f"{job.staging().place} has the part {token}: this attempt has run before") from None
+            raise Refused(f"{job.staging().location} has the part {token}: this attempt has run before") from None
         return DatabaseAttempt(job, token, sink)
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
@@ -155,22 +151,22 @@ class DatabaseCommitter(OutputCommitter):
         return self._job.publish(self._target, parts, commit).report
 
     def retract(self) -> CommitOutcome:
-        self.set_up()  # It proves access.
-        with self._unrefusable():
-            if self._job.settle():
+        self.set_up()  # Raises unless this host sees the job's database.
+        with self._mandatory_step():
+            if self._job.abort_unless_committed():
                 return CommitOutcome.PUBLISHED
         return CommitOutcome.WITHDRAWN
 
     def stored_commit(self) -> Commit | None:
-        with self._unrefusable():
+        with self._mandatory_step():
             return self._job.stored_commit(text_of(self._plan.output.key))
 
     def clean_up(self) -> bool:
-        with self._unrefusable():
+        with self._mandatory_step():
             return self._job.clean_up()
 
     @contextlib.contextmanager
-    def _unrefusable(self) -> Iterator[None]:
+    def _mandatory_step(self) -> Iterator[None]:
         """Report the failure of a mandatory step so that the masters repeat it."""
         try:
             yield
@@ -179,7 +175,7 @@ class DatabaseCommitter(OutputCommitter):
 
 
 class DatabaseAttempt(AttemptWriters):
-    """The one part of an attempt."""
+    """The output of an attempt, which is always a single part."""
 
     def __init__(self, job: DatabaseJob, token: int, sink: WritableFile) -> None:
         super().__init__()
@@ -198,9 +194,9 @@ class DatabaseAttempt(AttemptWriters):
         if not files:
             self._sink.close()
         job = self._job
-        size = _staged(job, lambda: job.staging().size(self._token))
-        if size != sum(file.bytes for file in files):  # Unlike a loss after the seal, this costs only the attempt.
-            raise StorageFailed(f"{job.staging().place} has lost rows, as after a crash", url=job.address.url)
+        size = _staging_request(job, lambda: job.staging().size(self._token))
+        if size != sum(file.bytes for file in files):  # After the seal, such a loss would fail the whole job.
+            raise StorageFailed(f"{job.staging().location} has lost rows, as after a crash", url=job.address.url)
         self._is_sealed = True
         failpoint("database.attempt.written")
         return files
@@ -216,7 +212,7 @@ def _delete_part(job: DatabaseJob, token: int) -> None:
         job.staging().delete(token)
 
 
-def _staged(job: DatabaseJob, request: Callable[[], T]) -> T:
+def _staging_request(job: DatabaseJob, request: Callable[[], T]) -> T:
     """Send a request of an attempt, with retries. Raises StageGone, StorageFailed or OSError."""
     try:
         return job.retrying("stage rows for", lambda wait_s: request())

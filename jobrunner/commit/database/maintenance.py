@@ -1,4 +1,4 @@
-"""`recover` and `gc` for a database. A job has committed or not, so there is never a commit to finish."""
+"""`recover` and `gc` for a database. A commit is a single transaction, so `recover` never has to finish one."""
 
 from jobrunner.commit.database.protocol import DatabaseJob, JobRowState, is_created, opened, resolve_table
 from jobrunner.commit.database.session import JOBS
@@ -48,30 +48,30 @@ class DatabaseLocation:
                     parts = len(staging.sizes())
             except FileNotFoundError:
                 parts = 0
-            leftovers.append(Leftover(id, parts, path=staging.place))
+            leftovers.append(Leftover(id, parts, path=staging.location))
         return leftovers
 
     def delete(self, leftover: Leftover) -> None:
         self.discard(leftover.job)
 
     def discard(self, job: JobId) -> None:
-        if found := self._jobs().get(job):
-            found[0].clean_up()
+        if entry := self._jobs().get(job):
+            entry[0].clean_up()
 
     def delete_if_over(self, job: JobId) -> bool:
-        found = self._jobs().get(job)
-        if found is None:
+        entry = self._jobs().get(job)
+        if entry is None:
             return True
-        left, state = found
+        database_job, state = entry
         if state != JobRowState.RUNNING:
-            left.clean_up()
+            database_job.clean_up()
         return state != JobRowState.RUNNING
 
     def recover(self) -> list[RecoveryResult]:
         recovered = []
         for id, (job, state) in self._jobs().items():
             if state == JobRowState.RUNNING:
-                detail = f"it has not committed to {job.table}; `jobrunner gc` deletes {job.staging().place}"
+                detail = f"it has not committed to {job.table}; `jobrunner gc` deletes {job.staging().location}"
                 recovered.append(RecoveryResult(id, self._url, RecoveryOutcome.UNDECIDED, detail))
             else:
                 job.clean_up()

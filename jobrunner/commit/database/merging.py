@@ -1,9 +1,9 @@
 """The merge of a job's rows into a table, inside the transaction that publishes them. Other writers are locked out.
 
-    staged rows ─► a temporary table ─► the best row of each key ─► DELETE, UPDATE where a value differs, INSERT
+    staged rows ─► a temporary table ─► the latest row of each key ─► DELETE, UPDATE where a value differs, INSERT
 
-The database compares the keys, because only it knows which its index takes for equal. `INSERT ... ON CONFLICT` would
-need values for required columns even to update a row, and would use up an identity for each row that exists.
+The database compares the keys, because only it knows which values its index treats as equal. `INSERT ... ON CONFLICT`
+would need values for required columns even to update a row, and would consume a sequence number for each existing row.
 """
 
 from collections.abc import Iterable, Sequence
@@ -27,7 +27,7 @@ def key_terms(session: DatabaseSession, rule: MergeRule) -> list[str]:
 
 
 class SqlMerge:
-    """One merge of rows with these `columns`. In its statements, `given` is a new row and `stored` one of the table."""
+    """A merge of rows with these `columns`. In the SQL, `given` is a new row and `stored` is a row of the table."""
 
     def __init__(self, session: DatabaseSession, rule: MergeRule, columns: Sequence[TargetColumn]) -> None:
         self._session = session
@@ -40,7 +40,7 @@ class SqlMerge:
         self._rows = session.temporary.sql
 
     def apply(self, blocks: Iterable[RowBlock]) -> MergeSteps[int]:
-        """Change the table, and return the numbers of rows. Raises SpecError, and the driver's errors."""
+        """Change the table, and return the row counts. Raises SpecError, and the driver's errors."""
         session = self._session
         selected = names(self._stored)
         if self._rule.delete_if is not None:
@@ -48,14 +48,14 @@ class SqlMerge:
         session.run(f"CREATE TABLE {self._rows} AS SELECT {selected} FROM {session.table.sql} LIMIT 0")
         session.insert(session.temporary, self._columns, blocks)
         session.run(f"ANALYZE {self._rows}")
-        self._keep_best()
+        self._deduplicate()
         self._check_spellings()
         failpoint("database.merge.decided")
         counts = session.change(self._statements())
         session.run(f"DROP TABLE {self._rows}")
         return counts
 
-    def _keep_best(self) -> None:
+    def _deduplicate(self) -> None:
         """Leave one new row for each key. Raises SpecError if the choice would depend on their order."""
         session = self._session
         key = self._key("given")

@@ -1,7 +1,7 @@
-"""PostgreSQL's sessions and staging.
+"""PostgreSQL's sessions and staging area.
 
 No process waits for a connection while it holds another, because a pool such as PgBouncer may have only one left. A
-connection can do nothing else during a COPY, so rows pass through a temporary file into the staging, and out of it.
+connection can do nothing else during a COPY, so rows enter and leave the staging table through a temporary file.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ from jobrunner.support.ids import JobId
 
 _CHUNK_BYTES = 1 << 22
 _STAGING = f"{OWN_PREFIX}staging_"
-# Two sessions that create the same table may get any of these, even with IF NOT EXISTS.
+# Two sessions that create the same table may get any of left, even with IF NOT EXISTS.
 _LOST_RACE = (psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable, psycopg.errors.DuplicateObject)
 
 _SCHEMA = """
@@ -72,7 +72,7 @@ FROM pg_index CROSS JOIN unnest((indkey::int2[])[0:indnkeyatts - 1], indcollatio
     JOIN pg_attribute ON attrelid = indrelid AND attnum = number
 WHERE indrelid = to_regclass($1) AND indisunique AND indisvalid AND indpred IS NULL AND indexprs IS NULL
 GROUP BY indexrelid"""
-# The event 4 is DELETE.
+# The ev_type '4' means DELETE.
 _RULES = """
 SELECT rulename FROM pg_rewrite WHERE ev_class = to_regclass($1) AND ev_enabled IN ('O', 'A') AND (ev_type <> '4' OR $2)
 """
@@ -152,7 +152,7 @@ class PostgresSession(DatabaseSession):
         """Return the schema in which a table without one is found, or else would be created."""
         [(schema,)] = self.execute(_SCHEMA, self.table.sql)
         if schema is None:
-            raise SpecError(f"table: found {self.table}, but the search_path has no schema; name one, as SCHEMA.NAME")
+            raise SpecError(f"the search_path has no schema for the table {self.table}; name one, as SCHEMA.NAME")
         return str(schema)
 
     def staged_jobs(self) -> set[str]:
@@ -211,17 +211,17 @@ class PostgresSession(DatabaseSession):
             publications += self.execute(_PUBLICATIONS_OF_SCHEMA, self.table.schema)
         if not publications:
             return
-        harm = f"the publication {publications[0][0]} would include it, which stops every subscriber that lacks it"
+        reason = f"the publication {publications[0][0]} would include it, which stops every subscriber that lacks it"
         refresh = "then run ALTER SUBSCRIPTION name REFRESH PUBLICATION on each subscriber"
         if self.table.schema not in self.schemas_with_jobs():
             create = self.statement(" ".join(CREATE_JOBS.split()))
             raise SpecError(
-                f"cannot create {JOBS}, the record of committed jobs: {harm}; run this on each subscriber and then on "
-                f"the publisher: {create}; {refresh}"
+                f"cannot create {JOBS}, the record of committed jobs: {reason}; run this on each subscriber and then "
+                f"on the publisher: {create}; {refresh}"
             )
         if not self.exists(self.table) and self.execute(_SUBSCRIBERS):
             raise SpecError(
-                f"cannot create {self.table}: {harm}; create it on each subscriber and on the publisher, {refresh}, "
+                f"cannot create {self.table}: {reason}; create it on each subscriber and on the publisher, {refresh}, "
                 "and set mode to append or overwrite"
             )
 
@@ -272,9 +272,9 @@ class PostgresSession(DatabaseSession):
             return f'({value}::text COLLATE "C")'
         return value
 
-    def difference(self, these: Sequence[str], those: Sequence[str]) -> str:
+    def difference(self, left: Sequence[str], right: Sequence[str]) -> str:
         # This operator compares the stored bytes, so it also takes types without equality, such as json.
-        return f"(ROW({', '.join(these)})::record *<> ROW({', '.join(those)})::record)"
+        return f"(ROW({', '.join(left)})::record *<> ROW({', '.join(right)})::record)"
 
     def change(self, statements: MergeSteps[str]) -> MergeSteps[int]:
         # One statement, because foreign keys are checked at the end of each. A step runs when its rows are counted.
@@ -299,7 +299,7 @@ class TableStaging:
         self._connect = connect
         self._name = TableName(schema, _STAGING + job)
         self._sql = self._name.sql
-        self.place = str(self._name)
+        self.location = str(self._name)
 
     @contextlib.contextmanager
     def _session(self) -> Iterator[PostgresSession]:
@@ -307,7 +307,7 @@ class TableStaging:
             try:
                 yield session
             except psycopg.errors.UndefinedTable as error:
-                raise FileNotFoundError(errno.ENOENT, "the table does not exist", self.place) from error
+                raise FileNotFoundError(errno.ENOENT, "the table does not exist", self.location) from error
 
     def create(self) -> None:
         columns = "token bigint, position integer, data bytea NOT NULL, PRIMARY KEY (token, position)"
@@ -321,7 +321,7 @@ class TableStaging:
 
     def open_new(self, token: int, send: Send) -> WritableFile:
         if not send(lambda: self.put(token, 0, b"")):
-            raise FileExistsError(errno.EEXIST, "the part exists", self.place)
+            raise FileExistsError(errno.EEXIST, "the part exists", self.location)
         return _ChunkSink(lambda position, data: send(lambda: self.put(token, position, data)))
 
     def put(self, token: int, position: int, data: bytes) -> bool:
@@ -359,7 +359,7 @@ class TableStaging:
 
 
 class _ByteSpool:
-    """Bytes that wait for a connection, in a temporary file unless they are few."""
+    """A buffer for bytes that wait for a connection. It spills to a temporary file."""
 
     def __init__(self) -> None:
         self._file = tempfile.SpooledTemporaryFile(_CHUNK_BYTES)  # noqa: SIM115
@@ -383,7 +383,7 @@ class _ByteSpool:
 
 
 class _ChunkSink(_ByteSpool):
-    """A part that is sent at the end of its task, which until then may be reading through the same pool."""
+    """A part that is sent when its task ends, because the task may need the pool's connection to read its input."""
 
     def __init__(self, put: Callable[[int, bytes], object]) -> None:
         super().__init__()

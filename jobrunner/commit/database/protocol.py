@@ -1,7 +1,7 @@
 """The transactions that publish or abort a job in a database, and the cleanup afterwards.
 
     the job's row:  running ──publish──► committed   stays, with the job's key and report
-                       └─────abort─────► aborted     deleted after the staging
+                       └─────abort─────► aborted     deleted after the staging area
 
 Publishing and aborting both start by changing the state "running", so the row's lock puts them in order, and only the
 first has an effect. The rows of the table are added in the same transaction. After any error, even one of COMMIT
@@ -66,7 +66,7 @@ def open_session(
 
 
 def open_staging(address: DatabaseAddress, table: TableName, job: JobId, *, wait_s: float) -> StagingArea:
-    """Return a job's staging, without any I/O."""
+    """Return a job's staging area, without any I/O."""
     EXTRAS[address.kind].require("the format Database")
     if address.kind == "sqlite":
         from jobrunner.commit.database.sqlite import DirectoryStaging
@@ -95,7 +95,7 @@ def resolve_table(address: DatabaseAddress, table: TableName) -> TableName:
         with opened(address, table, f"find {table}") as session:
             return TableName(table.schema or cast("PostgresSession", session).default_schema(), table.name)
     if table.schema not in ("", "main"):
-        raise SpecError(f"table: found {table}, allowed for SQLite: a name without a schema, or in double quotes")
+        raise SpecError(f"the table {table} names a schema, but SQLite has none; omit it, or double-quote the name")
     if not os.path.isdir(directory := os.path.dirname(address.path)):
         hint = "an absolute path takes four slashes, as in sqlite:////data/shop.db"
         raise SpecError(f"database: the directory {directory} does not exist; {hint}")
@@ -117,7 +117,7 @@ def commit_of_key(session: DatabaseSession, key: str) -> Commit | None:
 
 
 class DatabaseJob:
-    """One job's row and staging. Any process may repeat any method at any time. Methods raise SpecError and OSError."""
+    """A job's row and staging area. Any process may repeat any method at any time. They raise SpecError and OSError."""
 
     def __init__(self, address: DatabaseAddress, table: TableName, job: JobId, settings: OutputSection) -> None:
         self.address = address
@@ -163,7 +163,7 @@ class DatabaseJob:
     # --- the state ---
 
     def begin(self) -> None:
-        """Add the job's row and then its staging, so that `gc` finds whatever a crash leaves."""
+        """Add the job's row and then its staging area, so that `gc` finds whatever a crash leaves."""
 
         def run(wait_s: float) -> None:
             with self._session(wait_s, may_create=True) as session:
@@ -181,7 +181,7 @@ class DatabaseJob:
         return None
 
     def stored_commit(self, key: str | None) -> Commit | None:
-        """Return the commit of this job, or else that of the key."""
+        """Return this job's commit, or else the commit of another job with this key."""
         with opened(self.address, self.table, f"read the jobs of {self.table}") as session:
             if self._state(session) == JobRowState.COMMITTED:
                 return self._own_commit(session)
@@ -194,8 +194,8 @@ class DatabaseJob:
         return msgspec.json.decode(record, type=Commit)
 
     def prove_access(self) -> None:
-        """Raise StageGone unless this host sees the job's staging or its commit."""
-        # Look for the staging first. In the other order, the job could commit and be cleaned up between the two reads.
+        """Raise StageGone unless this host sees the job's staging area or its commit."""
+        # Check the staging area first. Otherwise the job could commit and be cleaned up between the two reads.
         with database_errors(self.address, f"open {self.table}"):
             is_staged = self.staging().exists()
         if not is_staged and self.stored_commit(None) is None:
@@ -226,7 +226,7 @@ class DatabaseJob:
         try:
             return self.retrying("write to", run)
         except (CommitRefused, SpecError, OSError) as error:
-            with contextlib.suppress(SpecError):  # Another publisher may have finished, and so may the cleanup.
+            with contextlib.suppress(SpecError):  # Another publisher may have committed and cleaned up.
                 if stored := self.stored_commit(None):
                     return stored
             if isinstance(error, CommitRefused):
@@ -249,14 +249,14 @@ class DatabaseJob:
         columns = self._columns_of(staging, with_rows or parts)
         # Lock before reading the columns, so that ALTER TABLE cannot slip in between the check and the insert. An
         # overwrite also excludes writers: its DELETE would miss their uncommitted rows, and the table would keep both.
-        # So does a merge, which must not take a key for missing that another transaction is inserting.
-        found = session.lock(excludes_writers=target.mode in ("overwrite", "merge"))
+        # A merge excludes them too, or it could insert a key that another transaction is inserting.
+        existing = session.lock(excludes_writers=target.mode in ("overwrite", "merge"))
         stored = [column for column in columns if target.stores(column.name)]
-        self._record(session, commit, is_new_table=found is None)
-        if found is None:
+        self._record(session, commit, is_new_table=existing is None)
+        if existing is None:
             self._create(session, target, stored)
         else:
-            self._check_table(target, stored, found)
+            self._check_table(target, stored, existing)
             session.check_writable(target)
             if target.mode == "overwrite":
                 session.execute("DELETE FROM {table}")  # After TRUNCATE, older snapshots would see an empty table.
@@ -295,18 +295,18 @@ class DatabaseJob:
         session.create(columns, key=target.merge.on if target.merge else ())
 
     def _check_table(
-        self, target: DatabaseTarget, written: Sequence[TargetColumn], found: Sequence[TargetColumn]
+        self, target: DatabaseTarget, written: Sequence[TargetColumn], existing: Sequence[TargetColumn]
     ) -> None:
-        """Values are exact only for the types for which the tasks have converted them."""
+        """Refuse a table that was created or altered while the job ran. Tasks converted values to the planned types."""
         if target.mode == "error":
             raise self._refusal("the table exists, because it was created while the job ran, and the mode is error")
-        types = {column.name: column.type for column in found if not column.is_generated}
+        types = {column.name: column.type for column in existing if not column.is_generated}
         for column in written:
             if types.get(column.name) != column.type:
                 raise self._refusal(f"the column {column.name!r} changed while the job ran; run the job again")
 
     def _columns_of(self, staging: StagingArea, parts: Sequence[Winner]) -> tuple[TargetColumn, ...]:
-        """Return the columns of the widest part. The masters have made those with rows agree."""
+        """Return the columns of the widest part. The masters ensure that all parts with rows have the same columns."""
         if not parts:
             return ()
         widest = max(parts, key=lambda winner: len(winner.files[0].schema))
@@ -347,8 +347,8 @@ class DatabaseJob:
 
     # --- aborting and cleaning up ---
 
-    def settle(self) -> bool:
-        """Make the job's outcome final: abort it, unless it is committed. Return True if it is."""
+    def abort_unless_committed(self) -> bool:
+        """Make the job's outcome final. Return True if the job is committed, and False if it is aborted."""
 
         def run(wait_s: float) -> bool:
             with self._session(wait_s) as session:
@@ -360,14 +360,14 @@ class DatabaseJob:
         return self.retrying("abort the job for", run)
 
     def clean_up(self) -> bool:
-        """Settle the job, and delete its staging, and its row unless it is committed. Return True if it had staging."""
+        """Delete the staging area, and return whether it existed. An uncommitted job is aborted and loses its row."""
         is_staged = self.retrying("clean up after", lambda wait_s: self.staging(wait_s).exists())
-        is_committed = self.settle()
+        is_committed = self.abort_unless_committed()
         failpoint("database.cleanup.settled")
 
         def run(wait_s: float) -> None:
-            # `gc` finds a staging through the job's row, so a crash must not leave the staging without it. A committed
-            # row stays, because it tells a late publisher or a repeat of the job that the rows are there.
+            # `gc` finds a staging area through the job's row, so the row is deleted last. A committed job's row
+            # stays, because it tells a late publisher or a repeat of the job that the data is already in the table.
             self.staging(wait_s).drop()
             if not is_committed:
                 with self._session(wait_s) as session:
@@ -381,6 +381,6 @@ class DatabaseJob:
 def _failing_column(error: SpecError) -> str:
     """Return the column of a value that PostgreSQL has refused, which its message does not name."""
     diagnostic = getattr(error.__cause__, "diag", None)
-    if found := _COPIED_COLUMN.search(getattr(diagnostic, "context", None) or ""):
-        return f" (column {found[1]})"
+    if match := _COPIED_COLUMN.search(getattr(diagnostic, "context", None) or ""):
+        return f" (column {match[1]})"
     return ""

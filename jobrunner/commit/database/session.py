@@ -15,7 +15,7 @@ JOBS = "_jobrunner_jobs"
 OWN_PREFIX = "_jobrunner_"
 
 T = TypeVar("T")
-Send = Callable[[Callable[[], object]], object]  # Runs a request of a part, with the caller's retries and errors.
+Send = Callable[[Callable[[], object]], object]  # Runs a request with the caller's retries and error handling.
 
 CREATE_JOBS = """
 CREATE TABLE IF NOT EXISTS {jobs} (
@@ -30,7 +30,7 @@ CREATE TABLE IF NOT EXISTS {jobs} (
 
 
 class MergeSteps(NamedTuple, Generic[T]):
-    """The statements of a merge, or their numbers of rows. Each step may free unique values for the next."""
+    """The statements of a merge, or their row counts. Each step may free unique values for the next."""
 
     delete: T
     update: T
@@ -40,24 +40,24 @@ class MergeSteps(NamedTuple, Generic[T]):
 class StagingArea(Protocol):
     """The parts of one job, by the token of their attempt. After `drop`, methods raise FileNotFoundError."""
 
-    place: str  # For messages.
+    location: str  # For messages.
 
     def create(self) -> None: ...
     def exists(self) -> bool: ...
     def open_new(self, token: int, send: Send) -> WritableFile:
-        """Start a part. Raises FileExistsError if the token has one."""
+        """Start a part. Raises FileExistsError if a part with this token exists."""
         ...
 
     def size(self, token: int) -> int: ...
 
     def sizes(self) -> dict[int, int]:
-        """Return the bytes of each part."""
+        """Return the size in bytes of each part, by token."""
         ...
 
     def chunks(self, token: int) -> Iterator[bytes]: ...
     def delete(self, token: int) -> None: ...
     def drop(self) -> None:
-        """Delete the staging, if it exists."""
+        """Delete the staging area, if it exists."""
         ...
 
 
@@ -90,11 +90,11 @@ class DatabaseSession(ABC):
 
     @abstractmethod
     def staged_jobs(self) -> set[str]:
-        """Return the ids of the jobs that have staging for any table of the schema."""
+        """Return the ids of the jobs that have a staging area for any table of the schema."""
 
     @abstractmethod
     def staging(self, job: JobId) -> StagingArea:
-        """Return a job's staging on this connection. A pool may have no second one until this one is free."""
+        """Return a job's staging area that uses this connection, since a pool may have no second connection."""
 
     @abstractmethod
     def schemas_with_jobs(self) -> list[str]:
@@ -118,7 +118,7 @@ class DatabaseSession(ABC):
 
     @abstractmethod
     def lock(self, *, excludes_writers: bool) -> tuple[TargetColumn, ...] | None:
-        """Return the table's columns, and keep them until the transaction ends. Readers are not excluded.
+        """Return the table's columns, and lock them against changes until the transaction ends. Readers can continue.
 
         Return None if there was no table to lock. If one has appeared since, `create` raises a transient error.
         """
@@ -131,10 +131,10 @@ class DatabaseSession(ABC):
 
     @abstractmethod
     def unique_indexes(self) -> list[dict[str, str]]:
-        """Return the columns of each unique index on all rows, with the SQL by which the index compares them."""
+        """Return the columns of each unique index that is not partial, with the SQL by which it compares them."""
 
     def indexed_rows(self) -> str:
-        """Return SQL for the rows that the table's indexes cover, which excludes those of tables that inherit."""
+        """Return SQL for the rows that the table's indexes cover, which excludes right of tables that inherit."""
         return self.table.sql
 
     @abstractmethod
@@ -142,11 +142,11 @@ class DatabaseSession(ABC):
         """Return SQL that orders the values of a column as a dataset does, with null for NaN."""
 
     def canonical_term(self, value: str, column: TargetColumn) -> str:
-        """Return SQL that is equal for all spellings of a value, which an index may take for different values."""
+        """Return SQL that is equal for all spellings of a value, which an index may treat as different values."""
         return value
 
     @abstractmethod
-    def difference(self, these: Sequence[str], those: Sequence[str]) -> str:
+    def difference(self, left: Sequence[str], right: Sequence[str]) -> str:
         """Return the condition that two lists of values are not identical, whatever their collations."""
 
     @abstractmethod

@@ -1,4 +1,4 @@
-"""SQLite's sessions and staging. A transaction locks the whole file, and only the end of its process breaks that."""
+"""SQLite's sessions and staging area. A transaction locks the whole file, and no other process can break that lock."""
 
 import contextlib
 import errno
@@ -33,7 +33,7 @@ from jobrunner.support.ids import JobId
 
 _CHUNK_BYTES = 1 << 20
 _INFIX = "-jobrunner-"
-# The spellings that we write.
+# The text forms in which jobrunner writes UUIDs and times.
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d|(\d{4}-\d\d-\d\d )?\d\d:\d\d:\d\d(\.\d+)?(\+00:00)?")
 _KIND = "SELECT type FROM sqlite_master WHERE name = $1 COLLATE NOCASE AND type IN ('table', 'view')"
@@ -86,7 +86,7 @@ class SqliteSession(DatabaseSession):
         return ["" for _ in self.execute(_KIND, JOBS)]
 
     def create_jobs(self) -> None:
-        self.execute(CREATE_JOBS.replace("table_name text", "table_name text COLLATE NOCASE"))  # As for its tables.
+        self.execute(CREATE_JOBS.replace("table_name text", "table_name text COLLATE NOCASE"))  # Like SQLite's names.
 
     def columns(self) -> tuple[TargetColumn, ...] | None:
         query = 'SELECT name, type, hidden, "notnull" AND dflt_value IS NULL AND NOT pk FROM pragma_table_xinfo($1)'
@@ -125,7 +125,7 @@ class SqliteSession(DatabaseSession):
         for (index,) in self.execute('SELECT name FROM pragma_index_list($1) WHERE "unique" AND NOT partial', table):
             key = self.execute("SELECT coalesce(name, ''), coll FROM pragma_index_xinfo($1) WHERE key", index)
             indexes.append({name: f"{quoted(name)} COLLATE {quoted(collation)}" for name, collation in key})
-        primary = self.execute("SELECT name FROM pragma_table_info($1) WHERE pk", table)  # An integer has no index.
+        primary = self.execute("SELECT name FROM pragma_table_info($1) WHERE pk", table)  # A rowid key has no index.
         return [*indexes, {name: quoted(name) for (name,) in primary}]
 
     def sort_term(self, value: str, column: TargetColumn) -> str:
@@ -134,7 +134,7 @@ class SqliteSession(DatabaseSession):
         return f"{self.canonical_term(value, column)} COLLATE BINARY"
 
     def canonical_term(self, value: str, column: TargetColumn) -> str:
-        """The new values tell what a column holds, because its declared type may be TEXT."""
+        """Infer from the new values whether the column holds UUIDs or times, since its declared type may be TEXT."""
         name = quoted(column.name)
         [(example,)] = self.run(f"SELECT max({name}) FROM {self.temporary.sql}")
         if _UUID.fullmatch(str(example)):
@@ -147,20 +147,20 @@ class SqliteSession(DatabaseSession):
             raise SpecError(f"{column.name!r} would have times as both numbers and text; convert them to one spelling")
         return f"jobrunner_time({value})"
 
-    def difference(self, these: Sequence[str], those: Sequence[str]) -> str:
-        exact = [f"{value} COLLATE BINARY" for value in these]
-        return f"(({', '.join(exact)}) IS NOT ({', '.join(those)}))"
+    def difference(self, left: Sequence[str], right: Sequence[str]) -> str:
+        exact = [f"{value} COLLATE BINARY" for value in left]
+        return f"(({', '.join(exact)}) IS NOT ({', '.join(right)}))"
 
     def change(self, statements: MergeSteps[str]) -> MergeSteps[int]:
         order = list(statements)
-        if self.execute(_CASCADING_WITHIN, self.table.name):  # A row must leave its parent before that is deleted.
+        if self.execute(_CASCADING_WITHIN, self.table.name):  # Move child rows before their old parent is deleted.
             order = [statements.update, statements.delete, statements.insert]
         counts = {statement: self._connection.execute(statement).rowcount for statement in order if statement}
         return MergeSteps(*(counts.get(statement, 0) for statement in statements))
 
 
-def _compare_decimals(one: str, other: str) -> int:
-    return int(Decimal(one).compare(Decimal(other)))
+def _compare_decimals(left: str, right: str) -> int:
+    return int(Decimal(left).compare(Decimal(right)))
 
 
 def _sortable_time(value: Any) -> Any:
@@ -176,38 +176,38 @@ class DirectoryStaging:
     """A directory next to the database, with a file for each part."""
 
     def __init__(self, address: DatabaseAddress, job: JobId) -> None:
-        self.place = address.path + _INFIX + job
+        self.location = address.path + _INFIX + job
 
     def create(self) -> None:
         with contextlib.suppress(FileExistsError):
-            os.mkdir(self.place)
+            os.mkdir(self.location)
 
     def exists(self) -> bool:
-        return is_directory(self.place)
+        return is_directory(self.location)
 
     def open_new(self, token: int, send: Send) -> WritableFile:
-        return cast(WritableFile, send(lambda: PosixDisk().open_new(f"{self.place}/{token}")))
+        return cast(WritableFile, send(lambda: PosixDisk().open_new(f"{self.location}/{token}")))
 
     def size(self, token: int) -> int:
-        return os.path.getsize(f"{self.place}/{token}")
+        return os.path.getsize(f"{self.location}/{token}")
 
     def sizes(self) -> dict[int, int]:
         sizes = {}
-        for name in filter(str.isdecimal, os.listdir(self.place)):
+        for name in filter(str.isdecimal, os.listdir(self.location)):
             with contextlib.suppress(FileNotFoundError):  # A losing attempt has deleted it.
-                sizes[int(name)] = os.path.getsize(f"{self.place}/{name}")
+                sizes[int(name)] = os.path.getsize(f"{self.location}/{name}")
         return sizes
 
     def chunks(self, token: int) -> Iterator[bytes]:
-        with open(f"{self.place}/{token}", "rb") as file:
+        with open(f"{self.location}/{token}", "rb") as file:
             while chunk := file.read(_CHUNK_BYTES):
                 yield chunk
 
     def delete(self, token: int) -> None:
-        os.unlink(f"{self.place}/{token}")
+        os.unlink(f"{self.location}/{token}")
 
     def drop(self) -> None:
         with contextlib.suppress(FileNotFoundError):
-            shutil.rmtree(self.place)
+            shutil.rmtree(self.location)
         if self.exists():
-            raise OSError(errno.EAGAIN, "an attempt has changed the directory", self.place)
+            raise OSError(errno.EAGAIN, "an attempt has changed the directory", self.location)

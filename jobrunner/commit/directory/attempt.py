@@ -26,8 +26,8 @@ from jobrunner.support.errors import Refused
 from jobrunner.support.failpoints import failpoint
 
 _BUFFER_BYTES = 1 << 18  # Larger writes bypass the buffer.
-_SYNCS_MAX = 8  # Local files that are synced in the background.
-_UPLOAD_BYTES_MAX = 32 << 20  # The total size of remote files in the background, unless there is only one.
+_SYNCS_MAX = 8  # The number of local files that may be syncing in the background.
+_UPLOAD_BYTES_MAX = 32 << 20  # The total size of background uploads. A single file may exceed it.
 
 
 class OutputWriter:
@@ -38,7 +38,7 @@ class OutputWriter:
 
     def __init__(self, sink: WritableFile, name: str) -> None:
         self.name = name
-        self.path = ""  # Where the file is, if it is local.
+        self.path = ""  # Empty unless the file is local.
         if isinstance(sink, FileSink) and sink.path:
             self.path = sink.path
         self.on_write: Callable[[memoryview], None] | None = None  # Receives all bytes that reach the file.

@@ -17,6 +17,7 @@ from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.spec.plan_values import FileMode
+from jobrunner.support.spelling import option
 
 _ANY_JOB = job_id_from_number(0)  # For checking path lengths; all job ids are equally long.
 
@@ -51,19 +52,15 @@ def check_placement(output: str, inputs: Iterable[str]) -> None:
     refuse_nested(output)
 
 
-def _inspect(path: str) -> OutputState:
-    try:
-        return inspect_output(path, PosixDisk())
-    except OSError as error:
-        raise SpecError(f"output: cannot inspect {path}: {error.strerror}") from error
-
-
 def _check_existing(output: str, mode: FileMode) -> None:
     if os.path.lexists(output) and not os.path.isdir(output):
         raise SpecError(f"output: {output} is a file; expected a directory that is absent or empty")
     if os.path.ismount(output):  # A rename cannot replace a mount point.
         raise SpecError(f"output: {output} is a mount point, which cannot be replaced; use a subdirectory")
-    current = _inspect(output)
+    try:
+        current = inspect_output(output, PosixDisk())
+    except OSError as error:
+        raise SpecError(f"output: cannot inspect {output}: {error.strerror}") from error
     if current.job is not None and mode != "error":
         if not os.access(output, os.W_OK | os.X_OK):
             raise SpecError(f"output: no permission to write in {output}, which is needed to replace it")
@@ -75,33 +72,32 @@ def _check_existing(output: str, mode: FileMode) -> None:
         raise SpecError(describe_existing(output, current))
     hint = ""
     if mode != "error":
-        hint = "; --mode overwrite replaces only jobrunner outputs"
+        hint = f"; {option('mode', mode)} replaces only jobrunner outputs"
     raise SpecError(f"output: {output} exists and is not empty; expected a directory that is absent or empty{hint}")
 
 
 def describe_existing(shown: str, current: OutputState) -> str:
-    fix = "name another, or use --mode overwrite (mode='overwrite' in Python)"
-    return f"output: {shown} exists (the output of {current.job}); {fix}"
+    return f"output: {shown} exists (the output of {current.job}); name another, or use {option('mode', 'overwrite')}"
 
 
 def refuse_foreign_files(names: Sequence[str], output: str) -> None:
     """Raise SpecError if an output contains files that its manifest does not list."""
     if names:
-        found = first_few(names, 1)
+        examples = first_few(names, 1)
         raise SpecError(
-            f"output: {output} holds {found}, which no job wrote there and --mode overwrite would delete; "
+            f"output: {output} holds {examples}, which no job wrote there and overwriting would delete; "
             "move it away, or choose another output"
         )
 
 
 def _check_parent(output: str) -> None:
-    above = os.path.dirname(output)
-    while not os.path.lexists(above):
-        above = os.path.dirname(above)
-    if not os.path.isdir(above):
-        raise SpecError(f"output: {above} is a file; {output} cannot be created under it")
-    if not os.access(above, os.W_OK | os.X_OK):
-        raise SpecError(f"output: no permission to write in {above}")
+    ancestor = os.path.dirname(output)
+    while not os.path.lexists(ancestor):
+        ancestor = os.path.dirname(ancestor)
+    if not os.path.isdir(ancestor):
+        raise SpecError(f"output: {ancestor} is a file; {output} cannot be created under it")
+    if not os.access(ancestor, os.W_OK | os.X_OK):
+        raise SpecError(f"output: no permission to write in {ancestor}")
 
 
 def _check_inputs(output: str, inputs: Iterable[str]) -> None:

@@ -12,7 +12,7 @@ from jobrunner.commit.committer import (
     OutputRequest,
     find_in_directory,
     own_commit,
-    proving_refusals,
+    refusals_need_access,
 )
 from jobrunner.commit.directory import staging
 from jobrunner.commit.directory.attempt import DirectoryAttempt, open_attempt
@@ -30,7 +30,7 @@ if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenan
     from jobrunner.commit.recovery import ManifestLocation
 
 
-_tested_devices: set[int | None] = set()  # Cached across jobs.
+_tested_devices: set[int | None] = set()  # The devices that have passed the rename test in this process.
 
 
 def _check_permission(directory: str) -> None:
@@ -106,23 +106,23 @@ class DirectoryCommitter(OutputCommitter):
         # Look for the sentinel first. In the other order, the job could be published and cleaned up between the two
         # reads, and a host that has the mount would find neither.
         if staging.find_sentinel(paths, disk) is None and inspect_output(paths.output, disk).job != paths.job:
-            what = "is not the directory that the submitter saw"
+            problem = "is not the directory that the submitter saw"
             if disk.stat(paths.parent) is None:
-                what = "does not exist"
-            raise StageGone(f"{paths.parent} {what}", url=paths.output)
+                problem = "does not exist"
+            raise StageGone(f"{paths.parent} {problem}", url=paths.output)
 
     def check_writable(self, *, thorough: bool) -> None:
         paths = self.paths
         disk = self._disk
         sentinel = staging.find_sentinel(paths, disk)
-        places = [os.path.dirname(sentinel or paths.output)]
+        directories = [os.path.dirname(sentinel or paths.output)]
         if thorough and disk.stat(paths.temporary) is not None:
-            places += [paths.parent, paths.temporary]
+            directories += [paths.parent, paths.temporary]
         if isinstance(disk, PosixDisk):
-            for place in places:
-                _check_permission(place)
+            for directory in directories:
+                _check_permission(directory)
         elif thorough:
-            probe = os.path.join(places[-1], f".probe-{uuid.uuid4().hex}")
+            probe = os.path.join(directories[-1], f".probe-{uuid.uuid4().hex}")
             disk.mkdir(probe)
             disk.remove_tree(probe)
 
@@ -131,8 +131,8 @@ class DirectoryCommitter(OutputCommitter):
             staging.set_up(self.paths, self._disk, self._tested)
 
         self.prove_access()
-        with proving_refusals(self):
-            self._retry.run(action, what="set up", url=self.paths.output)
+        with refusals_need_access(self):
+            self._retry.run(action, step="set up", url=self.paths.output)
         self.prove_access()  # A mount can disappear during the setup.
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> DirectoryAttempt:
@@ -145,22 +145,22 @@ class DirectoryCommitter(OutputCommitter):
     def publish(self, winners: Winners) -> RunReport:
         record = record_of(self._plan, winners)
         publisher = Publisher(self.paths, record, self._disk)
-        with proving_refusals(self):
-            self._retry.run(publisher.publish, what="publish", url=self.paths.output)
+        with refusals_need_access(self):
+            self._retry.run(publisher.publish, step="publish", url=self.paths.output)
         return report_of(record)
 
     def stored_commit(self) -> Commit | None:
         return own_commit(inspect_output(self.paths.output, self._disk).manifest, self._plan)
 
     def retract(self) -> CommitOutcome:
-        published = self._retry.run_unrefusable(
-            lambda: retract(self.paths, self._disk, self.prove_access), what="retract", url=self.paths.output
+        published = self._retry.run_mandatory(
+            lambda: retract(self.paths, self._disk, self.prove_access), step="retract", url=self.paths.output
         )
         if published:
             return CommitOutcome.PUBLISHED
         return CommitOutcome.WITHDRAWN
 
     def clean_up(self) -> bool:
-        return self._retry.run_unrefusable(
-            lambda: staging.clean_up(self.paths, self._disk), what="clean up after", url=self.paths.output
+        return self._retry.run_mandatory(
+            lambda: staging.clean_up(self.paths, self._disk), step="clean up after", url=self.paths.output
         )

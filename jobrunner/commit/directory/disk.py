@@ -24,12 +24,12 @@ from jobrunner.support.system.files import name_in_errors
 T = TypeVar("T")
 
 OCCUPIED = frozenset({errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR})  # The target of a directory rename is in use.
-DEFINITE = frozenset(
+PERMANENT_ERRORS = frozenset(
     {errno.EACCES, errno.EPERM, errno.EROFS, errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EXDEV,
      errno.ENAMETOOLONG,
      errno.EIO}  # After a failed fsync, the next one may succeed even though the data was lost.
 )  # fmt: skip
-AHEAD_BYTES = 1 << 25  # Start a background sync after this many bytes.
+BACKGROUND_SYNC_BYTES = 1 << 25  # Start a background sync after this many bytes.
 _ROUNDS_MAX = 1000  # Retry limit for deleting a tree that other processes are modifying.
 
 
@@ -73,7 +73,7 @@ class FileSink:
             while rest:  # A write may be short.
                 rest = rest[os.write(self._descriptor, rest) :]
         self._written += len(data)
-        is_due = self._written - self._sync_begun >= AHEAD_BYTES
+        is_due = self._written - self._sync_begun >= BACKGROUND_SYNC_BYTES
         if is_due and (self._last_sync is None or self._last_sync.done()):
             self._wait_for_thread()
             self._thread = self._thread or ThreadPoolExecutor(1, "sync")
@@ -232,12 +232,12 @@ def make_parents(disk: Disk, path: str, list_some: Callable[[str], list[str]]) -
         path = os.path.dirname(path)
         _sync_if_allowed(disk, path)
     for path in reversed(missing):
-        mkdir_unless_there(disk, path)
+        mkdir_if_missing(disk, path)
         _sync_if_allowed(disk, os.path.dirname(path))
 
 
 def _holds_only(list_some: Callable[[str], list[str]], path: str, names: list[str]) -> bool:
-    """Ignore sentinels, because a job's own is already in the nearest directory that exists."""
+    """Return whether a directory has exactly these entries apart from sentinels, such as that of the job itself."""
     try:
         return [name for name in list_some(path) if not is_sentinel(name)] == names
     except PermissionError:
@@ -249,7 +249,7 @@ def _sync_if_allowed(disk: Disk, path: str) -> None:
         disk.sync_directory(path)
 
 
-def mkdir_unless_there(disk: Disk, path: str) -> None:
+def mkdir_if_missing(disk: Disk, path: str) -> None:
     with contextlib.suppress(FileExistsError):
         disk.mkdir(path)
 
@@ -280,23 +280,23 @@ class RetryPolicy(msgspec.Struct, frozen=True):
     retry_ms: int
     sleep: Callable[[float], None] = time.sleep
 
-    def run(self, action: Callable[[], T], *, what: str, url: str) -> T:
+    def run(self, action: Callable[[], T], *, step: str, url: str) -> T:
         """Call the idempotent `action`, with retries. Raises CommitRefused for a permanent or persistent OSError."""
         for tried in range(1, self.tries_max + 1):
             try:
                 return action()
             except OSError as error:
-                if error.errno in DEFINITE or tried == self.tries_max:
-                    message = f"cannot {what} {url}: {_describe(error)}: {error.filename or url}"
+                if error.errno in PERMANENT_ERRORS or tried == self.tries_max:
+                    message = f"cannot {step} {url}: {_describe(error)}: {error.filename or url}"
                     if tried > 1:
                         message += f" (tried {tried} times)"
                     raise CommitRefused(message, url=url) from error
             self.sleep(self.retry_ms / 1000)
         raise AssertionError("tries_max is at least 1")
 
-    def run_unrefusable(self, action: Callable[[], T], *, what: str, url: str) -> T:
+    def run_mandatory(self, action: Callable[[], T], *, step: str, url: str) -> T:
         """Run a mandatory step as `run` does, but raise StorageFailed, so that the masters reassign it."""
         try:
-            return self.run(action, what=what, url=url)
+            return self.run(action, step=step, url=url)
         except CommitRefused as error:
             raise StorageFailed(error.message, url=url) from error

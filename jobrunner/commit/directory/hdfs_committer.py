@@ -1,21 +1,17 @@
 """The directory protocol on HDFS, with a manifest as the fallback for servers whose renames are unreliable."""
 
-from typing import TYPE_CHECKING
-
-from jobrunner.commit.committer import (
-    OutputRequest,
-)
+from jobrunner.commit.committer import OutputRequest
 from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
+from jobrunner.commit.directory.maintenance import DirectoryLocation
+from jobrunner.commit.object_store.checks import check_tree_output
 from jobrunner.commit.object_store.committer import ObjectStoreCommitter
 from jobrunner.commit.object_store.paths import ROOT, check_store_url
+from jobrunner.commit.recovery import ManifestLocation
 from jobrunner.data.storage.capabilities import open_store
 from jobrunner.data.storage.hdfs import RENAME_SCHEMES, open_tree
 from jobrunner.data.storage.urls import canonical_url, scheme_of
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
-
-if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
-    from jobrunner.commit.recovery import ManifestLocation
 
 
 class RenameCommitter(DirectoryCommitter):
@@ -25,7 +21,7 @@ class RenameCommitter(DirectoryCommitter):
 
     def __init__(self, plan: CommitPlan) -> None:
         tree, path = open_tree(plan.output.url)
-        super().__init__(plan, disk=RenameDisk(tree, refuses=plan.output.can_swap), path=path)
+        super().__init__(plan, disk=RenameDisk(tree, can_replace=plan.output.can_swap), path=path)
 
     @classmethod
     def supports(cls, url: str) -> bool:
@@ -34,8 +30,6 @@ class RenameCommitter(DirectoryCommitter):
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
         """Fall back to a manifest if the server's renames are unreliable."""
-        from jobrunner.commit.object_store.checks import check_tree_output
-
         target = check_tree_output(request.url, request.mode, request.inputs)
         return target or ObjectStoreCommitter.validate(request)
 
@@ -44,13 +38,11 @@ class RenameCommitter(DirectoryCommitter):
         return ObjectStoreCommitter.locate(request)
 
     @classmethod
-    def open_location(cls, url: str) -> "ManifestLocation":
-        from jobrunner.commit.directory.maintenance import DirectoryLocation
-
+    def open_location(cls, url: str) -> ManifestLocation:
         output = canonical_url(url)
         check_store_url(output)
         store, path = open_store(output)
-        if store.list_files(f"{path}/{ROOT}"):  # Written with a manifest.
+        if store.list_files(f"{path}/{ROOT}"):  # The job used the manifest protocol.
             return ObjectStoreCommitter.open_location(url)
         tree, _ = open_tree(output)
-        return DirectoryLocation(path, RenameDisk(tree, refuses=False))  # False is always safe.
+        return DirectoryLocation(path, RenameDisk(tree, can_replace=False))  # False is always safe.

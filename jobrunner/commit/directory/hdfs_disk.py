@@ -6,10 +6,10 @@ The differences, and how they are handled:
   after succeeding. Each rename is therefore verified, and undone if it moved into a directory (storage/hdfs.py).
 - A rename cannot overwrite a file. COMMIT.json and _SUCCESS are deterministic, so the first copy can stay.
 - mkdir creates missing parents, so a stale attempt can leave an empty staging directory, which `jobrunner gc` deletes.
-  It cannot be published, because only the first instance has `final`, and that is gone.
+  It cannot be published, because it has no `final`, which only the job's setup creates.
 - A closed file is as durable as the store guarantees, so there is nothing to sync.
 
-`refuses` means that a probe has shown that the store rejects a rename onto an existing directory. Only then can an
+`can_replace` means that a probe has shown that the store rejects a rename onto an existing directory. Only then can an
 output be replaced; otherwise a stale publisher could move the new output away.
 """
 
@@ -33,26 +33,26 @@ class RenameDisk:
 
     must_verify = True
 
-    def __init__(self, tree: FileTree, *, refuses: bool) -> None:
+    def __init__(self, tree: FileTree, *, can_replace: bool) -> None:
         self._tree = tree
-        self._refuses = refuses
+        self._can_replace = can_replace
 
     def mkdir(self, path: str) -> None:
-        self._need_parent(path)
+        self._require_parent(path)
         if self._tree.info(path) is not None:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
         self._tree.make(path)
 
     def claim(self, path: str) -> None:
         """Create a directory exclusively by renaming a uniquely named one, since only one such rename can succeed."""
-        self._need_parent(path)
-        drawn = uuid.uuid4().hex
-        mine = f"{posixpath.dirname(path)}/.{drawn}"
-        self._tree.make(f"{mine}/{drawn}")
+        self._require_parent(path)
+        unique_name = uuid.uuid4().hex
+        candidate = f"{posixpath.dirname(path)}/.{unique_name}"
+        self._tree.make(f"{candidate}/{unique_name}")
         try:
-            self.rename(mine, path)
+            self.rename(candidate, path)
         except OSError as error:
-            self._tree.delete(mine)
+            self._tree.delete(candidate)
             if error.errno == errno.ENOTEMPTY:
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path) from error
             raise
@@ -61,8 +61,8 @@ class RenameDisk:
         self._tree.make(path)
 
     def rename(self, source: str, target: str) -> None:
-        if not self._refuses:
-            self._make_way(source, target)
+        if not self._can_replace:
+            self._clear_target(source, target)
         for _ in range(_TRIES):  # Retrying is safe, because the source can be moved only once.
             result = rename_over_empty(self._tree, source, target)
             if result is not RenameResult.NOTHING:
@@ -71,7 +71,7 @@ class RenameDisk:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), source)
         if result is RenameResult.NOTHING:
             raise OSError(errno.EAGAIN, "the rename reported success but had no effect", target)
-        if result is RenameResult.INSIDE and self._refuses:
+        if result is RenameResult.INSIDE and self._can_replace:
             message = f"{target}: a rename moved into a directory that exists, although the store refused that before"
             raise CommitRefused(message, url=target)
         if result is not RenameResult.DONE:
@@ -89,7 +89,7 @@ class RenameDisk:
         fill(self.open_new(path), data)
 
     def open_new(self, path: str) -> WritableFile:
-        self._need_parent(path)
+        self._require_parent(path)
         return TreeSink(self._tree, path)
 
     def read(self, path: str) -> bytes:
@@ -114,12 +114,12 @@ class RenameDisk:
     def remove_tree(self, path: str) -> None:
         self._tree.delete(path)
 
-    def _need_parent(self, path: str) -> None:
+    def _require_parent(self, path: str) -> None:
         parent = posixpath.dirname(path)
         if self._tree.info(parent) is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), parent)
 
-    def _make_way(self, source: str, target: str) -> None:
+    def _clear_target(self, source: str, target: str) -> None:
         """Delete an empty target and reject any other.
 
         A rename can then move into a directory only if that directory appears after this check.

@@ -34,8 +34,8 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
         leftovers = []
         for job, paths in sorted(_staging_of(self.path, self.disk).items()):
             files = self._count_staged(paths)
-            places = (paths.staging, paths.trash, next(paths.sentinels()))
-            path = next((place for place in places if self.disk.stat(place) is not None), paths.staging)
+            candidates = (paths.staging, paths.trash, next(paths.sentinels()))
+            path = next((path for path in candidates if self.disk.stat(path) is not None), paths.staging)
             leftovers.append(Leftover(job, files, is_decided=self._is_decided(paths), path=path))
         return leftovers
 
@@ -45,7 +45,7 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
     def discard(self, job: JobId) -> None:
         paths = staging_paths_at(self.path, job)
         if self._is_published(paths):
-            self.disk.sync_directory(paths.parent)  # The old output may go only once the new one is durable.
+            self.disk.sync_directory(paths.parent)  # Make the new output durable before deleting the old output.
             clean_up(paths, self.disk)
             return
         if self._is_decided(paths):
@@ -172,7 +172,7 @@ def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> Recover
     if refused is not None:
         return refused
     try:  # Publish next to the staging directory, not at the recorded path: mount points may differ between hosts.
-        retry.run(Publisher(paths, record, disk).publish, what="publish", url=paths.output)
+        retry.run(Publisher(paths, record, disk).publish, step="publish", url=paths.output)
     except CommitRefused as error:
         return RecoveryResult(paths.job, paths.output, RecoveryOutcome.REFUSED, error.message)
     clean_up(paths, disk)

@@ -145,25 +145,25 @@ def part_name(partition: int, extension: str) -> str:
 
 
 def is_part_name(name: str) -> bool:
-    """Return True for a visible file name, below any partition directories, and those below at most one output's."""
+    """Return True for a name of the form [OUTPUT/][COLUMN=VALUE/...]FILE, in which no component is hidden."""
     *directories, file = components = name.split("/")
     if directories and directories[0] in RESERVED_OUTPUTS:
         visible = components[1:]
     else:
         visible = components
     plain = [file, *(directory for directory in directories[:1] if "=" not in directory)]
-    is_plain = "\0" not in name and _SEPARATOR not in "".join(plain) and all("=" in one for one in directories[1:])
+    is_plain = "\0" not in name and _SEPARATOR not in "".join(plain) and all("=" in level for level in directories[1:])
     return is_plain and all(component and component[0] not in "._" for component in visible)
 
 
 def is_inside(path: str) -> bool:
     """Return True for a relative path that cannot lead out of its directory, also as the end of an fsspec URL."""
-    return "\0" not in path and "::" not in path and all(one not in ("", ".", "..") for one in path.split("/"))
+    return "\0" not in path and "::" not in path and all(part not in ("", ".", "..") for part in path.split("/"))
 
 
 def directories_of(names: Iterable[str]) -> set[str]:
     """Return all directories on these relative paths."""
-    return {name[:at] for name in names for at, character in enumerate(name) if character == "/"}
+    return {name[:index] for name in names for index, character in enumerate(name) if character == "/"}
 
 
 def is_sentinel(name: str) -> bool:

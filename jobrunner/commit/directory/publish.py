@@ -7,7 +7,7 @@ paths private to this job, or is one of two renames that can succeed only once: 
 that of `final` to the output.
 
 Many files or directories are handled concurrently, but one step ends before the next begins. Within a step, the order
-does not matter: a crash leaves some subset done, as several publishers always could.
+does not matter: a crash leaves some operations done and others not, just as a concurrent publisher does.
 
 All of this assumes that the host sees the job's storage, which the committer verifies before reporting a refusal.
 """
@@ -273,14 +273,14 @@ class Publisher:
             if status is None:
                 continue
             if status.st_size != file.bytes:
-                what = f"{path} of attempt {_describe(winner)} has {status.st_size} bytes, not {file.bytes}"
-                raise CorruptData(what, url=path)
+                message = f"{path} of attempt {_describe(winner)} has {status.st_size} bytes, not {file.bytes}"
+                raise CorruptData(message, url=path)
             return path
         # Files only move from source to target. If neither exists but `final` does, the file is lost.
         if self._disk.stat(instance.final) is None:
-            raise FileNotFoundError(errno.ENOENT, "moved on", instance.final)
-        what = f"{file.file}, written and synced by attempt {_describe(winner)}, is neither in {directory} nor moved"
-        raise CorruptData(what, url=source)
+            raise FileNotFoundError(errno.ENOENT, "another process has moved it", instance.final)
+        message = f"{file.file}, written and synced by attempt {_describe(winner)}, is neither in {directory} nor moved"
+        raise CorruptData(message, url=source)
 
     def _move_old_output(self, current: OutputState, instance: InstanceDirectory) -> bool:
         """Move any previous job output to old/output, or occupy that path with a placeholder. Return False to retry."""
@@ -352,7 +352,7 @@ def retract(paths: StagingPaths, disk: Disk, prove_access: Callable[[], None] = 
 
 def _retract_once(paths: StagingPaths, disk: Disk) -> bool | None:
     """Return whether the job is published, or None if the files give no evidence either way."""
-    # Fence first, and look afterwards. Once the staging directory has another name, both renames of a paused publisher
+    # Fence first, and check afterwards. Once the staging directory is renamed, both renames of a paused publisher
     # fail, so it can neither publish a job that we report as withdrawn nor remove the restored output.
     move_to_trash(paths, disk)
     failpoint("commit.retract.trash")

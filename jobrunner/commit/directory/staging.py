@@ -11,7 +11,7 @@ import uuid
 from itertools import chain, takewhile
 from pathlib import Path
 
-from jobrunner.commit.directory.disk import Disk, PosixDisk, is_directory, mkdir_unless_there, rename_unless_occupied
+from jobrunner.commit.directory.disk import Disk, PosixDisk, is_directory, mkdir_if_missing, rename_unless_occupied
 from jobrunner.commit.directory.paths import (
     HIDDEN_SUFFIX,
     PLACEHOLDER,
@@ -31,7 +31,7 @@ def write_sentinel(paths: StagingPaths, disk: Disk) -> None:
     """Create the sentinel in the output's nearest existing ancestor. Runs in the client. Raises OSError."""
     for path in paths.sentinels():
         with contextlib.suppress(FileNotFoundError):
-            mkdir_unless_there(disk, path)
+            mkdir_if_missing(disk, path)
             return
     raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), paths.parent)
 
@@ -65,7 +65,7 @@ def set_up(paths: StagingPaths, disk: Disk, tested: set[int | None] | None = Non
     if tested is None:
         tested = set()
     disk.make_parents(paths.parent)
-    mkdir_unless_there(disk, paths.staging)
+    mkdir_if_missing(disk, paths.staging)
     try:
         _fill(paths, disk, tested)
     except FileNotFoundError as error:  # Do not retry, since that would recreate the directory after cleanup.
@@ -188,8 +188,8 @@ def _hide_files(directory: str, disk: Disk) -> None:
         return
     paths = [os.path.join(directory, name) for name in disk.list(directory)]
     while paths:
-        below = map_concurrently(lambda path: _hide_entry(path, disk), paths)
-        paths = list(chain.from_iterable(below))
+        children = map_concurrently(lambda path: _hide_entry(path, disk), paths)
+        paths = list(chain.from_iterable(children))
 
 
 def _hide_entry(path: str, disk: Disk) -> list[str]:
@@ -198,7 +198,7 @@ def _hide_entry(path: str, disk: Disk) -> list[str]:
     is_hidden = name.startswith("_") and name.endswith(HIDDEN_SUFFIX)
     if is_hidden or name in (SUCCESS, PLACEHOLDER):
         return []
-    is_part = name.startswith("part-") and "=" not in name  # The name saves a request for each part.
+    is_part = name.startswith("part-") and "=" not in name  # Judging by name saves a request for each part.
     if not is_part and is_directory(disk.stat(path)):
         return [os.path.join(path, entry) for entry in disk.list(path)]
     with contextlib.suppress(FileNotFoundError):  # Another process renamed it first.
@@ -223,8 +223,8 @@ def _fill(paths: StagingPaths, disk: Disk, tested: set[int | None]) -> None:
     staging = disk.stat(paths.staging)
     if parent is not None and staging is not None and parent.st_dev != staging.st_dev:
         raise CommitRefused(f"{paths.staging} is on a different file system than {paths.parent}", url=paths.output)
-    mkdir_unless_there(disk, paths.attempts)
-    mkdir_unless_there(disk, paths.temporary)
+    mkdir_if_missing(disk, paths.attempts)
+    mkdir_if_missing(disk, paths.temporary)
     _make_instance(paths, disk)
     device = staging.st_dev if staging is not None else None
     if device not in tested:
@@ -238,9 +238,9 @@ def _make_instance(paths: StagingPaths, disk: Disk) -> None:
     """Create `commit/<instance>/` with final/ and old/ in one rename. Only the first setup succeeds."""
     # A setup that wakes up after the job's cleanup recreates the staging directory. With a fixed name, it would hand a
     # paused publisher an empty `final` to publish, and a free old/output to move the committed output into.
-    drawn = uuid.uuid4().hex
-    top = os.path.join(paths.temporary, drawn)
-    instance = InstanceDirectory(os.path.join(top, drawn))
+    unique_name = uuid.uuid4().hex
+    top = os.path.join(paths.temporary, unique_name)
+    instance = InstanceDirectory(os.path.join(top, unique_name))
     for path in (top, instance.path, instance.final, os.path.dirname(instance.old)):
         disk.mkdir(path)
     disk.sync_directory(instance.path)

@@ -5,19 +5,29 @@ import errno
 import os
 import uuid
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from jobrunner.commit.committer import OutputCommitter, OutputRequest, proving_refusals
+from jobrunner.commit.committer import (
+    OutputCommitter,
+    OutputRequest,
+    already_appended,
+    refusals_need_access,
+    trial_refusal,
+)
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
+from jobrunner.commit.directory.checks import check_placement
 from jobrunner.commit.lakehouse.directory import open_directory
+from jobrunner.commit.lakehouse.maintenance import TableLocation, find_table, location_of, verify_table
 from jobrunner.commit.lakehouse.merges import plan_merge
 from jobrunner.commit.lakehouse.protocol import TableJob, check_creatable
 from jobrunner.commit.listing import summarize
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.nesting import refuse_nested
+from jobrunner.commit.object_store.checks import probe_location
 from jobrunner.commit.object_store.paths import ROOT
+from jobrunner.commit.reader import VerifyReport
+from jobrunner.commit.recovery import OutputLocation
 from jobrunner.data.formats.lakehouse.formats import (
     LakehouseFormat,
     open_table,
@@ -46,10 +56,6 @@ from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 
-if TYPE_CHECKING:
-    from jobrunner.commit.reader import VerifyReport
-    from jobrunner.commit.recovery import OutputLocation
-
 
 class LakehouseCommitter(OutputCommitter):
     """A committer that adds the winners' files to a table in one transaction. The output format selects it."""
@@ -62,8 +68,6 @@ class LakehouseCommitter(OutputCommitter):
 
     @classmethod
     def early_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
-        from jobrunner.commit.object_store.checks import probe_location
-
         assert isinstance(request.format, LakehouseFormat)
         address = request.format.address(request.url)
         open_table(address)  # Imports the library, which threads should not do concurrently.
@@ -79,17 +83,17 @@ class LakehouseCommitter(OutputCommitter):
         with table_errors("write to", address):
             snapshot = planned_snapshot(address)
             if snapshot and format.mode in (*OVERWRITING, "merge"):
-                snapshot = _as_read(snapshot, request)
+                snapshot = _snapshot_read_by_job(snapshot, request)
             if snapshot:
                 location = snapshot.location
             else:
                 location = open_table(address).new_location()
             mode = format.mode
-            if request.is_trial:  # It must not change a table, even one that appears while it runs.
+            if request.is_trial:  # A trial must not change a table, even one that appears while it runs.
                 mode = "error"
             if snapshot and mode == "error" and not snapshot.is_placeholder():
                 if request.is_trial:
-                    raise SpecError(f"limit: {address} exists, and a trial must not change it; choose another output")
+                    raise SpecError(f"{address} exists, and {trial_refusal()}; choose another output")
                 raise SpecError(
                     f"output: {address} exists; set mode to append, merge, overwrite or overwrite_partitions"
                 )
@@ -127,14 +131,10 @@ class LakehouseCommitter(OutputCommitter):
 
     @classmethod
     def locate(cls, request: OutputRequest) -> str:
-        from jobrunner.commit.lakehouse.maintenance import location_of
-
         return location_of(request.url, request.format)
 
     @classmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
-        from jobrunner.commit.lakehouse.maintenance import TableLocation
-
         assert isinstance(request.format, LakehouseFormat)
         address = request.format.address(request.url)
         location = TableLocation(cls.locate(request))
@@ -144,20 +144,14 @@ class LakehouseCommitter(OutputCommitter):
 
     @classmethod
     def recognizes(cls, url: str) -> bool:
-        from jobrunner.commit.lakehouse.maintenance import find_table
-
         return find_table(url) is not None
 
     @classmethod
-    def open_location(cls, url: str) -> "OutputLocation":
-        from jobrunner.commit.lakehouse.maintenance import TableLocation, location_of
-
+    def open_location(cls, url: str) -> OutputLocation:
         return TableLocation(location_of(url))
 
     @classmethod
-    def verify(cls, url: str) -> "VerifyReport":
-        from jobrunner.commit.lakehouse.maintenance import verify_table
-
+    def verify(cls, url: str) -> VerifyReport:
         return verify_table(url)
 
     def check_resumable(self, earlier: Iterable[JobId]) -> None:
@@ -170,10 +164,7 @@ class LakehouseCommitter(OutputCommitter):
                 job = TableJob(self._directory, address, id, self._plan.output_settings)
                 outcome = snapshot.outcome(id) if snapshot else None
                 if outcome == JobOutcome.COMMITTED:
-                    raise SpecError(
-                        f"resume: job {id} was interrupted after it had appended its rows to {address}, so there is "
-                        "nothing to resume; a run without --resume would append them again"
-                    )
+                    raise already_appended(id, str(address))
                 if outcome is None and self._directory.exists(job.record_path) and self._directory.exists(job.gate):
                     fix = f"`jobrunner recover {shown_url(self._directory.url)}` finishes it"
                     raise SpecError(f"resume: job {id} has an unfinished commit to {address}; {fix}")
@@ -226,49 +217,47 @@ class LakehouseCommitter(OutputCommitter):
     def publish(self, winners: Winners) -> RunReport:
         record = record_of(self._plan, winners)
         report = report_of(record)
-        if self._waits_for_rows(report):
+        if self._is_empty_first_load(report):
             self.prove_access()
             return replace(report, outcome=RunOutcome.NOTHING_NEW, committed_by=None)
-        with proving_refusals(self):
+        with refusals_need_access(self):
             commit = self._job.publish(self._target, record)
         commit = commit or self._job.stored_commit()
         if commit is None:  # The table has just been deleted.
             return report
         return commit.report
 
-    def _waits_for_rows(self, report: RunReport) -> bool:
-        """Return True for a first incremental load without columns for the table. A later one reads its files again."""
+    def _is_empty_first_load(self, report: RunReport) -> bool:
+        """Return True if a first incremental load has no rows or schema for the new table. The next run tries again."""
         has_columns = self._target.layout is not None or self._target.rows is not None
         has_records = bool(report.rows_inserted or report.rows_rejected)
         return self._plan.output.new_files is not None and not has_columns and not has_records
 
     def stored_commit(self) -> Commit | None:
-        from jobrunner.commit.lakehouse.maintenance import TableLocation
-
         key = self._plan.output.key
-        with self._unrefusable():
+        with self._mandatory_step():
             commit = self._job.stored_commit()
             if commit is not None or key is None:
                 return commit
-            # A catalog that rejects the job must fail it. A repeat then finds out whether the key is committed.
+            # If the catalog rejects this read, let the job fail. The next run finds out whether the key is committed.
             with contextlib.suppress(SpecError):
                 return TableLocation(self._directory.url).find_commit(self._target.address, key.text)
             return None
 
     def retract(self) -> CommitOutcome:
-        with self._unrefusable():
+        with self._mandatory_step():
             self.prove_access()
-            outcome = self._job.settle(accepts_rejection=True)
+            outcome = self._job.abort_unless_committed(accepts_rejection=True)
             if outcome == JobOutcome.COMMITTED:
                 return CommitOutcome.PUBLISHED
             return CommitOutcome.WITHDRAWN
 
     def clean_up(self) -> bool:
-        with self._unrefusable():
+        with self._mandatory_step():
             return self._job.clean_up()
 
     @contextlib.contextmanager
-    def _unrefusable(self) -> Iterator[None]:
+    def _mandatory_step(self) -> Iterator[None]:
         """Report the failure of a mandatory step so that the masters repeat it."""
         try:
             yield
@@ -311,15 +300,20 @@ class LakehouseAttempt(AttemptWriters):
             self._job.prune()
 
 
-def _as_read(latest: TableSnapshot, request: OutputRequest) -> TableSnapshot:
-    """Return the version of its output that a dataset reads, if any, so that its commit notices all later ones."""
+def _snapshot_read_by_job(latest: TableSnapshot, request: OutputRequest) -> TableSnapshot:
+    """Return the version of the output table that the job reads, or `latest`. Later versions count as conflicts."""
     from jobrunner.data.formats.projection import NarrowedSplits
 
     scans = [format for _, format in request.sources if isinstance(format, NarrowedSplits)]
-    read = {one.version: one for scan in scans for one in scan.snapshots if one.location == latest.location}
-    if len(read) > 1:
+    versions = {
+        snapshot.version: snapshot
+        for scan in scans
+        for snapshot in scan.snapshots
+        if snapshot.location == latest.location
+    }
+    if len(versions) > 1:
         raise SpecError(f"output: {shown_url(request.url)} changed while the job was planned: run the job again")
-    return next(iter(read.values()), latest)
+    return next(iter(versions.values()), latest)
 
 
 def _input_locations(request: OutputRequest) -> Iterator[str]:
@@ -333,10 +327,8 @@ def _input_locations(request: OutputRequest) -> Iterator[str]:
 
 def _check_location(address: TableAddress, location: str, request: OutputRequest, *, is_new: bool) -> None:
     """Check that files can be written there, and that a new Delta table does not adopt a directory with other files."""
-    names = []  # Of the entries that a new table would adopt.
+    names = []  # The entries that a new table would adopt.
     if is_local(location):
-        from jobrunner.commit.directory.checks import check_placement
-
         if is_new or not exists(location):  # With write.metadata.path, only data files create it.
             check_placement(location, request.inputs)
         elif not os.access(location, os.W_OK | os.X_OK):
@@ -344,8 +336,6 @@ def _check_location(address: TableAddress, location: str, request: OutputRequest
         if is_new and exists(location):
             names = sorted(os.listdir(location))
     else:
-        from jobrunner.commit.object_store.checks import probe_location
-
         can_create = probe_location(probe_create, location, request.inputs)
         if address.kind == "delta" and not can_create:
             raise SpecError(f"output: {address} is on a store without conditional writes, so commits could be lost")

@@ -2,7 +2,7 @@
 
     group the small files of each partition ─► write one file for each group ─► commit the groups that are unchanged
 
-pyiceberg has no compaction. That of deltalake deletes expired log entries even if told not to, after which a delayed
+pyiceberg has no compaction, and deltalake's deletes expired log entries even if told not to, after which a delayed
 commit could be applied again (findings/delta_compaction_ignores_options.sh).
 """
 
@@ -54,7 +54,7 @@ logger = logging.getLogger(__name__)
 
 _SMALL_BYTES = 32 << 20
 _FILE_BYTES = 64 << 20  # Larger files would make each merge rewrite more rows.
-_ROW_GROUP_BYTES = 32 << 20  # In memory.
+_ROW_GROUP_BYTES = 32 << 20  # Measured in memory, before compression.
 _LIMITS = {
     "delta": "deletion vectors, or paths in a spelling that deltalake cannot remove",
     "iceberg": "a partitioning by a float, a dropped column or an unknown transform",
@@ -62,7 +62,13 @@ _LIMITS = {
 
 
 class CompactionReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The numbers of data files that `compact` has removed from a table, has added to it, and has left as they were."""
+    """The result of `compact`.
+
+    Attributes:
+        files_removed: The number of small data files that the table no longer uses.
+        files_added: The number of data files that replace them.
+        files_kept: The number of data files that were left as they are.
+    """
 
     files_removed: int
     files_added: int
@@ -72,8 +78,19 @@ class CompactionReport(msgspec.Struct, frozen=True, kw_only=True):
 def compact(url: str | os.PathLike[str], format: OutputFormat | str | None = None) -> CompactionReport:
     """Combine the small files of each partition of a Delta or Iceberg table, in one transaction that changes no row.
 
-    The table is named as for `open_output`. Other writers may commit meanwhile, and earlier versions stay readable.
-    Raises SpecError if the table cannot be compacted, CorruptData for a damaged file, and Refused if the commit fails.
+    Files below 32 MiB are rewritten in this process. Others may commit meanwhile, and old versions stay readable.
+
+    Args:
+        url: The table's directory, or the identifier of an Iceberg table.
+        format: `Iceberg(catalog=...)` for an identifier outside the default catalog. By default, it is detected.
+
+    Returns:
+        The numbers of data files that were removed, added and kept.
+
+    Raises:
+        SpecError: There is no such table, or it cannot be compacted.
+        CorruptData: A data file is damaged.
+        Refused: The commit failed.
     """
     address = _table_named(os.fspath(url), format)
     with table_errors("compact", address):
@@ -85,14 +102,14 @@ def _table_named(url: str, format: OutputFormat | str | None) -> TableAddress:
     if format is not None:
         resolved = input_format(format)
         if not isinstance(resolved, LakehouseFormat) or resolved.pinned is not None or resolved.columns:
-            raise SpecError("format: allowed: delta or iceberg, without a version, a snapshot or columns")
+            raise SpecError("the format to compact must be delta or iceberg, without a version, a snapshot or columns")
         return resolved.address(url)
     try:
         address = find_table(url)
     except OSError as error:
         raise SpecError(shown_url(f"{url} cannot be read: {error.strerror or error}")) from error
     if address is None:
-        raise SpecError(f"table: found {shown_url(url)!r}, allowed: an existing Delta or Iceberg table")
+        raise SpecError(f"{shown_url(url)!r} is not an existing Delta or Iceberg table")
     return address
 
 
@@ -105,16 +122,16 @@ class _Compaction:
         id = new_job_id(time.time_ns() // 1_000_000, secrets.randbits(80))
         self._job = TableJob(self._directory, address, id, OutputSection())
         self._written: list[tuple[DataFile, list[ScanFile]]] = []  # Each new file, with those that it replaces.
-        self._sent: set[str] = set()  # The paths that a transaction has named, which may be applied despite an error.
+        self._sent: set[str] = set()  # The files of all attempted commits, since one that fails may still apply.
         self._transactions: list[UUID] = []
-        self._change = TableChange("append", [])  # Of the last transaction.
+        self._change = TableChange("append", [])  # The change that was tried last.
 
     def run(self) -> CompactionReport:
         scan = self._snapshot.scan()
         partitions = self._snapshot.compactable_files()
-        if others := len(scan.files) - len(partitions):
+        if unsupported := len(scan.files) - len(partitions):
             limits = _LIMITS[self._address.kind]
-            logger.warning("%s: another engine must compact %d files with %s", self._address, others, limits)
+            logger.warning("%s: another engine must compact %d files with %s", self._address, unsupported, limits)
         groups = list(_groups(scan.files, partitions))
         copied = replace(scan, files=[file for files in groups for file in files])
         if problems := file_problems(self._directory.url, copied):  # `verify` would not find the damage in a copy.
@@ -196,14 +213,14 @@ def _groups(files: Iterable[ScanFile], partitions: Mapping[str, FilePartition]) 
 
 
 def _row_groups(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    held = []
-    held_bytes = 0
+    buffered = []
+    buffered_bytes = 0
     for batch in filter(len, batches):
-        held.append(batch)
-        held_bytes += batch.nbytes
-        if held_bytes >= _ROW_GROUP_BYTES:
-            yield from pa.Table.from_batches(held).combine_chunks().to_batches()
-            held = []
-            held_bytes = 0
-    if held:
-        yield from pa.Table.from_batches(held).combine_chunks().to_batches()
+        buffered.append(batch)
+        buffered_bytes += batch.nbytes
+        if buffered_bytes >= _ROW_GROUP_BYTES:
+            yield from pa.Table.from_batches(buffered).combine_chunks().to_batches()
+            buffered = []
+            buffered_bytes = 0
+    if buffered:
+        yield from pa.Table.from_batches(buffered).combine_chunks().to_batches()

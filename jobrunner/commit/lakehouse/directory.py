@@ -121,8 +121,8 @@ class _LocalDirectory:
 
     def files(self, directory: str) -> list[str]:
         self._refuse_links(directory)
-        found = os.walk(f"{self.url}/{directory}", onerror=raise_unless_absent)
-        return sorted(f"{root}/{name}".removeprefix(f"{self.url}/") for root, _, names in found for name in names)
+        tree = os.walk(f"{self.url}/{directory}", onerror=raise_unless_absent)
+        return sorted(f"{root}/{name}".removeprefix(f"{self.url}/") for root, _, names in tree for name in names)
 
     def names(self, directory: str) -> list[str]:
         try:
@@ -149,7 +149,7 @@ class _LocalDirectory:
 
     @contextlib.contextmanager
     def _opened(self, directory: str) -> Iterator[int]:
-        """Open a directory one component at a time, so that nobody can exchange one for a link after the check."""
+        """Open a directory one component at a time, so that nobody can swap in a symbolic link after the check."""
         self._refuse_links(directory)
         with contextlib.ExitStack() as stack:
             descriptor = os.open(self.url, os.O_RDONLY | os.O_DIRECTORY)

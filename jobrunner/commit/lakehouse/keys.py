@@ -1,7 +1,7 @@
 """The keys of the jobs that a table has committed.
 
 The transaction that adds a job's rows also sets a named version for its key, so a table can neither commit a key twice
-nor forget it. The number is the end of the job's id, which leads to the manifest with the job's report.
+nor forget it. The version's number is the low bits of the job's id, by which the job's manifest and report are found.
 """
 
 import hashlib
@@ -31,6 +31,6 @@ def key_versions(job: JobId, key: JobKey | None) -> dict[str, int]:
 
 
 def check_key(key: JobKey | None, snapshot: TableSnapshot | None, address: TableAddress) -> None:
-    """Raise SpecError if the key is committed in this version, which has no mark of the caller's job."""
+    """Raise SpecError if another job has committed the key. The caller's own job must have no mark in `snapshot`."""
     if key is not None and snapshot is not None and snapshot.version_of(key_name(key.text)) is not None:
         raise SpecError(f"another job has committed the job_id {key.text!r} to {address}")

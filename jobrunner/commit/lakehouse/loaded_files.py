@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 
 LOADED = f"{ROOT}/table/loaded"
 
-# The names of the table's versions.
+# The table stores the record's id and its newest segment as named versions.
 _RECORD = "loaded.record"
 _SEGMENT = "loaded.segment"
 
@@ -108,7 +108,7 @@ def file_key(url: str) -> str:
 
 
 def encode_files(files: Iterable[InputFile], *, base: int | None, links: Mapping[str, set[str]] = {}) -> NewFiles:
-    """Return the files as a plan carries them. `base` is the `LoadedFiles.segment` that lacks them."""
+    """Encode files for a job's plan. `base` is the `LoadedFiles.segment` against which they were found to be new."""
     versions = {}
     for file in files:
         written = tuple(sorted(links.get(file.url, ())))
@@ -127,7 +127,7 @@ def _decode_blocks(blocks: Iterable[bytes]) -> Iterator[Mapping[str, FileVersion
 
 
 def shared_paths(block: Mapping[str, FileVersion], paths: Container[str]) -> Iterator[tuple[str, str]]:
-    """Yield those of `paths` that a loaded file had, resolved or as written, each with that file's key."""
+    """Yield each of `paths` that is the resolved or original path of a loaded file, with that file's key."""
     for key, version in block.items():
         for path in (key, *version.links):
             if path in paths:
@@ -137,10 +137,10 @@ def shared_paths(block: Mapping[str, FileVersion], paths: Container[str]) -> Ite
 class LoadedFiles(msgspec.Struct, frozen=True):
     """The content of a record. It stays compressed, so that it takes much less memory than a listing of its files."""
 
-    segment: int | None = None  # The newest, or None if nothing has been loaded.
+    segment: int | None = None  # The number of the newest segment, or None if nothing has been loaded.
     blocks: Sequence[bytes] = ()
-    tables: Mapping[str, TablePosition] = {}  # By id.
-    commit: tuple[JobId, int] | None = None  # That of the newest segment.
+    tables: Mapping[str, TablePosition] = {}  # The position in each source table, by table id.
+    commit: tuple[JobId, int] | None = None  # The `_Segment.commit` of the newest segment.
 
     def __iter__(self) -> Iterator[Mapping[str, FileVersion]]:
         """Yield the versions of the loaded files by `file_key`, a limited number at a time."""
@@ -182,21 +182,21 @@ def check_not_loaded(target: LakehouseTarget, new_files: NewFiles | None, snapsh
         return
     if segment is None:
         raise SpecError(f"{address} has lost its record of loaded files while the job ran")
-    own = {key: version for block in _decode_blocks(new_files.blocks) for key, version in block.items()}
-    by_path = {path: version for key, version in own.items() for path in (key, *version.links)}
+    new_versions = {key: version for block in _decode_blocks(new_files.blocks) for key, version in block.items()}
+    by_path = {path: version for key, version in new_versions.items() for path in (key, *version.links)}
     loaded = read_loaded_files(address, snapshot)
     for table_id, (start, end) in new_files.tables.items():
         if loaded.tables.get(table_id) != start:
             raise _loaded_meanwhile(f"rows of {shown_url(end.names[0])}", address)
     for block in loaded:
-        both = own.keys() & block.keys()
-        both.update(path for path, key in shared_paths(block, by_path) if not block[key].change_in(by_path[path]))
-        if both:
-            raise _loaded_meanwhile(min(both), address)
+        duplicates = new_versions.keys() & block.keys()
+        duplicates.update(path for path, key in shared_paths(block, by_path) if not block[key].change_in(by_path[path]))
+        if duplicates:
+            raise _loaded_meanwhile(min(duplicates), address)
 
 
-def _loaded_meanwhile(what: str, address: TableAddress) -> SpecError:
-    return SpecError(f"another job has loaded {what} into {address} while this one ran: run the job again")
+def _loaded_meanwhile(source: str, address: TableAddress) -> SpecError:
+    return SpecError(f"another job has loaded {source} into {address} while this one ran: run the job again")
 
 
 def write_segment(
@@ -243,13 +243,13 @@ def record_positions(new_files: NewFiles, snapshot: TableSnapshot | None, mark: 
         snapshot.commit(mark, TableChange("append", [], versions=versions))
 
 
-def tidy_record(address: TableAddress, job: JobId) -> None:
+def delete_unused_segments(address: TableAddress, job: JobId) -> None:
     """Delete unused segments after a job has ended. An error only leaves them to the next job."""
     try:
-        with table_errors("tidy the record of loaded files of", address):
+        with table_errors("clean up the record of loaded files of", address):
             snapshot = open_table(address).load()
             if snapshot is not None and snapshot.outcome(job):
-                _RecordFiles(snapshot).tidy(job)
+                _RecordFiles(snapshot).delete_unused(job)
     except SpecError as error:
         logger.warning("%s", error.message)
 
@@ -270,12 +270,12 @@ class _RecordFiles:
         self.id = snapshot.version_of(_RECORD)
         self.segment = snapshot.version_of(_SEGMENT)
         self._directory = open_directory(snapshot.location)
-        # Another engine can drop a table's versions. This file tells that from a table that never had a record.
-        self._witness = f"{LOADED}/table-{hashlib.sha256(snapshot.table_id.encode()).hexdigest()[:32]}"
+        # Another engine may drop the named versions. This file shows that the table once had a record.
+        self._marker = f"{LOADED}/table-{hashlib.sha256(snapshot.table_id.encode()).hexdigest()[:32]}"
 
     def read(self) -> LoadedFiles:
         if self.segment is None:
-            if self.id is not None or self._directory.exists(self._witness):
+            if self.id is not None or self._directory.exists(self._marker):
                 raise _DamagedRecordError(f"its metadata no longer has jobrunner.{_SEGMENT}")
             return LoadedFiles()
         newest = self.read_segment(self.segment)
@@ -300,20 +300,20 @@ class _RecordFiles:
             raise _DamagedRecordError(f"{shown} is a copy of another file")
         return segment
 
-    def tidy(self, job: JobId) -> None:
-        """`job` must have its mark in this version of the table."""
-        if _record_id_of(job) != self.id:  # It may have tried to start a record.
+    def delete_unused(self, job: JobId) -> None:
+        """Delete the segments that can no longer be used. `job` must have its mark in this version of the table."""
+        if _record_id_of(job) != self.id:  # The job may have tried to start a record.
             unused = f"{LOADED}/{_record_id_of(job)}"
             for path in self._directory.files(unused):
                 self._directory.delete(path)
             self._directory.prune(unused)
         if self.segment is None:
             return
-        if not self._directory.exists(self._witness):
-            self._directory.put(self._witness, b"This table has a record of loaded files.\n")
+        if not self._directory.exists(self._marker):
+            self._directory.put(self._marker, b"This table has a record of loaded files.\n")
         try:
             used = {link.number for link in self.read_segment(self.segment).links()}
-        except _DamagedRecordError:  # A later job has tidied it, or the next one refuses it.
+        except _DamagedRecordError:  # A later job has replaced the segment, or the next job reports the damage.
             return
         for name in self._directory.names(f"{LOADED}/{self.id}"):
             # A segment of a later generation may belong to a publisher that has written it and is about to commit.

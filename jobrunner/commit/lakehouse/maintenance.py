@@ -75,9 +75,9 @@ def find_table(url: str) -> TableAddress | None:
     directory = open_directory(url)
     sentinels = (path for path in directory.files(STAGING) if path.endswith("/SUBMITTED"))
     submitted = (_submitted_address(directory, sentinel) for sentinel in sentinels)
-    found = stored_address(url) or next(filter(None, submitted), None)
-    if found is not None and found.kind == "iceberg":
-        return found
+    stored = stored_address(url) or next(filter(None, submitted), None)
+    if stored is not None and stored.kind == "iceberg":
+        return stored
     return TableAddress("delta", url)
 
 
@@ -124,7 +124,8 @@ class TableLocation:
             job = self._job(JobId(name))
             count = len(job.unlisted_files()) + len(self._directory.files(job.staging))
             path = f"{shown_url(self._directory.url)}/{job.data}"
-            leftovers.append(Leftover(job.job, count, is_decided=not _obstacle(job, job.record()), path=path))
+            is_decided = not _why_unpublishable(job, job.record())
+            leftovers.append(Leftover(job.job, count, is_decided=is_decided, path=path))
         return leftovers
 
     def delete(self, leftover: Leftover) -> None:
@@ -201,8 +202,8 @@ class TableLocation:
             if self._directory.exists(job.gate):
                 job.prove_access()
                 try:
-                    if obstacle := _obstacle(job, stored):
-                        raise CommitRefused(obstacle, url=url)
+                    if reason := _why_unpublishable(job, stored):
+                        raise CommitRefused(reason, url=url)
                     job.publish(stored.target, stored.record)
                 except CommitRefused as error:
                     return RecoveryResult(job.job, url, RecoveryOutcome.REFUSED, error.message)
@@ -234,7 +235,7 @@ def _lost_report(url: str, key: str) -> RunReport:
     )
 
 
-def _obstacle(job: TableJob, stored: TableRecord | None) -> str:
+def _why_unpublishable(job: TableJob, stored: TableRecord | None) -> str:
     """Return why `recover` cannot publish a job, or "". `gc` may delete the job in that case."""
     if stored is None or not job.directory.exists(job.gate):
         return "it is not being published"
@@ -288,9 +289,9 @@ class TableOutput(Output, frozen=True, kw_only=True):
         return pyarrow.dataset.dataset(self._batch_reader().read_all(), **options)
 
 
-def open_table_output(url: str, given: object = None) -> TableOutput | None:
-    """Open the table that a format or else `find_table` finds, or return None. Raises SpecError, OSError."""
-    format = _table_format(given)
+def open_table_output(url: str, given_format: object = None) -> TableOutput | None:
+    """Open the table at `url`, or return None if none is given by a format or detected. Raises SpecError or OSError."""
+    format = _table_format(given_format)
     address = _address_of(url, format)
     if address is None:
         return None
@@ -303,17 +304,17 @@ def open_table_output(url: str, given: object = None) -> TableOutput | None:
     return TableOutput(snapshot.location, manifests[-1], scan=scan)
 
 
-def open_kept_records(url: str, given: object = None) -> KeptRecords | None:
+def open_kept_records(url: str, given_format: object = None) -> KeptRecords | None:
     """Like `open_table_output`, for the records that all committed jobs have kept."""
-    address = _address_of(url, _table_format(given))
+    address = _address_of(url, _table_format(given_format))
     if address is None:
         return None
     with table_errors("read", address):
         directory = open_directory(load_snapshot(address, None).location)
     names = filter(_JOB_ID.fullmatch, directory.names(KEPT))
     stored = (TableJob(directory, address, JobId(name), OutputSection()).committed_manifest() for name in names)
-    in_order = sorted(filter(None, stored), key=lambda one: one.committed_ms)
-    return kept_records(directory.url, [one.manifest for one in in_order] or [_NO_JOB])
+    in_order = sorted(filter(None, stored), key=lambda commit: commit.committed_ms)
+    return kept_records(directory.url, [commit.manifest for commit in in_order] or [_NO_JOB])
 
 
 def _address_of(url: str, format: LakehouseFormat | None) -> TableAddress | None:
@@ -327,8 +328,8 @@ def _manifests(directory: TableDirectory, scan: "SnapshotScan") -> list[Manifest
     matches = (_LAST_JOB_DIRECTORY.search(file.url) for file in scan.files)
     jobs = {match[1] for match in matches if match}
     stored = (read_json(directory, f"{COMMITS}/{job}.json", TableManifest) for job in sorted(jobs))
-    in_order = sorted(filter(None, stored), key=lambda one: one.committed_ms)
-    return [one.manifest for one in in_order]
+    in_order = sorted(filter(None, stored), key=lambda commit: commit.committed_ms)
+    return [commit.manifest for commit in in_order]
 
 
 def _find_part(url: str, parts: dict[str, Part]) -> Part | None:
@@ -371,7 +372,7 @@ def file_problems(location: str, scan: "SnapshotScan") -> list[str]:
 
 
 def verify_table(url: str) -> VerifyReport:
-    """Check that the files of the current snapshot have their sizes, and those that jobs wrote their checksums."""
+    """Check the size of each file in the current snapshot, and the checksum of each file that jobrunner wrote."""
     try:
         output = open_table_output(url)
     except SpecError as error:

@@ -1,7 +1,7 @@
 """The committer's part of a merge: the files that its tasks search, and its conflicts with other writers.
 
 A merge reads one version of the table, and may commit on a later one if it would have had the same result there. That
-is so if the files that hold its keys are unchanged, and no file that is new or changed can hold one.
+is so if the files that hold its keys are unchanged, and no file that is new or changed can hold any of its keys.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from jobrunner.support.errors import CorruptData, SpecError
 if TYPE_CHECKING:
     from jobrunner.data.formats.lakehouse.scan import ScanFile
 
-_Rows = tuple[bytes, tuple[str, ...]]  # With a file's URL, this determines its live rows.
+_Deletions = tuple[bytes, tuple[str, ...]]  # A file's deletion vector and position deletes.
 
 
 def plan_merge(
@@ -47,23 +47,23 @@ def _check_declared(target: LakehouseTarget, rule: MergeRule) -> None:
     rows = target.rows
     for option, name in rule.compared_columns():
         if rows is not None and name not in rows.names:
-            raise SpecError(f"{option}: found {name!r}, allowed: a column of the schema: {', '.join(rows.names)}")
+            raise SpecError(f"{option}= names {name!r}, which is not a column of the schema: {', '.join(rows.names)}")
 
 
 def _check_columns(target: LakehouseTarget, rule: MergeRule, schema: pa.Schema) -> None:
     for option, name in rule.compared_columns():
         if name in schema.names:
             if schema.field(name).type.num_fields:
-                found = f"{name!r} of type {schema.field(name).type}"
-                raise SpecError(f"{option}: found {found}, allowed: a column that is not a list, a map or a struct")
+                column = f"{option}= names {name!r} of type {schema.field(name).type}"
+                raise SpecError(f"{column}, but a merge cannot compare lists, maps or structs")
         elif option == "on" or target.schema_mode is None:
-            allowed = f"a column of {target.address}: {', '.join(schema.names)}"
+            message = f"{option}= names {name!r}, which is not a column of {target.address}: {', '.join(schema.names)}"
             if option == "sequence_by":
-                allowed += '; schema_mode="merge" adds a new one'
-            raise SpecError(f"{option}: found {name!r}, allowed: {allowed}")
+                message += '; schema_mode="merge" adds a new one'
+            raise SpecError(message)
 
 
-def united_footprint(files: Iterable[bytes]) -> Footprint:
+def combine_footprints(files: Iterable[bytes]) -> Footprint:
     """Combine the content of the tasks' files, in which each line is a Footprint. Raises CorruptData."""
     keys = None
     replaced = []
@@ -89,12 +89,12 @@ def check_merge(target: LakehouseTarget, footprint: Footprint, snapshot: TableSn
     from jobrunner.data.formats.lakehouse.merging import table_files
 
     with table_errors("look for the changes of other writers in", target.address):
-        before = _rows_at_submission(target)
+        before = _deletions_at_submission(target)
         current = table_files(snapshot, target.merge.on)
-    after = {file.url: _rows_of(file) for file in current.scan.files}
+    after = {file.url: _deletions_of(file) for file in current.scan.files}
     ending = "while the job ran, and merging would lose that change: run the job again"
     # If another writer has deleted rows from a file that we replace, our copy would bring them back. A file that we
-    # keep matters too: one of its rows has beaten a new row, which would have been inserted had that row been gone.
+    # keep matters too: a new row was dropped in favor of a row in that file, which may now be gone.
     for url in (*footprint.replaced, *footprint.kept):
         if after.get(url) != before[url]:
             raise SpecError(f"another writer changed rows of {target.address} in {shown_url(url)} {ending}")
@@ -108,12 +108,12 @@ def check_merge(target: LakehouseTarget, footprint: Footprint, snapshot: TableSn
             )
 
 
-def _rows_at_submission(target: LakehouseTarget) -> dict[str, _Rows]:
+def _deletions_at_submission(target: LakehouseTarget) -> dict[str, _Deletions]:
     if target.merged_version is None or target.merged_version < 0:
         return {}
     scan = load_snapshot(target.address, target.merged_version).scan()
-    return {file.url: _rows_of(file) for file in scan.files}
+    return {file.url: _deletions_of(file) for file in scan.files}
 
 
-def _rows_of(file: ScanFile) -> _Rows:
+def _deletions_of(file: ScanFile) -> _Deletions:
     return file.deletion_vector, file.position_deletes

@@ -7,9 +7,9 @@ error it loads the table and looks again, which is also how a successor continue
     publish:  load ─► no mark? ─► check the files ─► write COMMIT.json ─► GATE exists? ─► commit files and mark
     abort:    delete GATE ─► COMMIT.json exists? ─► load ─► no mark? ─► commit only the mark ─► delete the files
 
-No error proves that a request was not applied, or will not be: a gateway may have sent it twice. Only the mark does, so
-nothing that a transaction refers to is deleted before the table has one. A catalog that rejects all commits rejects the
-fence too. So each transaction records its state, which tells an abort what it may do without a fence:
+An error never proves that a commit was not applied, or will not be: a gateway may have sent the request twice. So no
+file that a transaction refers to is deleted before the table has the job's mark. The commit of the mark "aborted" is
+called the fence. A catalog may reject the fence too, so each transaction records a state that says what is safe then:
 
     ended      nothing can happen     the job fails, and its files are deleted
     rejected   a copy may be applied  the job fails, and keeps its files
@@ -30,8 +30,8 @@ import msgspec
 
 from jobrunner.commit.lakehouse.directory import TableDirectory
 from jobrunner.commit.lakehouse.keys import check_key, key_versions
-from jobrunner.commit.lakehouse.loaded_files import check_not_loaded, tidy_record, write_segment
-from jobrunner.commit.lakehouse.merges import check_merge, united_footprint
+from jobrunner.commit.lakehouse.loaded_files import check_not_loaded, delete_unused_segments, write_segment
+from jobrunner.commit.lakehouse.merges import check_merge, combine_footprints
 from jobrunner.commit.manifest import (
     CommitRecord,
     Manifest,
@@ -89,7 +89,7 @@ class TableRecord(msgspec.Struct, frozen=True):
 
     target: LakehouseTarget
     record: CommitRecord
-    layout: TableLayout  # Of the job's files.
+    layout: TableLayout  # The layout of the job's files.
     version: int | None  # The table's version when the publication started.
     footprint: Footprint = Footprint()
 
@@ -102,7 +102,7 @@ class TableManifest(msgspec.Struct, frozen=True):
 
     manifest: Manifest
     committed_ms: int
-    version: int | None = None  # Of the table. None if its history had expired before this file was written.
+    version: int | None = None  # The table version of the commit, or None if the table's history had expired.
 
     def __post_init__(self) -> None:
         check_paths(self.manifest, where=f"the manifest of {self.manifest.job}")
@@ -193,10 +193,10 @@ class TableJob:
             return
         if not self._has_manifest():
             if has_sentinel:
-                what = f"the SQLite catalog {self.address.catalog_file}"
+                storage = f"the SQLite catalog {self.address.catalog_file}"
             else:
-                what = shown_url(self.directory.url)
-            raise StageGone(f"{what} is not the one that the submitter saw", url=self.directory.url)
+                storage = shown_url(self.directory.url)
+            raise StageGone(f"{storage} is not the one that the submitter saw", url=self.directory.url)
 
     def check_gate(self) -> None:
         if not self.directory.exists(self.gate):
@@ -230,32 +230,32 @@ class TableJob:
         inspect = cache(lambda: self._inspect(target, record, manifest))
         read_footprint = cache(lambda: self._footprint(record))
 
-        def survey() -> tuple[None, tuple[TableLayout, list[DataFile]], Footprint]:
+        def read_files() -> tuple[None, tuple[TableLayout, list[DataFile]], Footprint]:
             return concurrently(self.directory.url, self._refuse_if_aborted, inspect, read_footprint)
 
-        surveyed = None
+        prefetched = None
         if loading:
-            with contextlib.suppress(Exception):  # The first try meets the error again, unless the job is decided.
-                surveyed = survey()
+            with contextlib.suppress(Exception):  # `commit` meets the error again, unless the job is decided.
+                prefetched = read_files()
         new_version = None
 
         def commit(snapshot: TableSnapshot | None, mark: JobMark) -> None:
-            nonlocal new_version, surveyed
+            nonlocal new_version, prefetched
             failpoint("table.publish.loaded")
             # Every try repeats these checks on the snapshot that it commits on. The writer that won the previous race
             # may have committed the same key, loaded the same input files or changed the schema.
-            _, (layout, files), footprint = surveyed or survey()
-            surveyed = None
+            _, (layout, files), footprint = prefetched or read_files()
+            prefetched = None
             check_key(record.key, snapshot, self.address)
             new_layout = check_table(target, layout, snapshot, self.directory.url, self.job, footprint)
             check_not_loaded(target, record.new_files, snapshot)
             table_record = TableRecord(target, record, layout, _version_of(snapshot), footprint)
             write_record = partial(self.directory.put_new, self.record_path, msgspec.json.encode(table_record))
-            if record.new_files is not None:  # An abort tidies the loaded files only if it finds the record.
+            if record.new_files is not None:  # An abort deletes unused segments only if COMMIT.json exists.
                 write_record()
             versions = {**key_versions(self.job, record.key), **self._write_loaded_files(target, record, snapshot)}
             change = TableChange(target.mode, files, footprint.replaced, new_layout=new_layout, versions=versions)
-            # Announce the transaction, and only then check the gate again. `settle` does the reverse: it deletes the
+            # Announce the transaction, and only then check the gate again. An abort does the reverse: it deletes the
             # gate and then reads the announcements. So either we stop here, or it knows that it must fence us. The
             # first check alone would let a paused publisher commit files that cleanup has since deleted.
             with self._open_transaction(mark.transaction, write_record):
@@ -270,7 +270,7 @@ class TableJob:
         if self.transact(commit, JobOutcome.COMMITTED, loading) == JobOutcome.ABORTED:
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
         if record.new_files is not None:
-            tidy_record(self.address, self.job)
+            delete_unused_segments(self.address, self.job)
         self._write_manifest(manifest, new_version)
         return None if new_version is None else commit_of(manifest, self.directory.url, new_version)
 
@@ -285,7 +285,7 @@ class TableJob:
 
     @contextlib.contextmanager
     def _open_transaction(self, transaction: uuid.UUID, write_record: Callable[[], None]) -> Iterator[None]:
-        """Record that a transaction may take effect at any time, and then what an error tells about it."""
+        """Record the transaction as open. If the block raises, record the state that the error implies."""
         announce = partial(self._record_state, transaction, TransactionState.OPEN)
         _, path = concurrently(self.directory.url, write_record, announce)
         failpoint("table.publish.recorded")
@@ -377,7 +377,7 @@ class TableJob:
                 raise CorruptData(f"{shown_url(self.directory.url)}/{path} is damaged", url=self.directory.url)
             return data
 
-        return united_footprint(list(map_urls(read, list(sizes), urls=[self.directory.url])))
+        return combine_footprints(list(map_urls(read, list(sizes), urls=[self.directory.url])))
 
     def transact(
         self,
@@ -396,11 +396,11 @@ class TableJob:
                 # Look for the mark before every try. A commit whose response was lost has raised an error although it
                 # was applied, and repeating it would append the rows twice.
                 snapshot = loading.result() if loading and error is None else open_table(self.address).load()
-                if snapshot is not None and (found := snapshot.outcome(self.job)):
+                if snapshot is not None and (marked := snapshot.outcome(self.job)):
                     if transactions and not self.directory.exists(self.sentinel):  # Cleanup has missed their files.
                         snapshot.delete_unapplied(self.job, transactions)
                         self._delete_staging()
-                    return found
+                    return marked
                 version = _version_of(snapshot)
                 if isinstance(error, JobrunnerError):  # A refusal stands unless another process has decided the job.
                     break
@@ -436,7 +436,7 @@ class TableJob:
 
     # --- aborting and cleaning up ---
 
-    def settle(self, *, accepts_rejection: bool = False) -> JobOutcome:
+    def abort_unless_committed(self, *, accepts_rejection: bool = False) -> JobOutcome:
         """Make the job's outcome final: abort it, unless it is committed. Raises CommitRefused if it stays unknown.
 
         With `accepts_rejection`, a job whose transactions were all rejected counts as aborted even without a fence.
@@ -457,17 +457,17 @@ class TableJob:
 
         def fence(snapshot: TableSnapshot | None, mark: JobMark) -> None:
             self.prove_access()
-            found_id = snapshot.table_id if snapshot else ""
-            if stored.layout.table_id not in ("", found_id):  # Under another name, the table may have the job's files.
+            table_id = snapshot.table_id if snapshot else ""
+            if stored.layout.table_id not in ("", table_id):  # Under another name, the table may have the job's files.
                 raise SpecError(
                     f"{self.address} was renamed, dropped or replaced during the commit: give it its name back, or "
                     f"if it is gone, delete {self.data} and {self.staging} in {shown_url(self.directory.url)}"
                 )
-            self._record_state(mark.transaction, TransactionState.ENDED)  # It adds no files, so it needs no fence.
+            self._record_state(mark.transaction, TransactionState.ENDED)  # A fence itself needs no fence.
             failpoint("table.abort.before")
             table = open_table(self.address)
             try:
-                if snapshot is None:  # Only the table's existence stops a publisher that creates it.
+                if snapshot is None:  # Only an existing table can stop a publisher that is about to create it.
                     table.create(mark, stored.layout, self.directory.url, TableChange("append", []))
                 else:
                     snapshot.commit(mark, TableChange("append", []))
@@ -491,13 +491,13 @@ class TableJob:
             self.prove_access()
             outcome = self._mark() or JobOutcome.ABORTED
         if stored.record.new_files is not None:
-            tidy_record(self.address, self.job)
+            delete_unused_segments(self.address, self.job)
         if outcome == JobOutcome.COMMITTED:
             self._write_manifest(self._manifest(stored.record))
         return outcome
 
     def clean_up(self) -> bool:
-        """Settle the job, and delete its files other than committed ones. Return True if its sentinel existed."""
+        """Abort the job unless it is committed, and delete its unused files. Return True if its sentinel existed."""
         url = self.directory.url
         close_gate = partial(self.directory.delete, self.gate)
         has_sentinel = partial(self.directory.exists, self.sentinel)
@@ -511,15 +511,16 @@ class TableJob:
         else:
             if had_sentinel:
                 self.prove_access()
-            outcome = self.settle()
+            outcome = self.abort_unless_committed()
         failpoint("table.cleanup.settled")
         list_staging = partial(self.directory.files, self.staging)
         *_, staged = concurrently(url, self._delete_unapplied, self._delete_unlisted, self.prune, list_staging)
         failpoint("table.cleanup.deleted")
-        # The manifest now proves access, and later only the staging files lead here.
+        # Delete the catalog's sentinel first, since `gc` finds it only through the staging files. The manifest of a
+        # committed job is enough to prove access.
         if outcome == JobOutcome.COMMITTED:
             self._delete_catalog_sentinel()
-        if outcome == JobOutcome.COMMITTED and is_object_store(url):  # One request; the next job deletes any rest.
+        if outcome == JobOutcome.COMMITTED and is_object_store(url):  # If this fails, the next job cleans up.
             self.directory.delete(*staged)
         else:
             self._delete_staging()
@@ -595,7 +596,7 @@ def _version_of(snapshot: TableSnapshot | None) -> int | None:
 
 
 def check_creatable(address: TableAddress, layout: TableLayout) -> None:
-    """Raise SpecError if the library rejects the layout of a new table. At the commit, that would block the abort."""
+    """Raise SpecError if the library rejects a new table's layout. Found later, that error would also block aborts."""
     if not layout.table_id:
         with table_errors("create", address):
             open_table(address).check_new(layout)

@@ -44,8 +44,8 @@ class StoreAttempt(AttemptWriters):
         self._identity = {"partition": partition, "attempt": attempt, "token": token}
         self._sinks: dict[str, ObjectSink] = {}
         self._begun: list[StagedObject] = []
-        self._noted = 0  # The number of begun files that are in a note.
-        self._noting = threading.Lock()
+        self._recorded = 0  # The number of uploads that are listed in `.begun` files.
+        self._recording = threading.Lock()
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         """Create a file in the named output."""
@@ -61,22 +61,22 @@ class StoreAttempt(AttemptWriters):
         sink = self._store.stage(self._paths.part(file_name), source, metadata)
         self._sinks[file_name] = sink
         if self._store.kind != "manifest":
-            self._note(sink.staged)
+            self._record_upload(sink.staged)
         return sink
 
-    def _note(self, staged: StagedObject) -> None:
+    def _record_upload(self, staged: StagedObject) -> None:
         """Record an upload before its first byte, so that cleanup finds it if this process is killed. Thread-safe.
 
-        The uploads that begin while one note is being written share the next one.
+        The uploads that begin while a `.begun` file is being written are recorded together in the next file.
         """
         self._begun.append(staged)
         needed = len(self._begun)
-        with self._noting:
-            if self._noted < needed:
-                batch = self._begun[self._noted :]
-                end = self._noted + len(batch)
+        with self._recording:
+            if self._recorded < needed:
+                batch = self._begun[self._recorded :]
+                end = self._recorded + len(batch)
                 self._store.put(f"{self._paths.attempt(**self._identity)}/{end}.begun", _encode(batch))
-                self._noted = end
+                self._recorded = end
 
     def seal(self) -> list[OutputFile]:
         """Close all files and make them durable. Any publisher can release them afterwards. Raises OSError."""
@@ -91,7 +91,7 @@ class StoreAttempt(AttemptWriters):
         return files
 
     def _delete_files(self) -> None:
-        # Cleanup may have deleted their notes.
+        # Cleanup may have deleted the `.begun` files, through which `discard_attempt` finds the uploads.
         concurrently(self._paths.url, *(partial(self._store.withdraw, staged) for staged in self._begun))
         discard_attempt(self._paths, self._store, **self._identity)
 
@@ -101,8 +101,8 @@ def open_store_attempt(
 ) -> StoreAttempt:
     """Start an attempt. Raises StageGone if the job has finished, and Refused if this attempt has already run."""
     claim = f"{paths.attempt(partition=partition, attempt=attempt, token=token)}/claim"
-    # If a response is lost, the client repeats the request, which then fails its own condition. Random content tells
-    # that case from a second run of the attempt, which could overwrite the files of a winner.
+    # If a response is lost, the client repeats the request, which then fails its own condition. Random content
+    # distinguishes that case from a second run of the attempt, which could overwrite the files of a winner.
     data = uuid.uuid4().hex.encode()
     is_new, marker = concurrently(paths.url, lambda: store.create(claim, data), lambda: store.head(paths.marker))
     if marker is None:
@@ -116,14 +116,14 @@ def open_store_attempt(
 def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int) -> None:
     """Delete the files of a losing or crashed attempt. Idempotent. Must not be called for a winner."""
     identity = {"partition": partition, "attempt": attempt, "token": token}
-    notes = store.list_files(paths.attempt(**identity))
-    # The notes go last. If they went first, a crash would leave uploads that no retry of this step could find.
-    withdraw_begun(paths, store, notes)
+    markers = store.list_files(paths.attempt(**identity))
+    # The markers go last. If they went first, a crash would leave uploads that no retry of this step could find.
+    withdraw_begun(paths, store, markers)
     store.delete_many(store.list_files(paths.data(**identity)))
-    store.delete_many(notes)
+    store.delete_many(markers)
 
 
-def is_own(paths: StorePaths, store: ObjectStore, staged: StagedObject) -> bool:
+def is_inside_output(paths: StorePaths, store: ObjectStore, staged: StagedObject) -> bool:
     """Return whether a handle that was read from the store, which others may write to, stays inside the output."""
     is_upload = staged.source != staged.target and (store.kind == "multipart" or scheme_of(paths.url) == "s3")
     if is_upload:
@@ -134,7 +134,7 @@ def is_own(paths: StorePaths, store: ObjectStore, staged: StagedObject) -> bool:
     return all(path.startswith(prefix) and is_inside(path.removeprefix(prefix)) for path in named)
 
 
-def withdraw_begun(paths: StorePaths, store: ObjectStore, notes: list[str]) -> None:
+def withdraw_begun(paths: StorePaths, store: ObjectStore, markers: list[str]) -> None:
     """Withdraw the files described by the `.begun` markers among these paths, so that they cannot be released."""
 
     def read(path: str) -> list[StagedObject]:
@@ -143,9 +143,9 @@ def withdraw_begun(paths: StorePaths, store: ObjectStore, notes: list[str]) -> N
         except (FileNotFoundError, msgspec.MsgspecError):
             return []
 
-    batches = map_urls(read, [path for path in notes if path.endswith(".begun")], urls=[paths.url])
-    own = [staged for batch in batches for staged in batch if is_own(paths, store, staged)]
-    pending = [staged for staged in own if staged.target != staged.source]  # The others may be committed.
+    batches = map_urls(read, [path for path in markers if path.endswith(".begun")], urls=[paths.url])
+    own = [staged for batch in batches for staged in batch if is_inside_output(paths, store, staged)]
+    pending = [staged for staged in own if staged.target != staged.source]  # Others may be committed files.
     concurrently(paths.url, *(partial(store.withdraw, staged) for staged in pending))
 
 
@@ -161,6 +161,6 @@ def read_sealed(
     """Return an attempt's staged files by name. Raises FileNotFoundError if it is unsealed or was cleaned up."""
     path = paths.sealed(partition=partition, attempt=attempt, token=token)
     sealed = _sealed.decode(store.read(path)[0])
-    if not all(is_own(paths, store, staged) for staged in sealed.values()):
+    if not all(is_inside_output(paths, store, staged) for staged in sealed.values()):
         raise CorruptData(f"{path} names a file outside the output", url=path)
     return sealed

@@ -50,26 +50,26 @@ def check_store_output(
     """
     with _checking(url, inputs) as output:
         store, path = open_store(output)
-        found, _, _ = concurrently(
+        capabilities, _, _ = concurrently(
             output,
             lambda: probe_location(capabilities_of, url, inputs),
             lambda: _check_existing(StorePaths(output, path, _NO_JOB), store, mode),
             lambda: refuse_nested(output),
         )
-    if mode != "error" and not found.swap:
+    if mode != "error" and not capabilities.swap:
         raise SpecError(
-            f"output: {shown_url(output)}: this store has no conditional overwrite or delete, so --mode overwrite "
+            f"output: {shown_url(output)}: this store has no conditional overwrite or delete, so overwriting "
             "could destroy another job's output; choose another output"
         )
     if as_manifest:
-        found = msgspec.structs.replace(found, kind="manifest")
+        capabilities = msgspec.structs.replace(capabilities, kind="manifest")
     return OutputTarget(
         url=output,
-        commit=found.kind,
-        can_create=found.create,
-        can_swap=found.swap,
-        can_withdraw=found.withdraw,
-        not_promised=caveats(found),
+        commit=capabilities.kind,
+        can_create=capabilities.create,
+        can_swap=capabilities.swap,
+        can_withdraw=capabilities.withdraw,
+        not_promised=caveats(capabilities),
     )
 
 
@@ -100,10 +100,10 @@ def check_tree_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> O
         result = _try_renames(tree, path)
         if result not in (RenameResult.OCCUPIED, RenameResult.INSIDE):
             return None
-        refuses = result is RenameResult.OCCUPIED
-        _check_tree(tree, path, shown_url(output), mode, refuses=refuses)
+        can_replace = result is RenameResult.OCCUPIED
+        _check_tree(tree, path, shown_url(output), mode, can_replace=can_replace)
         refuse_nested(output)
-    if refuses:
+    if can_replace:
         return OutputTarget(output, "rename")
     return OutputTarget(output, "rename", can_swap=False, not_promised=[_NO_REPLACE])
 
@@ -111,7 +111,7 @@ def check_tree_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> O
 def canonical_store_output(url: str) -> str:
     """Return the canonical URL of an output. Raises SpecError if no job can write to such a URL."""
     if is_file_server(url):
-        raise SpecError(f"output: found {shown_url(url)}, allowed: a path or a store; FTP and SFTP are only read")
+        raise SpecError(f"cannot write to {shown_url(url)}, since FTP and SFTP are only read; use a path or a store")
     output = canonical_url(url)
     check_store_url(output)
     return output
@@ -131,22 +131,22 @@ def _checking(url: str, inputs: Iterable[str]) -> Iterator[str]:
 
 def _try_renames(tree: FileTree, path: str) -> RenameResult:
     """Probe rename semantics in the output's nearest existing ancestor."""
-    above = posixpath.dirname(path)
-    while (entry := tree.info(above)) is None and above != "/":
-        above = posixpath.dirname(above)
+    ancestor = posixpath.dirname(path)
+    while (entry := tree.info(ancestor)) is None and ancestor != "/":
+        ancestor = posixpath.dirname(ancestor)
     if entry is None or not entry.is_directory:
-        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), above)
-    return probe_renames(tree, above.rstrip("/"))
+        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), ancestor)
+    return probe_renames(tree, ancestor.rstrip("/"))
 
 
-def _check_tree(tree: FileTree, path: str, shown: str, mode: FileMode, *, refuses: bool) -> None:
+def _check_tree(tree: FileTree, path: str, shown: str, mode: FileMode, *, can_replace: bool) -> None:
     staging_paths_at(path, _NO_JOB)
-    if mode != "error" and not refuses:
+    if mode != "error" and not can_replace:
         raise SpecError(
-            f"output: {shown}: a rename there moves into an existing directory, so --mode overwrite could "
+            f"output: {shown}: a rename there moves into an existing directory, so overwriting could "
             "remove another job's output; choose another output"
         )
-    disk = RenameDisk(tree, refuses=refuses)
+    disk = RenameDisk(tree, can_replace=can_replace)
     current = inspect_output(path, disk)
     if current.job is not None and mode == "error":
         raise SpecError(describe_existing(shown, current))
@@ -154,7 +154,7 @@ def _check_tree(tree: FileTree, path: str, shown: str, mode: FileMode, *, refuse
         raise SpecError(f"output: {shown} exists and is not empty; expected a directory that is absent or empty")
     if current.job is not None:
         refuse_foreign_files(find_foreign_files(path, disk), shown)
-    if current.is_free and not refuses and tree.info(path) is not None:
+    if current.is_free and not can_replace and tree.info(path) is not None:
         raise SpecError(f"output: {shown} exists; it must not exist, since this store cannot replace it")
 
 

@@ -4,21 +4,23 @@ import time
 import uuid
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from jobrunner.commit.committer import (
     OutputCommitter,
     OutputRequest,
     find_in_directory,
     own_commit,
-    proving_refusals,
+    refusals_need_access,
 )
 from jobrunner.commit.directory.disk import RetryPolicy
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.object_store.attempt import StoreAttempt, discard_attempt, open_store_attempt
+from jobrunner.commit.object_store.checks import canonical_store_output, check_store_output, probe_location
+from jobrunner.commit.object_store.maintenance import StoreLocation
 from jobrunner.commit.object_store.paths import StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, set_up_store
+from jobrunner.commit.recovery import ManifestLocation
 from jobrunner.data.storage.capabilities import capabilities_of, open_store
 from jobrunner.data.storage.object_store import ManifestStore, ObjectStore
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
@@ -26,9 +28,6 @@ from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import StageGone
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
-
-if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
-    from jobrunner.commit.recovery import ManifestLocation
 
 
 class ObjectStoreCommitter(OutputCommitter):
@@ -56,20 +55,14 @@ class ObjectStoreCommitter(OutputCommitter):
 
     @classmethod
     def early_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
-        from jobrunner.commit.object_store.checks import probe_location
-
         return [lambda: probe_location(capabilities_of, request.url, request.inputs)]
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
-        from jobrunner.commit.object_store.checks import check_store_output
-
         return check_store_output(request.url, request.mode, request.inputs)
 
     @classmethod
     def locate(cls, request: OutputRequest) -> str:
-        from jobrunner.commit.object_store.checks import canonical_store_output
-
         return canonical_store_output(request.url)
 
     @classmethod
@@ -78,9 +71,7 @@ class ObjectStoreCommitter(OutputCommitter):
         return find_in_directory(cls.open_location(url), request, url=url, key=key)
 
     @classmethod
-    def open_location(cls, url: str) -> "ManifestLocation":
-        from jobrunner.commit.object_store.maintenance import StoreLocation
-
+    def open_location(cls, url: str) -> ManifestLocation:
         output = canonical_url(url)
         check_store_url(output)
         store, path = open_store(output)
@@ -106,8 +97,8 @@ class ObjectStoreCommitter(OutputCommitter):
 
     def set_up(self) -> None:
         action = partial(set_up_store, self.paths, self.store, self._plan.output, self.prove_access)
-        with proving_refusals(self):
-            self._retry.run(action, what="set up", url=self._shown)
+        with refusals_need_access(self):
+            self._retry.run(action, step="set up", url=self._shown)
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> StoreAttempt:
         return open_store_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)
@@ -118,8 +109,8 @@ class ObjectStoreCommitter(OutputCommitter):
     def publish(self, winners: Winners) -> RunReport:
         record = record_of(self._plan, winners)
         publisher = StorePublisher(self.paths, record, self.store)
-        with proving_refusals(self):
-            self._retry.run(publisher.publish, what="publish", url=self._shown)
+        with refusals_need_access(self):
+            self._retry.run(publisher.publish, step="publish", url=self._shown)
         return report_of(record)
 
     def stored_commit(self) -> Commit | None:
@@ -130,14 +121,14 @@ class ObjectStoreCommitter(OutputCommitter):
             self.prove_access()
             return retract_store(self.paths, self.store, can_swap=self._plan.output.can_swap)
 
-        if self._retry.run_unrefusable(action, what="retract", url=self._shown):
+        if self._retry.run_mandatory(action, step="retract", url=self._shown):
             return CommitOutcome.PUBLISHED
         return CommitOutcome.WITHDRAWN
 
     def clean_up(self) -> bool:
-        once = RetryPolicy(tries_max=1, retry_ms=0)  # Requests have retries, and a failure ends the submitter's wait.
-        return once.run_unrefusable(
-            lambda: clean_up_store(self.paths, self.store), what="clean up after", url=self._shown
+        once = RetryPolicy(tries_max=1, retry_ms=0)  # Each request has its own retries, and the submitter waits.
+        return once.run_mandatory(
+            lambda: clean_up_store(self.paths, self.store), step="clean up after", url=self._shown
         )
 
 
@@ -146,6 +137,4 @@ class ManifestCommitter(ObjectStoreCommitter):
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
-        from jobrunner.commit.object_store.checks import check_store_output
-
         return check_store_output(request.url, request.mode, request.inputs, as_manifest=True)

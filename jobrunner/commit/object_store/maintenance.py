@@ -26,22 +26,22 @@ class StoreLocation(msgspec.Struct, frozen=True):
 
     def leftovers(self) -> list[Leftover]:
         """Return the leftovers by job. Files listed in the output's manifest are excluded, whichever job wrote them."""
-        files, uploads, counted = concurrently(
+        files, uploads, committed = concurrently(
             self.url,
             lambda: self.store.list_files(f"{self.path}/{ROOT}"),
             lambda: self.store.uploads(self.path),
-            self._counted_files,
+            self._committed_files,
         )
-        files = [file for file in files if file not in counted]
+        files = [file for file in files if file not in committed]
         jobs = set(filter(None, map(job_of_staging_path, files)))
         leftovers = []
         for job in sorted(jobs):
             paths = self._paths(job)
-            left = [file for file in files if file.startswith(f"{paths.staging}/")]
+            staged = [file for file in files if file.startswith(f"{paths.staging}/")]
             # A lone COMMIT.json comes from a stale publisher that resumed after cleanup.
-            is_decided = paths.record in left and (paths.marker in left or paths.replaced in left)
+            is_decided = paths.record in staged and (paths.marker in staged or paths.replaced in staged)
             leftovers.append(
-                Leftover(job, len(left), is_decided=is_decided, path=f"{shown_url(self.url)}/{ROOT}/{job}")
+                Leftover(job, len(staged), is_decided=is_decided, path=f"{shown_url(self.url)}/{ROOT}/{job}")
             )
         if uploads:
             leftovers.append(Leftover(JobId(""), uploads=tuple(uploads)))
@@ -55,7 +55,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
 
     def discard(self, job: JobId) -> None:
         def is_undecided() -> bool:
-            return any(one.job == job and not one.is_decided for one in self.leftovers())
+            return any(leftover.job == job and not leftover.is_decided for leftover in self.leftovers())
 
         if self._is_published(job):
             self.delete(Leftover(job))
@@ -67,10 +67,10 @@ class StoreLocation(msgspec.Struct, frozen=True):
 
     def delete_if_over(self, job: JobId) -> bool:
         paths = self._paths(job)
-        left = set(self.store.list_files(paths.staging))
-        was_cleaning_up = paths.marker not in left and self._is_published(job)
+        staged = set(self.store.list_files(paths.staging))
+        was_cleaning_up = paths.marker not in staged and self._is_published(job)
         # The sentinel is written first and deleted last. Only a stale setup writes these files after that.
-        is_stale = left <= {paths.marker, paths.staged_success} and self.store.head(paths.sentinel) is None
+        is_stale = staged <= {paths.marker, paths.staged_success} and self.store.head(paths.sentinel) is None
         if was_cleaning_up or is_stale:
             self.delete(Leftover(job))
         return was_cleaning_up or is_stale
@@ -94,8 +94,8 @@ class StoreLocation(msgspec.Struct, frozen=True):
                 with contextlib.suppress(FileNotFoundError):  # Its own cluster has finished it.
                     self._recover_job(leftover)
             elif find_lock_holder(self._paths(JobId("")), self.store) == leftover.job:
-                # It has stopped between the lock and COMMIT.json, and would block every repeat. It has released
-                # nothing. Its files stay, because its cluster needs them to end the job if it is only paused.
+                # The job stopped between the lock and COMMIT.json, so it has released nothing, but would block every
+                # repeat. Its files stay, because its cluster needs them to end the job if it is only paused.
                 retract_store(paths, self.store, can_swap=False)
 
     def manifest(self) -> Manifest | None:
@@ -122,7 +122,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
         else:
             store = ManifestStore(self.store)
         try:
-            RETRY.run(StorePublisher(paths, record, store).publish, what="publish", url=self.url)
+            RETRY.run(StorePublisher(paths, record, store).publish, step="publish", url=self.url)
         except CommitRefused as error:
             return RecoveryResult(job, self.url, RecoveryOutcome.REFUSED, error.message)
         clean_up_store(paths, store)
@@ -131,7 +131,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
     def _paths(self, job: JobId) -> StorePaths:
         return StorePaths(self.url, self.path, job)
 
-    def _counted_files(self) -> set[str]:
+    def _committed_files(self) -> set[str]:
         """Return the staging files that the manifest lists, which exist only for `manifest` outputs."""
         paths = self._paths(JobId(""))
         return {paths.part(part.path) for part in inspect_store_output(paths, self.store).parts if part.path}

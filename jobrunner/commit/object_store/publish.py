@@ -176,11 +176,11 @@ class StorePublisher:
             if not any(self._publish_once() for _ in range(_ROUNDS_MAX)):
                 raise OSError(errno.EAGAIN, "the output keeps changing", self._paths.output)
         except (CommitRefused, CorruptData):
-            self._delete_late_notes()
+            self._delete_late_records()
             raise
         failpoint("commit.publish.reported")
 
-    def _delete_late_notes(self) -> None:
+    def _delete_late_records(self) -> None:
         """Delete the files that this process wrote after the job's cleanup, which would otherwise be orphaned.
 
         Cleanup deletes STAGE.json before the attempts' files. While those exist, cleanup is still pending and a
@@ -204,7 +204,7 @@ class StorePublisher:
             lock_output(paths, store)
         current = inspect_store_output(paths, store)
         if current.job == paths.job:
-            self._delete_late_notes()
+            self._delete_late_records()
             return True
         if not current.is_free:
             # Read STAGE.json after the output. Otherwise a publisher could pause between the reads until its job is
@@ -258,7 +258,7 @@ class StorePublisher:
         paths = self._paths
         store = self._store
         try:
-            record = with_all_files(self._record, lambda one: read_store_listing(paths, store, one))
+            record = with_all_files(self._record, lambda winner: read_store_listing(paths, store, winner))
         except FileNotFoundError as error:
             if read_reservation(paths, store) is None:
                 return False
@@ -286,9 +286,9 @@ class StorePublisher:
             raise CommitRefused(f"{url} exists (the output of {current.job})", url=self._paths.url)
 
     def _confirm_published(self) -> bool:
-        """Return whether the output is this job's. Every publication ends here, so also delete its late notes."""
+        """Return whether the output is this job's. Every publication ends here, so also delete records written late."""
         inspect = partial(inspect_store_output, self._paths, self._store)
-        current, _ = concurrently(self._paths.url, inspect, self._delete_late_notes)
+        current, _ = concurrently(self._paths.url, inspect, self._delete_late_records)
         return current.job == self._paths.job
 
     def _refuse_unless_published(self) -> bool:
@@ -330,9 +330,11 @@ class StorePublisher:
         """Return the files to publish, by their final paths."""
         paths = self._paths
 
-        def read(one: Winner) -> dict[str, StagedObject]:
+        def read(winner: Winner) -> dict[str, StagedObject]:
             try:
-                return read_sealed(paths, self._store, partition=one.partition, attempt=one.attempt, token=one.token)
+                return read_sealed(
+                    paths, self._store, partition=winner.partition, attempt=winner.attempt, token=winner.token
+                )
             except FileNotFoundError:
                 return {}
 
@@ -374,9 +376,14 @@ class StorePublisher:
 
     def _release_file(self, target: str, winner: Winner, file: OutputFile, staged: StagedObject | None) -> None:
         head = self._store.head(target)
-        if not self._is_manifest and not self._is_ours(head, winner):
+        if not self._is_manifest and not self._is_written_by(head, winner):
             self._refuse_foreign(head, target)
-            head = self._release_to(target, winner, staged)
+            self._release(staged)
+            # A missing source may mean that another publisher has released the file, or that it was withdrawn. Only the
+            # metadata of the target tells which, since a part of the old output may have the same name and size.
+            head = self._store.head(target)
+            if not self._is_written_by(head, winner):
+                head = None
         if head is None:
             if read_reservation(self._paths, self._store) is None:  # The job was cleaned up, so this is not data loss.
                 raise CommitRefused(f"{shown_url(self._paths.url)}: the job is over", url=self._paths.url)
@@ -386,17 +393,7 @@ class StorePublisher:
             message = f"{target} of attempt {winner.attempt} of partition {winner.partition}"
             raise CorruptData(f"{message} has {head.bytes} bytes, not {file.bytes}", url=target)
 
-    def _release_to(self, target: str, winner: Winner, staged: StagedObject | None) -> ObjectStatus | None:
-        """Release a file, unless another process has. Return the file at `target`, or None if it is lost."""
-        self._release(staged)
-        # A missing source may mean that another publisher has released the file, or that it was withdrawn. Only the
-        # metadata of the target tells which, since a part of the old output may have the same name and size.
-        head = self._store.head(target)
-        if not self._is_ours(head, winner):
-            return None
-        return head
-
-    def _is_ours(self, head: ObjectStatus | None, winner: Winner) -> bool:
+    def _is_written_by(self, head: ObjectStatus | None, winner: Winner) -> bool:
         if head is None:
             return False
         return (head.metadata.get(JOB), head.metadata.get(TOKEN)) == (self._paths.job, str(winner.token))
@@ -415,9 +412,9 @@ class StorePublisher:
             old = decode_manifest(store.read(paths.replaced)[0], where=paths.replaced)
         except FileNotFoundError:
             return
-        ours = {file.file for winner in self._record.winners for file in winner.files}
-        left = [paths.part(part.name) for part in old.files if part.name not in ours and not part.path]
-        _delete_files_of(old.job, left, store)
+        new_names = {file.file for winner in self._record.winners for file in winner.files}
+        obsolete = [paths.part(part.name) for part in old.files if part.name not in new_names and not part.path]
+        _delete_files_of(old.job, obsolete, store)
 
 
 def _delete_files_of(job: JobId, files: list[str], store: ObjectStore) -> None:
@@ -448,7 +445,7 @@ def retract_store(paths: StorePaths, store: ObjectStore, *, can_swap: bool) -> b
         record = decode_record(store.read(paths.record)[0], where=paths.record)
         with contextlib.suppress(CommitRefused, CorruptData):  # Neither output can be completed in that case.
             StorePublisher(paths, record, store).publish()
-    # Fence first, and look afterwards. Otherwise a paused publisher could release _SUCCESS just after we found it
+    # Fence first, and check afterwards. Otherwise a paused publisher could release _SUCCESS just after we found it
     # missing, and we would go on to delete the parts of a committed output.
     withdraw_all(paths, store)
     store.delete(paths.marker)
@@ -483,7 +480,7 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
     withdrawals = []
     if current.job == paths.job:
         kept |= {paths.part(part.path) for part in current.parts if part.path}
-        # Only the staging files lead to these, so they go first, or a crash would orphan them.
+        # These are found only through the staging files, so they are deleted first, or a crash would orphan them.
         withdrawals = [partial(withdraw_unpublished, paths, store), partial(delete_replaced, paths, store)]
         if store.kind == "manifest":  # A replacement has not consumed the reservation, which only the marker names.
             withdraw_success(paths, store, reserved)
@@ -498,10 +495,10 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
             lambda: store.delete(paths.marker),  # Before the other files, so that no attempt or publisher can start.
             *steps,
         )
-        left = [path for path in files if path not in kept]
+        unneeded = [path for path in files if path not in kept]
         # Unlock only after the staged files are withdrawn, or a delayed release could overwrite a part of the next job.
-        concurrently(paths.url, lambda: store.delete_many(left), lambda: _unlock_output(paths, store, lock))
-        return bool(left)
+        concurrently(paths.url, lambda: store.delete_many(unneeded), lambda: _unlock_output(paths, store, lock))
+        return bool(unneeded)
 
     sweep(*withdrawals)
     failpoint("commit.cleanup.after")
@@ -536,7 +533,7 @@ def _restore_old_success(paths: StorePaths, store: ObjectStore) -> bool:
         current = inspect_store_output(paths, store)
         if current.job == paths.job:
             return False
-        if current.data == written:  # The request was repeated, and the copy failed its condition.
+        if current.data == written:  # Our request succeeded, and only its retry failed the condition.
             return True
         if current.job is not None:
             # A paused publisher may be about to delete or replace this version. On S3 the version is a hash of the
@@ -567,10 +564,10 @@ def _read_replaced_manifest(paths: StorePaths, store: ObjectStore) -> bytes | No
         return None
     old = decode_manifest(data, where=paths.replaced)
     heads = list(map_urls(store.head, [paths.part(part.path or part.name) for part in old.files], urls=[paths.url]))
-    if not all(_is_there(head, part, old.job) for head, part in zip(heads, old.files, strict=True)):
+    if not all(_is_intact(head, part, old.job) for head, part in zip(heads, old.files, strict=True)):
         return None
     return data
 
 
-def _is_there(head: ObjectStatus | None, part: Part, job: JobId) -> bool:
+def _is_intact(head: ObjectStatus | None, part: Part, job: JobId) -> bool:
     return head is not None and head.bytes == part.bytes and head.metadata.get(JOB, job) == job

@@ -12,7 +12,7 @@ import msgspec
 
 from jobrunner.commit.directory.publish import OutputState
 from jobrunner.commit.manifest import Part, decode_manifest, decode_record
-from jobrunner.commit.object_store.attempt import JOB, is_own, withdraw_begun
+from jobrunner.commit.object_store.attempt import JOB, is_inside_output, withdraw_begun
 from jobrunner.commit.object_store.paths import StorePaths
 from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.object_store import ObjectStore, StagedObject
@@ -72,7 +72,7 @@ def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prov
             store.delete(paths.sentinel)
 
     failpoint("commit.setup.before")
-    # A spare upload is harmless, whereas all setups share the path of any other kind of reservation.
+    # An extra upload is harmless, so it can start early. Any other reservation has one path that all setups share.
     early = [reserve] if store.kind == "multipart" else []
     try:
         _, marker, *_ = concurrently(paths.url, prove_access, lambda: store.head(paths.marker), *early)
@@ -99,7 +99,7 @@ def read_reservation(paths: StorePaths, store: ObjectStore) -> str | None:
     if marker is None:
         return None
     reserved = marker.reserved
-    if reserved and not is_own(paths, store, StagedObject(paths.success, reserved)):
+    if reserved and not is_inside_output(paths, store, StagedObject(paths.success, reserved)):
         raise CorruptData(f"{paths.marker} names a file outside the output", url=paths.marker)
     return reserved
 
@@ -154,14 +154,14 @@ def withdraw_unpublished(paths: StorePaths, store: ObjectStore) -> None:
             return ()
 
     winners, files = concurrently(paths.url, read_winners, lambda: store.list_files(paths.attempts))
-    notes = [path for path in files if path.endswith(".begun")]
-    # A note is named after the number of files begun so far. A higher number than was published reveals a further file.
+    begun_files = [path for path in files if path.endswith(".begun")]
+    # A `.begun` file is named after the number of files begun so far. A higher number than expected means extra files.
     expected = set[str]()
     for winner in winners:
         directory = paths.attempt(partition=winner.partition, attempt=winner.attempt, token=winner.token)
         expected.update(f"{directory}/{count}.begun" for count in range(1, len(winner.files) + 1))
-    incomplete = {posixpath.dirname(path) for path in notes if path not in expected}
-    withdraw_begun(paths, store, [path for path in notes if posixpath.dirname(path) in incomplete])
+    incomplete = {posixpath.dirname(path) for path in begun_files if path not in expected}
+    withdraw_begun(paths, store, [path for path in begun_files if posixpath.dirname(path) in incomplete])
 
 
 def delete_replaced(paths: StorePaths, store: ObjectStore) -> None:

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 import msgspec
 
 from jobrunner.commit.committer import retract_job
-from jobrunner.commit.directory.disk import DEFINITE
+from jobrunner.commit.directory.disk import PERMANENT_ERRORS
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.storage.filesystem import InputChanged, check_unchanged, map_urls
 from jobrunner.data.storage.mounts import ON_OVERLAY, is_on_overlay, may_hang, read_mounts
@@ -221,6 +221,6 @@ def _denial(path: int, error: Exception) -> Denial:
     if isinstance(error, OSError):
         if error.filename and error.strerror:
             text = f"{error.filename}: {error.strerror}"
-        is_definite |= error.errno in DEFINITE - {errno.EIO}
+        is_definite |= error.errno in PERMANENT_ERRORS - {errno.EIO}
     reason = shown_url(" ".join(text.split())).encode(errors="backslashreplace").decode()
     return Denial(path, DenialKind.DEFINITE if is_definite else DenialKind.TEMPORARY, reason)

@@ -48,6 +48,8 @@ def test_job_page_shows_bad_record_and_replay_command(failed: str, visit: Visit)
     page.keyboard.press("f")
     expect(page.locator("log-text pre")).to_contain_text(f"read {RECORD}")
     expect(page.locator("log-text pre")).to_contain_text("Traceback")
+    grow = r"""log => { log.text = "line\n".repeat(1000); return log.querySelector("pre").scrollTop; }"""
+    assert page.locator("log-text").evaluate(grow) > 0, "the view follows the end of a growing log"
 
 
 def test_job_page_updates_without_reload(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:

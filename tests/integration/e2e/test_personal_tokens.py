@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import jobrunner as jr
-from jobrunner.cli.discovery import ClusterAddress, from_daemon
+from jobrunner.client.remote.worker_files import WorkerFiles
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.protocol.client import ListJobs
 from jobrunner.protocol.locks import OperationRequest, Transact
@@ -60,7 +60,7 @@ class Team:
     def get(self, token: str, address: str, path: str) -> bytes | int:
         """Return the body of a response, or the status of an error."""
         try:
-            return from_daemon(ClusterAddress((), "", token, None).with_settings(self.settings), address, path)
+            return WorkerFiles(token, self.settings).read(address, path)
         except urllib.error.HTTPError as error:
             error.close()
             return error.code

@@ -117,7 +117,7 @@ def test_unreplayable_attempt_gives_one_line_error(cluster: LocalCluster, tmp_pa
     job = attempt.partition("/")[0]
     where = ["--dir", cluster.directory]
     for words, told in [
-        ([job], "allowed: JOB/STAGE/17/2"),
+        ([job], "must look like JOB/STAGE/17/2"),
         ([f"{job}/map/99/0"], "has tasks 0 to"),
         ([f"{job}/nap/0/0"], "found stage 'nap', allowed: map, reduce"),
         ([attempt, "--output", tmp_path], "already exists"),

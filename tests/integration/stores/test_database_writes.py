@@ -333,7 +333,7 @@ def test_repeated_job_changes_nothing(db: Db) -> None:
 
 def test_trial_only_creates_a_table(db: Db) -> None:
     write(db, [{"n": 1}, {"n": 2}], limit=1)
-    with pytest.raises(SpecError, match="a trial must not change it"):
+    with pytest.raises(SpecError, match="a trial with limit= must not change it"):
         write(db, [{"n": 3}], limit=1)
     assert db.run("SELECT * FROM t") == [(1,)]
 
@@ -353,7 +353,7 @@ def test_bad_requests_are_refused_before_any_work(db: Db) -> None:
         "lack the field 'n'": lambda: write_table(db, pa.table({"m": [1]})),
         "'n': it is string": lambda: write_table(db, pa.table({"n": ["1"]})),
         "is a view": lambda: rows.write_database(db.url, "v", mode="append", inline=True),
-        "does not start with": lambda: rows.write_database(db.url, "_jobrunner_jobs", inline=True),
+        "are reserved": lambda: rows.write_database(db.url, "_jobrunner_jobs", inline=True),
         "needs write_database": lambda: rows.write_parquet(db.url, inline=True),
         "--mode": lambda: write(db, [{"n": 1}], mode="overwrite"),
         "no place for kept records": lambda: run(on_error="keep"),

@@ -135,7 +135,7 @@ def test_full_commit_protocol_works(tree: FileTree, kind: str) -> None:
 
 def commit_on(tree: FileTree, kind: str, number: int) -> DirectoryCommitter:
     plan = make_plan(number, "hdfs://host/r/out", commit="rename")
-    return DirectoryCommitter(plan, disk=RenameDisk(tree, refuses=kind in REFUSES), path="/r/out", sleep=no_sleep)
+    return DirectoryCommitter(plan, disk=RenameDisk(tree, can_replace=kind in REFUSES), path="/r/out", sleep=no_sleep)
 
 
 def test_webhdfs_output_is_checked_committed_read_verified_and_recovered() -> None:

@@ -212,7 +212,7 @@ class TreeOutput(FaultyOutput):
         super().__init__()
         self.can_replace = not tree.moves_inside
         self._tree = tree
-        self._disk = RenameDisk(tree, refuses=not tree.moves_inside)
+        self._disk = RenameDisk(tree, can_replace=not tree.moves_inside)
         tree.gate = self._gate
         self.clear()
 

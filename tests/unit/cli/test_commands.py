@@ -177,7 +177,7 @@ def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMaster
     for words, line in (
         ([*good, "--reducers", "0"], "--reducers must be at least 1"),
         ([*good, "--mode", "append"], "mode: found 'append', allowed: error, replace"),
-        ([*good, "--param", "x"], "--param: found 'x', allowed: NAME=VALUE"),
+        ([*good, "--param", "x"], "--param must have the form NAME=VALUE, not 'x'"),
         ([*good, "--job-id", ""], "job_id: found '', allowed: text of 1 to 200"),
         (["submit", "wordcount.py", "--output", "out"], "the job has no input"),
         (["submit", "wordcount.py", "no1", "no2", "--output", "out"], "no1"),
@@ -186,11 +186,11 @@ def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMaster
             ["run", "wordcount.py", "in.txt", "--output", "out", "--masters", "3"],
             "together with masters",
         ),
-        (["cluster", "up", "--ray", "nowhere"], "--ray: "),  # Invalid address, or Ray is not installed.
-        (["cluster", "up", "--slots", "0"], "--slots: found 0"),
+        (["cluster", "up", "--ray", "nowhere"], "jobrunner: Ray"),  # Invalid address, or Ray is not installed.
+        (["cluster", "up", "--slots", "0"], "--slots must be at least 1, not 0"),
         (["cluster", "down", "--dir", "none"], "no cluster directory 'none'"),
         (["master", "--config", "none", "--id", "0"], "no file 'none'"),
-        (["verify", "none"], "OUTPUT: found 'none'"),
+        (["verify", "none"], "'none' is neither the output"),
         *(
             ([command, "s3://u:secret@b/x"], "OUTPUT: s3://u:***@b/x contains a password")
             for command in ("verify", "gc", "recover")
@@ -260,7 +260,7 @@ def test_logs_fall_back_to_tail_on_masters(masters: FakeMasters) -> None:
 def test_duplicate_master_address_is_rejected() -> None:
     """Otherwise the error would only surface when the second master fails to start."""
     _, err = invoke("cluster", "init", "made", "--address", "127.0.0.1:7100", "--address", "127.0.0.1:7100", status=2)
-    assert err.startswith("jobrunner: --address: found 127.0.0.1:7100, 127.0.0.1:7100, allowed: ")
+    assert err.startswith("jobrunner: --address must be different for each master, but is 127.0.0.1:7100, 127.0")
 
 
 def test_os_error_prints_one_line(masters: FakeMasters, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -269,7 +269,7 @@ def test_os_error_prints_one_line(masters: FakeMasters, monkeypatch: pytest.Monk
     def full(*_: object, **__: object) -> str:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("jobrunner.cli.output.formatting.jobs_text", full)
+    monkeypatch.setattr("jobrunner.cli.commands.jobs.jobs_text", full)
     monkeypatch.setattr("jobrunner.cli.app.redirect_to_devnull", lambda _: None)  # CliRunner's stdout has no fd.
     assert invoke("jobs", status=2) == ("", "jobrunner: [Errno 28] No space left on device: '<stdout>'\n")
 

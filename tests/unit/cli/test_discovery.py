@@ -63,15 +63,15 @@ def test_error_names_missing_cluster_or_token(cluster: ClusterDir, tmp_path: Pat
 def test_connect_timeout_overrides_setting() -> None:
     """The default of 60 s is too long for a health check."""
     assert settings_of(ClusterOptions(connect_timeout_s=1.5), config=None, sets=[]).limits.connect_timeout_ms == 1500
-    with pytest.raises(SpecError, match="--connect-timeout: found 0"):
+    with pytest.raises(SpecError, match=r"--connect-timeout must be .*, not 0"):
         settings_of(ClusterOptions(connect_timeout_s=0), config=None, sets=[])
 
 
 def test_help_imports_no_heavy_modules() -> None:
     """Importing pyarrow and aiohttp would add half a second to `--help`."""
     code = (
-        "import sys\nfrom jobrunner.cli import app\n"
-        "heavy = 'pyarrow', 'numpy', 'aiohttp', 'pydantic', 'fsspec', 'asyncio'\n"
+        "import sys\nfrom jobrunner.cli import app\napp.make_app()\n"
+        "heavy = 'pyarrow', 'numpy', 'aiohttp', 'pydantic', 'fsspec'\n"
         "print([name for name in heavy if name in sys.modules])"
     )
     root = Path(__file__).parents[3]

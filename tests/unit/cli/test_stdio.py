@@ -30,8 +30,8 @@ def test_closed_standard_streams_are_reopened_at_startup() -> None:
     """Otherwise libuv aborts commands started by a supervisor that closes these streams."""
     code = (
         "import os, sys\n"
-        "from jobrunner.cli.output.stdio import open_closed\n"
-        "open_closed()\n"
+        "from jobrunner.cli.output.stdio import reopen_closed_streams\n"
+        "reopen_closed_streams()\n"
         "print('to nobody', flush=True)\n"
         "print(sys.stdin.read() == '', os.open(os.devnull, 0) > 2, file=sys.stderr)\n"
     )
@@ -99,13 +99,13 @@ def test_broken_stdout_pipe_is_not_failure(unread: TextIO, monkeypatch: pytest.M
 def test_controls_are_escaped_on_a_terminal_but_not_in_a_pipe() -> None:
     code = """if True:
         import sys
-        from jobrunner.cli.output.stdio import guard_streams, users_own_output
+        from jobrunner.cli.output.stdio import guard_streams, unescaped_output
         guard_streams()
         print("a\\x1b[7m", flush=True)
         for byte in b"\\xc2\\x9b\\n":
             sys.stdout.buffer.write(bytes([byte]))
             sys.stdout.buffer.flush()
-        with users_own_output():
+        with unescaped_output():
             print("\\x1b[1m")
     """
     command = [sys.executable, "-c", code]

@@ -109,14 +109,14 @@ def test_invalid_target_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "several.py").write_text(GOOD.replace("job =", "first = second ="))
     (tmp_path / "number.py").write_text(GOOD + "job, real = 7, job\n")
     assert "no file 'missing.py'" in str(refusal("missing.py"))
-    assert "found 'notes.txt', allowed: path/to/file.py" in str(refusal("notes.txt"))
+    assert "package.module:name, not 'notes.txt'" in str(refusal("notes.txt"))
     assert "wrong.py, line 1" in str(refusal("wrong.py"))
     assert "no Job" in str(refusal("none.py"))
     assert "several.py:first, several.py:second" in str(refusal("several.py"))
     assert "no 'third' in several.py" in str(refusal("several.py:third"))
     assert "number.py:real" in str(refusal("number.py"))
     assert "no module 'no_such.module'" in str(refusal("no_such.module:job"))
-    assert "allowed: path/to/file.py" in str(refusal("none.py:a b"))
+    assert "must be path/to/file.py" in str(refusal("none.py:a b"))
 
 
 def test_import_error_shows_only_user_frames(tmp_path: Path) -> None:

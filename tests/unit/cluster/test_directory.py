@@ -45,7 +45,7 @@ def test_down_succeeds_for_cluster_that_never_started(tmp_path: Path) -> None:
     cluster = make(tmp_path / "c")
     for daemon in (*cluster.file.masters, *cluster.file.workers):
         daemon.argv.clear()
-    cluster.check_original()
+    cluster.check_local()
 
 
 def test_all_masters_have_same_initial_members(tmp_path: Path) -> None:

@@ -11,19 +11,20 @@ import pytest
 from jobrunner import Job
 from jobrunner.cli.output.formatting import ray_lines, ray_object
 from jobrunner.cluster.certificates import make_certificates
-from jobrunner.cluster.directory import ClusterDir, ClusterFile
-from jobrunner.cluster.ray import head
+from jobrunner.cluster.directory import ClusterDir, ClusterFile, RayClusterRef
+from jobrunner.cluster.ray import head, launch
 from jobrunner.cluster.ray.daemon import ClusterFiles, DaemonStatus, with_certificates_in
 from jobrunner.cluster.ray.head import is_reachable
 from jobrunner.cluster.ray.launch import ActorInfo, RayStatus, survives_node_loss
 from jobrunner.cluster.ray.masters import better_node, choose_node
-from jobrunner.cluster.ray.placement import check_section
+from jobrunner.cluster.ray.placement import check_section, with_tls
 from jobrunner.cluster.ray.pool import RayNode
 from jobrunner.data.storage.filesystem import InputChanged, check_unchanged, stat_input
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import read_settings
 from jobrunner.support.settings.structs import LimitsSection, RaySection, Settings
+from tests.support.fakes.cli import invoke
 
 
 def node(free_cpus: float, *, notice_s: float | None = None, **more: float) -> RayNode:
@@ -91,7 +92,7 @@ def test_error_names_invalid_setting(section: RaySection, word: str) -> None:
 @pytest.mark.parametrize("address", ["head", "head:", "head:x", ":6379", "head:99999", "ray://head:10001"])
 def test_invalid_ray_address_is_rejected(address: str) -> None:
     """Ray's client would retry for minutes."""
-    with pytest.raises(SpecError, match="--ray: found"):
+    with pytest.raises(SpecError, match="must be the host:port"):
         is_reachable(address, Settings())
 
 
@@ -142,6 +143,33 @@ def test_certificates_ship_with_files_and_paths_are_rewritten(tmp_path: Path) ->
         ClusterFiles.read(cluster)
 
 
+def test_generated_certificates_spare_those_of_the_user(tmp_path: Path) -> None:
+    pytest.importorskip("cryptography")
+    make_certificates(tmp_path / "tls")
+    key = (tmp_path / "tls/ca.key").read_bytes()
+    assert with_tls(Settings(ray=RaySection(bind="node")), tmp_path).cluster.tls_ca
+    assert (tmp_path / "tls/ca.key").read_bytes() == key
+
+
+@pytest.fixture
+def on_ray(tmp_path: Path) -> ClusterDir:
+    settings = Settings(ray=RaySection(bind="loopback", workers_max=4))
+    return launch._new_cluster(tmp_path, RayClusterRef("head:6379", "jobrunner"), settings)
+
+
+@pytest.mark.parametrize("command", ["cluster up", "masters add", "masters remove 0"])
+def test_commands_for_local_daemons_refuse_a_cluster_on_ray(on_ray: ClusterDir, command: str) -> None:
+    assert "runs on Ray" in invoke(*command.split(), "--dir", str(on_ray.path), status=2)[1]
+    assert ClusterDir.read(on_ray.path) == on_ray
+
+
+def test_up_warns_if_the_stored_limit_overrides_workers(on_ray: ClusterDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(launch, "ray_up", lambda *_: (on_ray, []))
+    up = ["cluster", "up", "--ray", "--dir", str(on_ray.path), "--workers"]
+    assert "--workers is ignored" in invoke(*up, "8")[1]
+    assert "warning" not in invoke(*up, "4")[1]
+
+
 def test_status_reports_problems() -> None:
     """Masters that share a node look healthy until it is lost."""
     standing = DaemonStatus("node", "host", 1, 0, 3, 5)
@@ -173,7 +201,7 @@ def test_head_that_exits_is_reported_with_its_error(tmp_path: Path, monkeypatch:
     (package / "scripts.py").write_text("raise OSError('no space for the object store')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "packages"))
     monkeypatch.setattr(head, "_create_token", lambda: None)
-    monkeypatch.setattr(head, "connect", lambda *arguments, must: False)
+    monkeypatch.setattr(head, "connect", lambda *arguments, required: False)
     with pytest.raises(Unavailable, match="exited with status 1: OSError: no space for the object store"):
         head._start_head(tmp_path / "cluster", Settings(), 1)
 

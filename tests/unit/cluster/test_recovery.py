@@ -124,7 +124,7 @@ def test_interrupted_recovery_is_complete_or_repeatable(tmp_path: Path, monkeypa
         found = Recovery(path)
         found.make_new_group(NOW_MS)
         cluster = ClusterDir.read(path)
-        cluster.settle()
+        cluster.install_staged()
         for daemon in cluster.file.masters:
             assert keys_of(path / f"master-{daemon.id}") == ["key0", "key1", "key2"]
             assert read_identity(str(path / f"master-{daemon.id}")).member == daemon.member

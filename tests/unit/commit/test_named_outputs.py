@@ -49,7 +49,7 @@ def test_open_output_reads_one_output_and_verify_checks_all(tmp_path: Path) -> N
     publish(output).clean_up()
     assert list(open_output(output).lines()) == [FILES[0]]
     assert list(open_output(output, name="a-b").lines()) == [FILES[2]]
-    with pytest.raises(SpecError, match="name: found 'b', allowed: main, a-b, a"):
+    with pytest.raises(SpecError, match="no output named 'b'; its outputs are main, a-b, a"):
         open_output(output, name="b")
     assert (verify_output(str(output)).problems, verify_output(str(output)).parts) == ([], 3)
     (output / FILES[1]).rename(output / "a" / "stray")

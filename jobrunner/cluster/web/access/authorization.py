@@ -66,7 +66,7 @@ class Authorizer:
         """Raise Denied if the Host header is an unknown name. Browsers always send this header."""
         host, _ = split_address(headers.get("Host", ""))
         if host and host != "localhost" and ip_of(host) is None and host not in self.host_names:
-            raise Denied(f"host: found {host}, allowed: an IP address, or a name in web.hosts")
+            raise Denied(f"the host {host} is unknown; use an IP address, or add the name to web.hosts")
 
     def check_origin(self, method: str, headers: Mapping[str, str]) -> None:
         """Raise Denied if the request may be cross-origin."""

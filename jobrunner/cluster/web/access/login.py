@@ -77,9 +77,9 @@ class Login:
         params = await _read(request, TicketBody)
         roles = [role.name.lower() for role in AccessRole if role is not AccessRole.NONE]
         if params.role not in roles:
-            raise SpecError(f"role: found {params.role}, allowed: {', '.join(roles)}")
-        wanted = Caller(AccessRole[params.role.upper()], check_user(params.user))
-        return _json(TicketView(self.make_ticket(wanted, params.seconds)))
+            raise SpecError(f"role must be one of {', '.join(roles)}, not {params.role!r}")
+        holder = Caller(AccessRole[params.role.upper()], check_user(params.user))
+        return _json(TicketView(self.make_ticket(holder, params.seconds)))
 
     async def handle_login(self, request: web.Request) -> web.Response:
         """Handle a request to LOGIN, which has passed the origin check but is not authenticated.
@@ -92,7 +92,7 @@ class Login:
         if request.method == "DELETE":
             return self._set_cookie(request, _show(ANONYMOUS), "", 0)
         if request.method != "POST":
-            raise SpecError(f"method: found {request.method}, allowed: GET, POST, DELETE")
+            raise SpecError(f"the method must be GET, POST or DELETE, not {request.method}")
         proof = await _read(request, LoginProof)
         caller, expires_s = await self._check(proof)
         grant = Grant(

@@ -53,13 +53,13 @@ class ResponseCache:
     ) -> EncodedResponse:
         """Return the cached response for `key` if it reflects log entry `min_index`; otherwise call `make`."""
         now = asyncio.get_running_loop().time()
-        made = self._entries.get(key)
-        if made is None or made.index < min_index or now - made.at > _SHARED_S or _has_failed(made.response):
+        entry = self._entries.get(key)
+        if entry is None or entry.index < min_index or now - entry.at > _SHARED_S or _has_failed(entry.response):
             self._entries.pop(key, None)
-            made = self._entries[key] = _CacheEntry(self._index(), now, asyncio.create_task(make()))
+            entry = self._entries[key] = _CacheEntry(self._index(), now, asyncio.create_task(make()))
             if len(self._entries) > _SHARED_MAX:
                 del self._entries[next(iter(self._entries))]
-        return await asyncio.shield(made.response)  # One caller's cancellation must not affect the others.
+        return await asyncio.shield(entry.response)  # One caller's cancellation must not affect the others.
 
 
 def _has_failed(result: asyncio.Task[EncodedResponse]) -> bool:
@@ -90,7 +90,7 @@ class App:
         route = routes.get("GET" if request.method == "HEAD" else request.method)
         if route is None:
             allowed = ", ".join(routes)
-            result = problem(405, "UnknownMethod", f"method: found {request.method}, allowed: {allowed}")
+            result = problem(405, "UnknownMethod", f"this path accepts {allowed}, not {request.method}")
             result.headers["Allow"] = allowed
             return result
         began = time.perf_counter()
@@ -107,12 +107,10 @@ class App:
         self, request: web.Request, route: Route, values: dict[str, str], caller: Caller
     ) -> web.StreamResponse:
         if caller.role < route.role:
-            found = caller.role.name.lower()
-            needed = route.role.name.lower()
-            raise Denied(f"role: found {found}, needed: {needed}")
+            raise Denied(f"this request needs the role {route.role.name.lower()}, not {caller.role.name.lower()}")
         if request.method == "POST":
             params = from_body(route.parameters, values, await request.read())
-            await check_again(request)  # The caller decides how long the body takes.
+            await check_again(request)  # The token may have been revoked while a slow client sent the body.
         else:
             query = {name: request.query.getall(name) for name in request.query}
             params = from_query(route.parameters, values, query)
@@ -154,11 +152,11 @@ class App:
             return EncodedResponse(body, headers)
 
         if route.method == "GET" and min_index.isdecimal():  # Responses do not depend on the caller's identity.
-            made = await self._shared.get(f"{accepts_gzip} {request.path_qs}", int(min_index[:19]), make)
+            encoded = await self._shared.get(f"{accepts_gzip} {request.path_qs}", int(min_index[:19]), make)
         else:
-            made = await make()
-        headers = {"Cache-Control": "no-store", **made.headers}
-        return web.Response(body=made.body, content_type="application/json", headers=headers)
+            encoded = await make()
+        headers = {"Cache-Control": "no-store", **encoded.headers}
+        return web.Response(body=encoded.body, content_type="application/json", headers=headers)
 
     @asynccontextmanager
     async def _acquire_permit(self) -> AsyncIterator[None]:

@@ -58,7 +58,7 @@ class EventStreams:
 
     def __init__(self) -> None:
         self.count = 0
-        self._moment = 0
+        self._tick = 0
         self._next: dict[tuple[JobId | None, str], asyncio.Task[EventBatch]] = {}
 
     async def serve(self, request: web.Request, source: ApiBackend, job: JobId | None) -> web.StreamResponse:
@@ -94,9 +94,9 @@ class EventStreams:
 
     async def _after(self, source: ApiBackend, job: JobId | None, last: EventBatch) -> EventBatch:
         """Return the batch following `last`, shared among the streams that request it on the same tick."""
-        moment = int(asyncio.get_running_loop().time() / _INTERVAL_S)
-        if moment != self._moment:
-            self._moment = moment
+        tick = int(asyncio.get_running_loop().time() / _INTERVAL_S)
+        if tick != self._tick:
+            self._tick = tick
             self._next = {}
         key = (job, last.id)
         if key not in self._next:

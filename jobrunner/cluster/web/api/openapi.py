@@ -82,22 +82,23 @@ def _problem(text: str) -> dict[str, Any]:
 
 
 def _operation(route: Route, inputs: dict[str, Any]) -> dict[str, Any]:
-    title, _, more = _text(route.handler.__doc__).partition("\n")
+    title, _, details = _text(route.handler.__doc__).partition("\n")
     operation: dict[str, Any] = {
         "operationId": route.handler.__name__,
         "summary": title.rstrip("."),
-        "description": f"{more.strip()}\n\nRequired role: {route.role.name.lower()}.".strip(),
+        "description": f"{details.strip()}\n\nRequired role: {route.role.name.lower()}.".strip(),
     }
     required = inputs.get("required", [])
-    own = {name: schema for name, schema in inputs["properties"].items() if name not in route.path_names}
+    fields = {name: schema for name, schema in inputs["properties"].items() if name not in route.path_names}
     operation["parameters"] = [
         _parameter("path", name, inputs["properties"][name], required=True) for name in route.path_names
     ]
     if route.method == "GET":
-        operation["parameters"] += [_parameter("query", name, own[name], required=name in required) for name in own]
+        for name, field in fields.items():
+            operation["parameters"].append(_parameter("query", name, field, required=name in required))
     else:
-        needed = [name for name in required if name in own]
-        body = {"type": "object", "properties": own, "required": needed, "additionalProperties": False}
+        needed = [name for name in required if name in fields]
+        body = {"type": "object", "properties": fields, "required": needed, "additionalProperties": False}
         operation["requestBody"] = {"required": bool(needed), "content": {"application/json": {"schema": body}}}
     if isinstance(route.response, str):
         kind = route.response
@@ -114,10 +115,10 @@ def _operation(route: Route, inputs: dict[str, Any]) -> dict[str, Any]:
 def _parameter(location: str, name: str, schema: dict[str, Any], *, required: bool) -> dict[str, Any]:
     schema = dict(schema)
     description = schema.pop("description", "")
-    found = {"name": name, "in": location, "required": required, "schema": schema}
+    parameter = {"name": name, "in": location, "required": required, "schema": schema}
     if description:
-        return {**found, "description": description}
-    return found
+        return {**parameter, "description": description}
+    return parameter
 
 
 def _text(docstring: str | None) -> str:

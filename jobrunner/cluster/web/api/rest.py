@@ -68,11 +68,11 @@ async def get_targets(source: ApiBackend, params: NoParameters, caller: Caller) 
     common = {"cluster": info.cluster_id[:8]}
     if client_certificates(source.settings.cluster):
         common["__scheme__"] = "https"
-    groups = [TargetGroup([one.address], {**common, "master": str(one.id)}) for one in info.masters]
+    groups = [TargetGroup([master.address], {**common, "master": str(master.id)}) for master in info.masters]
     groups += [
-        TargetGroup([one.address], {**common, "worker": str(one.id)})
-        for one in info.workers
-        if one.state != WorkerState.LOST
+        TargetGroup([worker.address], {**common, "worker": str(worker.id)})
+        for worker in info.workers
+        if worker.state != WorkerState.LOST
     ]
     return TextResponse(msgspec.json.encode(groups))
 
@@ -92,9 +92,9 @@ Reason = Annotated[str, msgspec.Meta(max_length=500, description="Reason, visibl
 
 
 async def call_masters(source: ApiBackend, message: Message, kind: type[ResponseT]) -> ResponseT:
-    found = await source.call(message)
-    assert isinstance(found, kind), f"{type(message).__name__} got a response of type {type(found).__name__}"
-    return found
+    response = await source.call(message)
+    assert isinstance(response, kind), f"{type(message).__name__} got a {type(response).__name__}"
+    return response
 
 
 # --- jobs ------------------------------------------------------------------------------------------------------------
@@ -121,19 +121,19 @@ class JobPath(Parameters, frozen=True):
 async def list_jobs(source: ApiBackend, params: JobsQuery, caller: Caller) -> JobList:
     """List jobs, newest first."""
     after = _job_id(params.after) if params.after else None
-    found: list[JobStatus] = []
-    while len(found) < params.limit:
-        limit = min(_STEP, params.limit - len(found))
+    jobs: list[JobStatus] = []
+    while len(jobs) < params.limit:
+        limit = min(_STEP, params.limit - len(jobs))
         query = ListJobs(
             stale=not params.fresh, after=after, user=params.user, name=params.name, states=params.state, limit=limit
         )
         page = await call_masters(source, query, JobList)
-        found += page.jobs
+        jobs += page.jobs
         after = page.next
         if after is None:
             break
         await asyncio.sleep(0)
-    return JobList(found, after)
+    return JobList(jobs, after)
 
 
 def _job_id(text: str) -> JobId:
@@ -204,12 +204,12 @@ def _task(job: JobId, text: str) -> TaskId | None:
     if not text:
         return None
     try:
-        found = parse_path(f"{job}/{text}")
+        task = parse_path(f"{job}/{text}")
     except ValueError:
-        found = None
-    if not isinstance(found, TaskId):
-        raise SpecError(f"task: found {text}, allowed: STAGE/NUMBER, such as map/17")
-    return found
+        task = None
+    if not isinstance(task, TaskId):
+        raise SpecError(f"task must have the form STAGE/NUMBER, such as map/17, not {text!r}")
+    return task
 
 
 class AttemptsQuery(JobPath, frozen=True):
@@ -222,20 +222,20 @@ class AttemptsQuery(JobPath, frozen=True):
 async def list_attempts(source: ApiBackend, params: AttemptsQuery, caller: Caller) -> AttemptsView:
     """List attempts that are running, were accepted, or ended without a result."""
     task = _task(params.id, params.task)
-    found: list[AttemptView] = []
+    attempts: list[AttemptView] = []
     after = params.after
     dropped = 0
-    while len(found) < params.limit:
-        limit = min(_STEP, params.limit - len(found))
+    while len(attempts) < params.limit:
+        limit = min(_STEP, params.limit - len(attempts))
         query = GetAttempts(params.id, task, params.failed, after, stale=not params.fresh, limit=limit)
         page = await call_masters(source, query, AttemptList)
-        found += map(attempt_view, page.attempts)
+        attempts += map(attempt_view, page.attempts)
         after = page.next
         dropped = page.dropped
         if not after:
             break
         await asyncio.sleep(0)
-    return AttemptsView(found, dropped, after or None)
+    return AttemptsView(attempts, dropped, after or None)
 
 
 class PartsQuery(JobPath, frozen=True):
@@ -388,10 +388,11 @@ async def release_lock(source: ApiBackend, params: ReleaseBody, caller: Caller) 
     The holders find out shortly afterwards. The response shows the lock as it was before the release.
     """
     page = await call_masters(source, ListLocks(params.name), LockList)
-    found = [info for info in page.locks if info.name == params.name]
-    if found and found[0].job:
-        raise Refused(f"lock {params.name} is held by job {found[0].job}: kill the job")
-    holders = [one.token for info in found for one in info.holders if one.token and params.token in (0, one.token)]
+    locks = [info for info in page.locks if info.name == params.name]
+    if locks and locks[0].job:
+        raise Refused(f"lock {params.name} is held by job {locks[0].job}: kill the job")
+    tokens = [holder.token for info in locks for holder in info.holders]
+    holders = [token for token in tokens if token and params.token in (0, token)]
     if not holders:
         message = f"lock {params.name} is not held"
         if params.token:
@@ -399,7 +400,7 @@ async def release_lock(source: ApiBackend, params: ReleaseBody, caller: Caller) 
         raise Refused(message)
     for token in holders:
         await call_masters(source, ForceRelease(params.name, token, params.reason), Ack)
-    return LockList(found, page.forced)
+    return LockList(locks, page.forced)
 
 
 # --- events and OpenAPI ----------------------------------------------------------------------------------------------

@@ -94,11 +94,11 @@ def from_query(kind: type[Parameters], path: Mapping[str, str], query: Mapping[s
     for name, texts in query.items():
         if name in path or name not in fields:
             allowed = ", ".join(name for name in fields if name not in path)
-            raise SpecError(f"query: found {name}, allowed: {allowed or 'nothing'}")
-        many = isinstance(fields[name].default, tuple)
-        if not many and len(texts) > 1:
-            raise SpecError(f"{name}: found {len(texts)} values, allowed: one")
-        given[name] = texts if many else texts[0]
+            raise SpecError(f"unknown query parameter {name!r}; this path accepts {allowed or 'none'}")
+        is_repeatable = isinstance(fields[name].default, tuple)
+        if not is_repeatable and len(texts) > 1:
+            raise SpecError(f"{name} takes one value, not {len(texts)}")
+        given[name] = texts if is_repeatable else texts[0]
     return _convert(given, kind)
 
 
@@ -110,7 +110,7 @@ def from_body(kind: type[Parameters], path: Mapping[str, str], body: bytes) -> P
         raise SpecError(f"body: {error}") from None
     for name in path:
         if name in given:
-            raise SpecError(f"body: found {name}, which is already in the path")
+            raise SpecError(f"the body must not have {name}, which is already in the path")
     return _convert({**given, **path}, kind)
 
 

@@ -1,6 +1,6 @@
 """The JSON form of attempts and output files, which only REST shows. All other responses are in protocol/status.py.
 
-Clients and workers get these two as the masters store them, with the ids and tokens that they need to act on them.
+Python clients and workers get attempts and files in the masters' own form instead, with their ids and tokens.
 """
 
 from collections.abc import Iterable

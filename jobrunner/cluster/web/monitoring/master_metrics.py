@@ -50,10 +50,10 @@ async def master_metrics(
         controller = parts.master.leading()
     except NotLeader:
         return metrics
-    return chain(metrics, await _of_cluster(parts, controller))
+    return chain(metrics, await _cluster_metrics(parts, controller))
 
 
-async def _of_cluster(parts: MasterParts, controller: Controller) -> Iterable[Metric]:
+async def _cluster_metrics(parts: MasterParts, controller: Controller) -> Iterable[Metric]:
     state = parts.master.state
     settings = parts.config.settings.web
     totals = state.totals.copy()
@@ -65,8 +65,8 @@ async def _of_cluster(parts: MasterParts, controller: Controller) -> Iterable[Me
 
 async def _jobs(state: MasterState, totals: EndedTotals, stalled_before_ms: int) -> list[Metric]:
     """Return metrics for unfinished jobs, and add the attempts of jobs not yet cleaned up to `totals`."""
-    jobs = Counter({(of,): 0 for of in ("queued", "running", "committing")})
-    tasks = Counter({(kind, of): 0 for kind in ("map", "reduce") for of in ("open", "running", "done")})
+    jobs = Counter({(name,): 0 for name in ("queued", "running", "committing")})
+    tasks = Counter({(kind, name): 0 for kind in ("map", "reduce") for name in ("open", "running", "done")})
     stalled = 0
     for position, job in enumerate(list(state.active.values())):
         if position % _JOBS_BATCH == 0:
@@ -90,35 +90,35 @@ async def _jobs(state: MasterState, totals: EndedTotals, stalled_before_ms: int)
 
 
 def _ended(state: MasterState) -> Iterator[Metric]:
-    ended = {(of,): 0.0 for of in ("committed", "failed", "killed")}
-    ended |= {(of,): float(count) for of, count in state.ended_counts.items()}
+    ended = {(name,): 0.0 for name in ("committed", "failed", "killed")}
+    ended |= {(name,): float(count) for name, count in state.ended_counts.items()}
     yield counter("jobs_ended", "Jobs that have ended.", ended, ("state",))
 
 
 def _notifications(state: MasterState) -> Iterator[Metric]:
-    none = {(sink,): 0.0 for sink in state.outbox.wanted}
-    pending = Counter((one.sink,) for notifications in state.outbox.pending.values() for one in notifications)
+    zeros = {(sink,): 0.0 for sink in state.outbox.wanted}
+    pending = Counter((event.sink,) for notifications in state.outbox.pending.values() for event in notifications)
     given_up = {(sink,): count for sink, count in state.outbox.given_up.items()}
-    yield gauge("notifications_pending", "Notifications awaiting delivery.", none | pending, ("sink",))
-    yield counter("notifications_failed", "Notifications dropped after failed delivery.", none | given_up, ("sink",))
+    yield gauge("notifications_pending", "Notifications awaiting delivery.", zeros | pending, ("sink",))
+    yield counter("notifications_failed", "Notifications dropped after failed delivery.", zeros | given_up, ("sink",))
 
 
 def _workers(parts: MasterParts, controller: Controller) -> Iterator[Metric]:
     state = parts.master.state
     suspects = parts.master.suspects()
-    workers = Counter({(of.value,): 0 for of in WorkerState if of != WorkerState.LOST})
+    workers = Counter({(worker_state.value,): 0 for worker_state in WorkerState if worker_state != WorkerState.LOST})
     for id, session in state.sessions.live.items():
         is_draining = state.sessions.is_draining(session)
         is_avoided = controller.health.is_avoided(id)
         if id in suspects:
-            of = WorkerState.SUSPECT
+            worker_state = WorkerState.SUSPECT
         elif is_draining:
-            of = WorkerState.DRAINING
+            worker_state = WorkerState.DRAINING
         elif is_avoided:
-            of = WorkerState.AVOIDED
+            worker_state = WorkerState.AVOIDED
         else:
-            of = WorkerState.LIVE
-        workers[of.value,] += 1
+            worker_state = WorkerState.LIVE
+        workers[worker_state.value,] += 1
     busy = sum(state.assigned.slots.queues.values())
     slots = {("busy",): busy, ("free",): state.assigned.slots_total - busy}
     yield gauge("workers", "Workers with a session.", workers, ("state",))
@@ -129,9 +129,9 @@ async def _locks(state: MasterState) -> list[Metric]:
     modes = Counter({("exclusive",): 0, ("shared",): 0})
     waiters = 0
     locks = iter(list(state.service.names.locks.values()))
-    while some := list(islice(locks, _LOCKS_BATCH)):
-        for lock in some:
-            modes.update(("shared" if one.shared else "exclusive",) for one in lock.holders.values())
+    while batch := list(islice(locks, _LOCKS_BATCH)):
+        for lock in batch:
+            modes.update(("shared" if holder.shared else "exclusive",) for holder in lock.holders.values())
             waiters += len(lock.waiters)
         await asyncio.sleep(0)
     return [
@@ -142,13 +142,13 @@ async def _locks(state: MasterState) -> list[Metric]:
 
 def _attempts(totals: EndedTotals) -> Iterator[Metric]:
     ended = {
-        (str(kind), str(cause)): count for kind, one in totals.attempts.items() for cause, count in one.ends.items()
+        (str(kind), str(cause)): count for kind, tally in totals.attempts.items() for cause, count in tally.ends.items()
     }
     yield counter("attempts_ended", "Attempts that have ended.", ended, ("kind", "cause"))
     times = {
-        (str(kind),): (one.run_times, one.run_ms / 1000)
-        for kind, one in totals.attempts.items()
-        if one.run_times and kind not in COMMIT_KINDS
+        (str(kind),): (tally.run_times, tally.run_ms / 1000)
+        for kind, tally in totals.attempts.items()
+        if tally.run_times and kind not in COMMIT_KINDS
     }
     buckets = max((len(counts) for counts, _ in times.values()), default=1)
     bounds = [2**power / 1000 for power in range(buckets - 1)]  # Bucket N counts durations below 2^N ms.
@@ -158,20 +158,20 @@ def _attempts(totals: EndedTotals) -> Iterator[Metric]:
 def _names(totals: EndedTotals) -> Iterator[Metric]:
     """Yield metrics per job name. Beyond `_NAMES_MAX`, the least recently finished names are merged into "other"."""
     names = list(totals.names.items())
-    found: dict[tuple[str, ...], NameTotals] = {}
+    merged: dict[tuple[str, ...], NameTotals] = {}
     for position, (name, states) in enumerate(names):
         if len(names) - position <= _NAMES_MAX:
             shown = name
         else:
             shown = _OTHER
-        for state, one in states.items():
-            before = found.get((shown, str(state)), NameTotals())
-            latest = max(before, one, key=lambda each: each.ended_ms)
-            found[shown, str(state)] = NameTotals(before.count + one.count, latest.ended_ms, latest.ran_ms)
+        for state, runs in states.items():
+            before = merged.get((shown, str(state)), NameTotals())
+            latest = max(before, runs, key=lambda candidate: candidate.ended_ms)
+            merged[shown, str(state)] = NameTotals(before.count + runs.count, latest.ended_ms, latest.ran_ms)
     labels = ("name", "state")
-    counts = {of: one.count for of, one in found.items()}
-    ends = {of: one.ended_ms / 1000 for of, one in found.items()}
-    lengths = {of: one.ran_ms / 1000 for of, one in found.items()}
+    counts = {key: total.count for key, total in merged.items()}
+    ends = {key: total.ended_ms / 1000 for key, total in merged.items()}
+    lengths = {key: total.ran_ms / 1000 for key, total in merged.items()}
     yield counter("job_runs", "Finished jobs by name.", counts, labels)
     yield gauge("job_last_end_timestamp_seconds", "End time of the last job with this name.", ends, labels)
     yield gauge(

@@ -51,13 +51,13 @@ def histogram(
     """Return a histogram. Each value is (bucket counts, sum); the last bucket is unbounded."""
     family = HistogramMetricFamily(_PREFIX + name, help, labels=labels)
     names = [*map(str, bounds), "+Inf"]
-    for of, (counts, total) in values.items():
-        family.add_metric(of, list(zip(names, accumulate(counts), strict=True)), total)
+    for label_values, (counts, total) in values.items():
+        family.add_metric(label_values, list(zip(names, accumulate(counts), strict=True)), total)
     return family
 
 
 def durations(name: str, help: str, values: Mapping[Any, DurationCounts], labels: Sequence[str] = ()) -> Metric:
-    counts = {of: (list(one.counts), one.total_s) for of, one in values.items()}
+    counts = {key: (list(times.counts), times.total_s) for key, times in values.items()}
     return histogram(name, help, counts, DurationCounts.BOUNDS_S, labels)
 
 

@@ -181,8 +181,8 @@ class UiServer:
         make_protocol = self._runner.server
         assert make_protocol is not None
 
-        async def serve(arrival: ProtocolSniffer) -> None:
-            arrival.hand_over(make_protocol())
+        async def serve(connection: ProtocolSniffer) -> None:
+            connection.hand_over(make_protocol())
 
         listener = Listener(sock, serve, authenticate_s=_UNAUTHENTICATED_S, context=context)
         self._frontend.on_authenticated.append(lambda request: listener.authenticated(request.protocol))
@@ -241,10 +241,10 @@ class SharedUiServer:
         loaded = _version(self._section)
         while context is not None:
             await asyncio.sleep(_RENEW_S)
-            if (found := _version(self._section)) != loaded:
+            if (current := _version(self._section)) != loaded:
                 try:
                     _load(context, self._section)
-                    loaded = found
+                    loaded = current
                     logger.info("loaded the new certificate %s", self._section.tls_cert)
                 except SpecError as error:  # Perhaps only one of the two files has been replaced so far.
                     logger.warning("keeping the old certificate: %s", error)

@@ -30,7 +30,7 @@ class MasterBackend:
         self._leader: MasterClient | None = None
 
     async def call(self, message: Message) -> Message:
-        if isinstance(message, GetCluster) and self._follows():  # Only the leader knows the workers' health.
+        if isinstance(message, GetCluster) and self._is_follower():  # Only the leader knows the workers' health.
             try:
                 return await self._call_leader(GetCluster(after=message.after))
             except Unavailable:
@@ -42,7 +42,7 @@ class MasterBackend:
         assert isinstance(response, Message)
         return response
 
-    def _follows(self) -> bool:
+    def _is_follower(self) -> bool:
         """Return whether another master is known to be the leader."""
         try:
             self._parts.master.leading()
@@ -70,7 +70,7 @@ class MasterBackend:
     async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
         addresses = []
         if self.settings.worker.logs_url:
-            addresses = [one.address for one in self._parts.master.state.sessions.live.values()]
+            addresses = [session.address for session in self._parts.master.state.sessions.live.values()]
         return await read_log(self, info, stream, offset, addresses)
 
     def index(self) -> int:
@@ -116,7 +116,7 @@ class MasterWebHandler:
 
     def _health(self) -> list[HealthCheck]:
         status = self._parts.driver.status()
-        is_voter = any(one.id == self._parts.config.member for one in status.members.voters)
+        is_voter = any(voter.id == self._parts.config.member for voter in status.members.voters)
         return [
             HealthCheck("event loop", ok=True, critical=True),  # Implied by handling this request.
             HealthCheck("disk", ok=not status.disk_hangs, critical=True),

@@ -45,8 +45,8 @@ async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
     ]  # fmt: skip
 
 
-_KNOWN_S = 10.0  # A revoked token may still be accepted for this long.
-_KNOWN_MAX = 1_000
+_CACHE_S = 10.0  # A revoked token may still be accepted for this long.
+_CACHED_USERS_MAX = 1_000
 
 
 class WorkerWebHandler:
@@ -87,14 +87,14 @@ class WorkerWebHandler:
 
         If no master responds, fall back to the cached value: metrics matter most during an outage.
         """
-        fetched_at, known = self._generations.get(user, (float("-inf"), 0))
-        if time.monotonic() - fetched_at < _KNOWN_S:
-            return known
+        fetched_at, generation = self._generations.get(user, (float("-inf"), 0))
+        if time.monotonic() - fetched_at < _CACHE_S:
+            return generation
         try:
-            known = await self._parts.token_generation(user)
+            generation = await self._parts.token_generation(user)
         except JobrunnerError:
-            return known
-        if len(self._generations) >= _KNOWN_MAX:
+            return generation
+        if len(self._generations) >= _CACHED_USERS_MAX:
             self._generations.clear()
-        self._generations[user] = time.monotonic(), known
-        return known
+        self._generations[user] = time.monotonic(), generation
+        return generation

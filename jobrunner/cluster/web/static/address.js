@@ -12,9 +12,9 @@ export function read() {
   return Object.fromEntries(query);
 }
 
-export function href(at) {
+export function href(route) {
   const { tz } = read();
-  const given = Object.entries({ tz, ...at }).filter(([, value]) => value !== undefined && value !== "");
+  const given = Object.entries({ tz, ...route }).filter(([, value]) => value !== undefined && value !== "");
   return "?" + new URLSearchParams(given).toString().replaceAll("%2F", "/");
 }
 

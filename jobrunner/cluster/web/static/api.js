@@ -57,7 +57,7 @@ const RECONNECT_MS = 2000;
 export function follow(listener) {
   const channel = new BroadcastChannel(NAME);
   let state = null; // Set only in the tab that reads the stream.
-  const pass = (kind, data, id) => {
+  const broadcast = (kind, data, id) => {
     if (kind === "open" || kind === "lost") state = kind;
     channel.postMessage([kind, data, id]);
     dispatch(kind, data, id);
@@ -71,19 +71,19 @@ export function follow(listener) {
     else if (state) channel.postMessage([state]);
   };
   channel.postMessage(["hello"]);
-  const never = () => new Promise(() => stream(pass));
-  if (navigator.locks) navigator.locks.request(NAME, never);
-  else never(); // The Web Locks API requires TLS or localhost.
+  const streamForever = () => new Promise(() => stream(broadcast));
+  if (navigator.locks) navigator.locks.request(NAME, streamForever);
+  else streamForever(); // The Web Locks API requires TLS or localhost.
 }
 
-function stream(pass) {
+function stream(broadcast) {
   const source = new EventSource("api/v1/events");
-  source.onopen = () => pass("open");
+  source.onopen = () => broadcast("open");
   source.onerror = () => {
-    pass("lost");
-    if (source.readyState === EventSource.CLOSED) setTimeout(() => stream(pass), RECONNECT_MS);
+    broadcast("lost");
+    if (source.readyState === EventSource.CLOSED) setTimeout(() => stream(broadcast), RECONNECT_MS);
   };
-  for (const kind of KINDS) source.addEventListener(kind, (event) => pass(kind, JSON.parse(event.data), event.lastEventId));
+  for (const kind of KINDS) source.addEventListener(kind, (event) => broadcast(kind, JSON.parse(event.data), event.lastEventId));
 }
 
 // The cluster's status, with the workers of all pages.

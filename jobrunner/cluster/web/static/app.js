@@ -23,22 +23,22 @@ const FAILURES_MAX = 2; // Consecutive requests without a response before failin
 const CACHED_MAX = 20; // Views cached for the browser's back button.
 
 const cache = new Map(); // URL -> data.
-let at, view, data, problem, soonest = 0, busy = false, again = false, timer, streaming = false, refused = "", failures = 0, headAt = 0, headTimer = null, frame = null;
-let known = { cluster: null, role: "view", user: "" };
+let route, view, data, problem, nextRefreshAt = 0, busy = false, refreshAgain = false, timer, streaming = false, loginError = "", failures = 0, headAt = 0, headTimer = null, frame = null;
+let session = { cluster: null, role: "view", user: "" };
 
 // Return a function that updates a view's data, and redraws only if that view is still shown.
-const putter = (target) => (change) => {
+const updaterOf = (target) => (change) => {
   Object.assign(target, change);
   if (target === data) draw();
 };
 
 function open() {
-  const before = at && href({ ...at, from: "", to: "", tz: "" });
-  at = read();
-  setUtc(at.tz === "utc");
-  const address = href({ ...at, from: "", to: "", tz: "" });
+  const before = route && href({ ...route, from: "", to: "", tz: "" });
+  route = read();
+  setUtc(route.tz === "utc");
+  const address = href({ ...route, from: "", to: "", tz: "" });
   if (address === before) return draw(); // Only the timeline or the time zone has changed.
-  view = at.attempt ? attempt : at.job ? job : { cluster, locks }[at.view] ?? jobs;
+  view = route.attempt ? attempt : route.job ? job : { cluster, locks }[route.view] ?? jobs;
   data = cache.get(address) ?? {};
   cache.delete(address);
   cache.set(address, data);
@@ -50,14 +50,14 @@ function open() {
 }
 
 async function refresh() {
-  if (busy) { again = true; return; }
-  [busy, again] = [true, false];
+  if (busy) { refreshAgain = true; return; }
+  [busy, refreshAgain] = [true, false];
   clearTimeout(timer);
   const target = data;
   const began = Date.now();
   loadHead();
   try {
-    await view.load(at, putter(target), target);
+    await view.load(route, updaterOf(target), target);
     failures = 0;
     if (target === data) problem = null;
   } catch (error) {
@@ -68,9 +68,9 @@ async function refresh() {
   } finally {
     if (target === data) {
       busy = false;
-      soonest = Date.now() + Math.min(POLL_MS, Math.max(REFRESH_MS_MIN, BACKOFF * (Date.now() - began)));
+      nextRefreshAt = Date.now() + Math.min(POLL_MS, Math.max(REFRESH_MS_MIN, BACKOFF * (Date.now() - began)));
       draw();
-      const wait = again || failures ? soonest - Date.now() : view.every?.(data) ?? (streaming && !problem ? null : POLL_MS);
+      const wait = refreshAgain || failures ? nextRefreshAt - Date.now() : view.every?.(data) ?? (streaming && !problem ? null : POLL_MS);
       if (wait) timer = setTimeout(() => (document.hidden ? null : refresh()), wait);
     }
   }
@@ -84,7 +84,7 @@ function loadHead() {
     headTimer = null; // An event that arrives from now on is newer than the response.
     const cluster = await getCluster().catch((problem) => problem);
     const failed = cluster instanceof Problem;
-    if (!failed) known = { ...known, cluster };
+    if (!failed) session = { ...session, cluster };
     if (!failed) draw();
     if (!document.hidden && (failed ? cluster.status !== 401 : cluster.leader === null)) loadHead();
   }, Math.max(0, headAt - Date.now()));
@@ -92,7 +92,7 @@ function loadHead() {
 
 // Every master serves the same UI. `jobrunner ui` and proxies do their own failover.
 function failOver() {
-  const masters = known.cluster?.masters ?? [];
+  const masters = session.cluster?.masters ?? [];
   const others = masters.filter((master) => master.address !== location.host && master.role !== "down");
   const next = others.find((master) => master.role === "leader") ?? others[0];
   if (next && others.length < masters.length) location.replace(`http://${next.address}${location.pathname}${location.search}`);
@@ -105,34 +105,34 @@ function draw() {
 
 function paint() {
   const now = Date.now();
-  const name = view.title(data, at);
+  const name = view.title(data, route);
   document.title = `${name} · jobrunner`;
   const body = problem?.status === 401 ? signIn() : html`
     ${problem ? html`<p class="problem" role="alert">${problem.message}</p>` : nothing}
-    ${view.view(data, at, { now, put: putter(data), reload: refresh, ...known })}`;
-  render(html`${head(at, known)}<main id="main" tabindex="-1">${body}</main>`, document.body);
+    ${view.view(data, route, { now, put: updaterOf(data), reload: refresh, ...session })}`;
+  render(html`${head(route, session)}<main id="main" tabindex="-1">${body}</main>`, document.body);
 }
 
 const signIn = () => html`
   <form class="login" @submit=${async (event) => {
     event.preventDefault();
-    await enter({ token: event.target.token.value.trim() });
+    await submitLogin({ token: event.target.token.value.trim() });
   }}>
     <h1>Sign in</h1>
     <p>Run <code>jobrunner ui</code> on a machine that has the cluster's token, or enter an access token from
       <code>jobrunner token create</code>.</p>
-    ${refused ? html`<p class="bad" role="alert">${refused}</p>` : nothing}
+    ${loginError ? html`<p class="bad" role="alert">${loginError}</p>` : nothing}
     <label>Token <input name="token" type="password" autocomplete="current-password" required></label>
     <button>Sign in</button>
   </form>`;
 
-async function enter(body) {
+async function submitLogin(body) {
   try {
-    known = { ...known, ...(await login(body)) };
+    session = { ...session, ...(await login(body)) };
     problem = null;
     await refresh();
   } catch (error) {
-    refused = error.message;
+    loginError = error.message;
     draw();
   }
 }
@@ -143,9 +143,9 @@ function onEvent(kind, data) {
     const lost = streaming && kind === "lost";
     streaming = kind === "open";
     if (lost || streaming) refresh(); // Events may have been missed.
-  } else if (kind === "reset" || (view.events.has(kind) && !(at.job && data.jobs?.every((job) => job.id !== at.job)))) {
+  } else if (kind === "reset" || (view.events.has(kind) && !(route.job && data.jobs?.every((job) => job.id !== route.job)))) {
     clearTimeout(timer);
-    timer = setTimeout(refresh, Math.max(0, soonest - Date.now()));
+    timer = setTimeout(refresh, Math.max(0, nextRefreshAt - Date.now()));
   }
 }
 
@@ -153,9 +153,9 @@ async function start() {
   const ticket = location.hash.startsWith("#t=") && location.hash.slice(3);
   if (ticket) {
     history.replaceState(null, "", location.pathname + location.search);
-    await login({ ticket }).catch((problem) => { refused = problem.message; }); // An earlier cookie may still be valid.
+    await login({ ticket }).catch((problem) => { loginError = problem.message; }); // An earlier cookie may still be valid.
   }
-  login().then((who) => { known = { ...known, ...who }; draw(); }, () => {});
+  login().then((identity) => { session = { ...session, ...identity }; draw(); }, () => {});
   addEventListener("popstate", open);
   document.addEventListener("click", click);
   document.addEventListener("visibilitychange", () => { if (!document.hidden) refresh(); });

@@ -4,7 +4,7 @@ import { html, nothing } from "./lit-html/lit-html.js";
 import { go, href } from "./address.js";
 import { bytes, clock, count, duration, many } from "./format.js";
 import { section, time } from "./parts.js";
-import { FATES } from "./tasks.js";
+import { OUTCOMES } from "./tasks.js";
 import { byOutcome, attemptsOn, cause, seconds, task } from "./words.js";
 import { lastRuns } from "./jobs.js";
 import "./scatter.js";
@@ -16,122 +16,122 @@ const DOTS_MIN = 5; // A scatter plot of fewer tasks is not informative.
 
 // A bar chart with rows of [label, value, text, marked]. `line` is the value of an optional reference line.
 function bars(rows, { line, name } = {}) {
-  const most = Math.max(line ?? 0, ...rows.map(([, value]) => value)) || 1;
+  const maximum = Math.max(line ?? 0, ...rows.map(([, value]) => value)) || 1;
   return html`<dl class="bars">${rows.map(([label, value, text, marked]) => html`
     <div class=${marked ? "marked" : ""}><dt>${label}</dt>
-      <dd><span class="track"><i .style=${`width:${(100 * value) / most}%`}></i>${line === undefined ? nothing
-        : html`<b .style=${`left:${(100 * line) / most}%`} title=${name}></b>`}</span><span class="number">${text}</span></dd></div>`)}</dl>`;
+      <dd><span class="track"><i .style=${`width:${(100 * value) / maximum}%`}></i>${line === undefined ? nothing
+        : html`<b .style=${`left:${(100 * line) / maximum}%`} title=${name}></b>`}</span><span class="number">${text}</span></dd></div>`)}</dl>`;
 }
 
-const made = new WeakMap(); // Tasks -> derived data. Memoized because the page redraws every second, with up to a million tasks.
+const memos = new WeakMap(); // Tasks -> derived data. Memoized because the page redraws every second, with up to a million tasks.
 
-function once(tasks, name, make) {
-  if (!made.has(tasks)) made.set(tasks, {});
-  return (made.get(tasks)[name] ??= make());
+function memoized(tasks, name, make) {
+  if (!memos.has(tasks)) memos.set(tasks, {});
+  return (memos.get(tasks)[name] ??= make());
 }
 
 // The worker to highlight in charts, or undefined.
-const markedOf = ({ job }) => job.advice.find((one) => one.worker !== null)?.worker;
+const markedOf = ({ job }) => job.advice.find((hint) => hint.worker !== null)?.worker;
 
-export const advice = ({ job }, at) => job.advice.length ? html`
-  <ul class="advice" aria-label="Advice">${job.advice.map((one) => html`
-    <li><strong>${one.finding}</strong> ${one.remedy} ${one.command ? html`<code>${one.command}</code>` : nothing}
-      ${one.span_s ? html`<a href=${href({ ...at, from: one.span_s[0].toFixed(1), to: one.span_s[1].toFixed(1) })}>Show on timeline</a>` : nothing}</li>`)}</ul>` : nothing;
+export const advice = ({ job }, route) => job.advice.length ? html`
+  <ul class="advice" aria-label="Advice">${job.advice.map((hint) => html`
+    <li><strong>${hint.finding}</strong> ${hint.remedy} ${hint.command ? html`<code>${hint.command}</code>` : nothing}
+      ${hint.span_s ? html`<a href=${href({ ...route, from: hint.span_s[0].toFixed(1), to: hint.span_s[1].toFixed(1) })}>Show on timeline</a>` : nothing}</li>`)}</ul>` : nothing;
 
-export function timeline(data, at, put) {
+export function timeline(data, route, put) {
   const { job, tasks } = data;
   if (!tasks?.count) return nothing;
-  const view = at.to ? [Number(at.from ?? 0), Number(at.to)] : null;
+  const view = route.to ? [Number(route.from ?? 0), Number(route.to)] : null;
   const onzoom = (range) => {
     const [from, to] = range ? range.map((second) => second.toFixed(3)) : [];
-    go(href({ ...at, from, to }), { replace: true });
+    go(href({ ...route, from, to }), { replace: true });
   };
-  const note = view ? html`<a href=${href({ ...at, from: "", to: "" })}>Reset zoom</a>` : "drag to zoom, click an attempt to open it";
+  const note = view ? html`<a href=${href({ ...route, from: "", to: "" })}>Reset zoom</a>` : "drag to zoom, click an attempt to open it";
   return section("Timeline", html`
     <job-timeline role="img" aria-label="Attempts by worker and time. The table below has the same data."
-      .data=${{ all: tasks, submitted: Date.parse(job.submitted_at), installMs: 1000 * (job.phases.map?.install?.seconds ?? 0), view, onzoom, onopen: opener(data), marked: markedOf(data) }}></job-timeline>
+      .data=${{ all: tasks, submitted: Date.parse(job.submitted_at), installMs: 1000 * (job.phases.map?.install?.seconds ?? 0), view, onzoom, onopen: attemptOpener(data), marked: markedOf(data) }}></job-timeline>
     <details @toggle=${(event) => put({ listed: event.target.open })}><summary>As a table</summary>
       ${data.listed ? longest(data) : nothing}</details>`, note);
 }
 
-const opener = ({ job, tasks }) => (at) => go(href({ job: job.id, attempt: name(tasks, at) }));
+const attemptOpener = ({ job, tasks }) => (index) => go(href({ job: job.id, attempt: name(tasks, index) }));
 
-const name = (tasks, at) =>
-  `${tasks.stages[tasks.stage[at]].name}/${tasks.task[at]}${tasks.attempt[at] < 0 ? "" : `/${tasks.attempt[at]}`}`;
+const name = (tasks, index) =>
+  `${tasks.stages[tasks.stage[index]].name}/${tasks.task[index]}${tasks.attempt[index] < 0 ? "" : `/${tasks.attempt[index]}`}`;
 
 function longest({ job, tasks }) {
-  const took = (at) => tasks.ended[at] - tasks.began[at];
-  const shown = once(tasks, "longest", () => {
-    const times = tasks.ended.map((ended, at) => ended - tasks.began[at]).subarray(0, tasks.count);
+  const took = (index) => tasks.ended[index] - tasks.began[index];
+  const shown = memoized(tasks, "longest", () => {
+    const times = tasks.ended.map((ended, index) => ended - tasks.began[index]).subarray(0, tasks.count);
     const least = times.slice().sort().at(-SHOWN_MAX) ?? 0;
-    const found = [];
-    times.forEach((time, at) => { if (time >= least) found.push(at); });
-    return found.sort((one, other) => took(other) - took(one)).slice(0, SHOWN_MAX);
+    const indexes = [];
+    times.forEach((time, index) => { if (time >= least) indexes.push(index); });
+    return indexes.sort((a, b) => took(b) - took(a)).slice(0, SHOWN_MAX);
   });
   const submitted = Date.parse(job.submitted_at);
   return html`
     <table class="rows"><caption>${tasks.count > SHOWN_MAX ? `The ${SHOWN_MAX} longest of ${count(tasks.count)} attempts` : "All attempts, longest first"}</caption>
       <thead><tr><th>Attempt</th><th>Outcome</th><th>Worker</th><th class="number">Started</th><th class="number">Duration</th><th class="number">Read</th><th class="number">Written</th></tr></thead>
-      <tbody>${shown.map((at) => html`
-        <tr data-row><td><a href=${href({ job: job.id, attempt: name(tasks, at) })}>${name(tasks, at)}</a></td>
-          <td>${FATES[tasks.fate[at]]}</td><td>${tasks.worker[at]}</td><td class="number">${clock(submitted + tasks.began[at])}</td>
-          <td class="number">${duration(took(at) / 1000)}</td><td class="number">${bytes(tasks.read[at])}</td>
-          <td class="number">${bytes(tasks.written[at])}</td></tr>`)}</tbody></table>`;
+      <tbody>${shown.map((index) => html`
+        <tr data-row><td><a href=${href({ job: job.id, attempt: name(tasks, index) })}>${name(tasks, index)}</a></td>
+          <td>${OUTCOMES[tasks.outcome[index]]}</td><td>${tasks.worker[index]}</td><td class="number">${clock(submitted + tasks.began[index])}</td>
+          <td class="number">${duration(took(index) / 1000)}</td><td class="number">${bytes(tasks.read[index])}</td>
+          <td class="number">${bytes(tasks.written[index])}</td></tr>`)}</tbody></table>`;
 }
 
-export function sizes(data, at, put) {
+export function sizes(data, route, put) {
   const { job, tasks } = data;
   if (!tasks?.count) return nothing;
   const stages = job.stages.map((stage, number) => [stage, number]).filter(([stage]) => stage.done >= DOTS_MIN);
   if (!stages.length) return nothing;
-  const seen = stages.find(([stage]) => stage.name === data.sized) ?? stages[0];
+  const selected = stages.find(([stage]) => stage.name === data.sized) ?? stages[0];
   const choice = stages.length > 1 ? html`<span class="choice">${stages.map(([stage]) => html`
-    <button type="button" aria-pressed=${stage === seen[0]} @click=${() => put({ sized: stage.name })}>${stage.name}</button>`)}</span>` : seen[0].name;
+    <button type="button" aria-pressed=${stage === selected[0]} @click=${() => put({ sized: stage.name })}>${stage.name}</button>`)}</span>` : selected[0].name;
   return section("Duration by input size", html`
     <time-size role="img" aria-label="Duration of each task by bytes read. The timeline's table has the same data."
-      .data=${{ all: tasks, stage: seen[1], submitted: Date.parse(job.submitted_at), onopen: opener(data), marked: markedOf(data) }}></time-size>`, choice);
+      .data=${{ all: tasks, stage: selected[1], submitted: Date.parse(job.submitted_at), onopen: attemptOpener(data), marked: markedOf(data) }}></time-size>`, choice);
 }
 
 export function partitions({ job }) {
   const { skew } = job;
   if (!(skew?.partitions.length > 1)) return nothing;
-  const rows = skew.partitions.slice(0, BARS_MAX).map((one) => [`${skew.stage}/${one.partition}`, one.bytes, bytes(one.bytes), one.bytes >= 3 * skew.median_bytes]);
+  const rows = skew.partitions.slice(0, BARS_MAX).map((skewed) => [`${skew.stage}/${skewed.partition}`, skewed.bytes, bytes(skewed.bytes), skewed.bytes >= 3 * skew.median_bytes]);
   return section("Largest partitions", html`
     ${bars(rows, { line: skew.median_bytes, name: "the median" })}
     ${skew.keys.length ? html`<h3>Keys with the most rows</h3>
-      ${bars(skew.keys.slice(0, BARS_MAX).map((one) => [html`<code>${one.key}</code>`, one.rows, count(one.rows)]))}` : nothing}`,
+      ${bars(skew.keys.slice(0, BARS_MAX).map((hitter) => [html`<code>${hitter.key}</code>`, hitter.rows, count(hitter.rows)]))}` : nothing}`,
     `line: the median, ${bytes(skew.median_bytes)}`);
 }
 
 export function functions({ job }) {
-  const rows = job.stages.flatMap((stage) => stage.functions.flatMap((one) => {
-    const name = html`<code>${one.name}</code> <small>${one.role}${one.is_async ? ", waiting" : ""}</small>`;
-    const setup = one.setup_seconds >= 0.005 ? [[html`<code>${one.name}</code> <small>setup</small>`, one.setup_seconds]] : [];
-    return [[name, one.seconds], ...setup];
-  })).sort(([, one], [, other]) => other - one).slice(0, SHOWN_MAX).map(([name, seconds]) => [name, seconds, duration(seconds)]);
+  const rows = job.stages.flatMap((stage) => stage.functions.flatMap((timing) => {
+    const name = html`<code>${timing.name}</code> <small>${timing.role}${timing.is_async ? ", waiting" : ""}</small>`;
+    const setup = timing.setup_seconds >= 0.005 ? [[html`<code>${timing.name}</code> <small>setup</small>`, timing.setup_seconds]] : [];
+    return [[name, timing.seconds], ...setup];
+  })).sort(([, a], [, b]) => b - a).slice(0, SHOWN_MAX).map(([name, seconds]) => [name, seconds, duration(seconds)]);
   return rows.length ? section("Time by function", html`<div class="named">${bars(rows)}</div>`, "winning attempts") : nothing;
 }
 
 const PHASES = ["install", "read", "map", "combine", "sort", "write", "merge", "fetch", "reduce", "sync"]; // In execution order.
 
 export function phases({ job }) {
-  const rows = Object.entries(job.phases).flatMap(([kind, found]) => Object.entries(found)
-    .filter(([, one]) => one.seconds >= 0.001)
-    .sort(([one], [other]) => PHASES.indexOf(one) - PHASES.indexOf(other))
-    .map(([phase, one]) => [`${kind}: ${phase}`, one.seconds, duration(one.seconds)]));
+  const rows = Object.entries(job.phases).flatMap(([kind, byPhase]) => Object.entries(byPhase)
+    .filter(([, total]) => total.seconds >= 0.001)
+    .sort(([a], [b]) => PHASES.indexOf(a) - PHASES.indexOf(b))
+    .map(([phase, total]) => [`${kind}: ${phase}`, total.seconds, duration(total.seconds)]));
   return rows.length ? section("Time by phase", bars(rows), "winning attempts") : nothing;
 }
 
 export function earlier({ job, runs }) {
   const last = lastRuns(job, runs ?? []);
   if (last.length < 2) return nothing;
-  const rows = last.reverse().map(([one, took]) =>
-    [html`<a href=${href({ job: one.id })}>${time(one.submitted_at)}</a>`, took, duration(took), one.id === job.id]);
+  const rows = last.reverse().map(([run, took]) =>
+    [html`<a href=${href({ job: run.id })}>${time(run.submitted_at)}</a>`, took, duration(took), run.id === job.id]);
   return section("Last runs", bars(rows), "jobs with the same name");
 }
 
 export function counters({ job }) {
-  const byFile = (what, counts) => Object.entries(counts).map(([file, count]) => [`${what} in ${file}`, count]);
+  const byFile = (label, counts) => Object.entries(counts).map(([file, count]) => [`${label} in ${file}`, count]);
   const rows = [...Object.entries(job.counters), ...byFile("bad records", job.notes.bad_records),
     ...Object.entries(job.notes.failed_calls).map(([name, calls]) => [`records for which ${name} failed`, calls.failed]),
     ...byFile("undecodable lines", job.notes.undecodable_lines)];
@@ -152,7 +152,7 @@ const pairs = (rows) => html`<dl class="pairs">${rows.map(([name, value]) => htm
 const counted = (value) => Number.isSafeInteger(value) ? count(value) : `about ${value.toExponential(6)}`;
 
 export function unsuccessful({ job, attempts: all, dropped }) {
-  const attempts = all?.filter((one) => one.state !== "preempted"); // Preemption is not a failure.
+  const attempts = all?.filter((attempt) => attempt.state !== "preempted"); // Preemption is not a failure.
   if (!attempts?.length) return nothing;
   const total = attempts.length + (dropped ?? 0);
   const note = dropped ? `${count(attempts.length)} of ${count(total)} retained` : count(total);
@@ -165,7 +165,7 @@ export function unsuccessful({ job, attempts: all, dropped }) {
 }
 
 // A button that expands a truncated table.
-const rest = (rows, shown, noun, show) => rows.length > shown.length
+const showAllButton = (rows, shown, noun, show) => rows.length > shown.length
   ? html`<p><button type="button" class="quiet" @click=${show}>Show all ${many(rows.length, noun)}</button></p>` : nothing;
 
 export function output({ job, parts, files }, put) {
@@ -185,7 +185,7 @@ export function output({ job, parts, files }, put) {
     <table class="rows"><thead><tr><th>File</th><th class="number">Records</th><th class="number">Size</th><th>Attempt</th></tr></thead>
       <tbody>${shown.map((part) => html`
         <tr><td><code>${part.name}</code></td><td class="number">${count(part.records)}</td><td class="number">${bytes(part.bytes)}</td>
-          <td><a href=${href({ job: job.id, attempt: attemptOf(part) })}>${attemptOf(part)}</a></td></tr>`)}</tbody></table>${rest(parts, shown, "file", () => put({ files: Infinity }))}`, job.output);
+          <td><a href=${href({ job: job.id, attempt: attemptOf(part) })}>${attemptOf(part)}</a></td></tr>`)}</tbody></table>${showAllButton(parts, shown, "file", () => put({ files: Infinity }))}`, job.output);
 }
 
 const HISTORY_MAX = 24;
@@ -193,13 +193,13 @@ const ROUTINE = new Set(["assigned", "done"]);
 
 // Collapse consecutive events of the same kind: thousands of tasks may have lost the same worker.
 function grouped(events) {
-  const found = [];
+  const groups = [];
   for (const event of events) {
-    const last = found.at(-1);
+    const last = groups.at(-1);
     if (event.task && last?.task && last.what === event.what && last.cause === event.cause) last.others += 1;
-    else found.push({ ...event, others: 0 });
+    else groups.push({ ...event, others: 0 });
   }
-  return found;
+  return groups;
 }
 
 const named = ({ task, attempt }) => (attempt === null ? task : `${task}/${attempt}`);
@@ -209,12 +209,10 @@ export function history({ job, history: events, historyDropped, whole }, put) {
   const special = events.filter((event) => !ROUTINE.has(event.what) || !event.task);
   const shown = whole ? events : special.length > HISTORY_MAX ? grouped(special).slice(-HISTORY_MAX) : special;
   return section("History", html`
-    ${rest(events, shown, "event", () => put({ whole: true }))}
+    ${showAllButton(events, shown, "event", () => put({ whole: true }))}
     <ol class="history">${shown.map((event) => html`
       <li><span class="number">${duration(seconds(job.submitted_at, event.at))}</span>
         <span>${event.task ? html`<a href=${href({ job: job.id, attempt: named(event) })}>${named(event)}</a> ${event.others ? `and ${many(event.others, "other")} ` : nothing}` : nothing}
           <strong>${cause(event.what)}</strong> ${event.worker ? `on ${event.worker}` : ""}${event.cause ? html`<small>${event.cause}</small>` : nothing}</span></li>`)}</ol>`,
     historyDropped ? `${count(historyDropped)} intermediate events were dropped` : nothing);
 }
-
-

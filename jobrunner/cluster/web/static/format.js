@@ -64,5 +64,5 @@ export function when(time) {
   return day === format(Date.now(), DAY) ? clock(time) : `${day}, ${clock(time).slice(0, 5)}`;
 }
 
-export const fully = (time) =>
+export const fullTime = (time) =>
   format(time, { ...CLOCK, weekday: "short", day: "numeric", month: "short", year: "numeric", timeZoneName: "short" });

@@ -28,18 +28,18 @@ function switchTheme() {
   paint(theme);
 }
 
-export const switchZone = (at) => go(href({ ...at, tz: at.tz === "utc" ? "" : "utc" }), { replace: true });
+export const switchZone = (route) => go(href({ ...route, tz: route.tz === "utc" ? "" : "utc" }), { replace: true });
 
-export function head(at, { cluster }) {
+export function head(route, { cluster }) {
   return html`
     <a class="skip" href="#main">Skip to content</a>
     <header class="head">
       <a class="brand" href=${href({})}>jobrunner</a>
       <nav aria-label="Views">${VIEWS.map(([view, name]) => html`
-        <a href=${href({ view })} aria-current=${!at.job && at.view === view ? "page" : nothing}>${name}</a>`)}</nav>
+        <a href=${href({ view })} aria-current=${!route.job && route.view === view ? "page" : nothing}>${name}</a>`)}</nav>
       <span class="health">${cluster ? health(cluster) : nothing}</span>
       <span class="switches">
-        <button type="button" class="quiet" title="Local time or UTC (t)" @click=${() => switchZone(at)}>${at.tz === "utc" ? "UTC" : "Local time"}</button>
+        <button type="button" class="quiet" title="Local time or UTC (t)" @click=${() => switchZone(route)}>${route.tz === "utc" ? "UTC" : "Local time"}</button>
         <button type="button" class="quiet" @click=${switchTheme}>${isDark() ? "Light" : "Dark"}</button>
         <button type="button" class="quiet" aria-label="Keyboard shortcuts" title="Keyboard shortcuts (?)" @click=${help}>?</button>
       </span>
@@ -51,9 +51,9 @@ function health(cluster) {
   const slots = live.reduce((sum, worker) => sum + worker.slots, 0);
   const busy = live.reduce((sum, worker) => sum + worker.running, 0);
   const leader = cluster.leader === null ? html`<strong class="bad">no leader</strong>` : `leader: master ${cluster.leader}`;
-  const own = cluster.masters.find((master) => master.address === location.host);
-  const behind = own ? Math.max(...cluster.masters.map((master) => master.commit_index)) - own.applied_index : 0;
-  const seen = own && own.id !== cluster.leader
-    ? ` (served by master ${own.id}${behind > BEHIND_MAX ? `, ${count(behind)} entries behind` : ""})` : "";
-  return html`${leader}${seen}, ${many(live.length, "worker")}, ${busy} of ${many(slots, "slot")} busy`;
+  const server = cluster.masters.find((master) => master.address === location.host);
+  const behind = server ? Math.max(...cluster.masters.map((master) => master.commit_index)) - server.applied_index : 0;
+  const servedBy = server && server.id !== cluster.leader
+    ? ` (served by master ${server.id}${behind > BEHIND_MAX ? `, ${count(behind)} entries behind` : ""})` : "";
+  return html`${leader}${servedBy}, ${many(live.length, "worker")}, ${busy} of ${many(slots, "slot")} busy`;
 }

@@ -12,7 +12,7 @@ import { attemptsOn, byOutcome, excluded, fileName, LIVE, origin, recordPlace, t
 
 const TASKS_MAX = 65536; // The timeline of a larger job is loaded on demand.
 const TASK_BYTES = 25; // Response size per task.
-const GROWS = new Set([1, 8]); // Draw a large job's partial timeline after this many pages.
+const REDRAW_AFTER_PAGES = new Set([1, 8]); // Draw a large job's partial timeline after this many pages.
 const DETAILS_MS = 2000; // Minimum interval between reloads of a running job's details.
 const BACKOFF = 20; // The interval as a multiple of the last load time.
 
@@ -20,25 +20,25 @@ export const events = new Set(["job", "jobs", "history"]);
 
 export const title = (data) => data.job?.name ?? "job";
 
-export async function load(at, put, data) {
-  const path = `jobs/${at.job}`;
+export async function load(route, put, data) {
+  const path = `jobs/${route.job}`;
   const job = await get(path);
   put({ job });
   const isLive = LIVE.has(job.state);
   if (data.loaded === job.version) return isLive ? data.show?.() : undefined; // Bars of running attempts grow.
   if (isLive && Date.now() < data.loadAt) return;
   const began = Date.now();
-  const fetchInto = (path, change) => get(path).then((found) => put(change(found)), ignoreMissing);
+  const fetchInto = (path, change) => get(path).then((page) => put(change(page)), ignoreMissing);
   const tasks = job.stages.reduce((sum, stage) => sum + stage.tasks, 0);
-  const failed = fetchInto(`${path}/attempts?failed=true`, (found) => ({ attempts: found.attempts, dropped: found.dropped }));
+  const failed = fetchInto(`${path}/attempts?failed=true`, (page) => ({ attempts: page.attempts, dropped: page.dropped }));
   const wanted = tasks <= TASKS_MAX || data.wanted;
-  const drawn = wanted ? loadTasks(at, put, data, job, failed) : null; // Users look at the timeline first.
+  const drawn = wanted ? loadTasks(route, put, data, job, failed) : null; // Users look at the timeline first.
   whenReady(() => {}); // Load uPlot while the requests are in flight.
   await Promise.all([failed, drawn]);
   await Promise.all([
-    fetchInto(`${path}/history`, (found) => ({ history: found.events, historyDropped: found.dropped })),
-    data.runs || fetchInto(`jobs?name=${encodeURIComponent(job.name)}&limit=20`, (found) => ({ runs: found.jobs })),
-    job.report?.outcome !== "committed" || data.parts || fetchInto(`${path}/parts`, (found) => ({ parts: found.parts })),
+    fetchInto(`${path}/history`, (page) => ({ history: page.events, historyDropped: page.dropped })),
+    data.runs || fetchInto(`jobs?name=${encodeURIComponent(job.name)}&limit=20`, (page) => ({ runs: page.jobs })),
+    job.report?.outcome !== "committed" || data.parts || fetchInto(`${path}/parts`, (page) => ({ parts: page.parts })),
   ]);
   if (data.wanted && !wanted) return; // The timeline was requested in the meantime; the next refresh loads it.
   put({ loaded: job.version, loadAt: Date.now() + Math.max(DETAILS_MS, BACKOFF * (Date.now() - began)) });
@@ -51,7 +51,7 @@ function ignoreMissing(problem) {
 }
 
 // `data.show` redraws the tasks with the attempts known at that time.
-async function loadTasks(at, put, data, job, failed) {
+async function loadTasks(route, put, data, job, failed) {
   const submitted = Date.parse(job.submitted_at);
   const pages = [];
   const show = () => {
@@ -60,11 +60,11 @@ async function loadTasks(at, put, data, job, failed) {
   };
   await Promise.all(job.stages.filter((stage) => stage.attempts.started).map(async (stage) => {
     for (let from = 0, tasks = 1; from < tasks; ) {
-      const page = decode(await get(`jobs/${at.job}/stages/${stage.name}/columns?from=${from}`));
+      const page = decode(await get(`jobs/${route.job}/stages/${stage.name}/columns?from=${from}`));
       pages.push(page);
       tasks = page.state.length ? page.tasks : 0;
       from += page.state.length;
-      if (data.wanted && GROWS.has(pages.length)) show(); // Draw progressively.
+      if (data.wanted && REDRAW_AFTER_PAGES.has(pages.length)) show(); // Draw progressively.
     }
   }));
   await failed;
@@ -72,7 +72,7 @@ async function loadTasks(at, put, data, job, failed) {
   put({ show });
 }
 
-export function view(data, at, { now, put, reload, role, user }) {
+export function view(data, route, { now, put, reload, role, user }) {
   const { job } = data;
   if (!job) return nothing;
   const total = job.stages.reduce((sum, stage) => sum + stage.tasks, 0);
@@ -82,10 +82,10 @@ export function view(data, at, { now, put, reload, role, user }) {
     ${job.error ? failure(job, data) : nothing}
     ${flow(job, now)}
     ${stages(job)}
-    ${advice(data, at)}
+    ${advice(data, route)}
     ${total > TASKS_MAX && !data.wanted ? html`<p><button type="button" @click=${load}>
-      Load the timeline of ${many(total, "task")}, ${bytes(total * TASK_BYTES)}</button></p>` : timeline(data, at, put)}
-    <div class="columns">${functions(data)}${sizes(data, at, put)}${partitions(data)}${phases(data)}${traffic(data)}${earlier(data)}${counters(data)}</div>
+      Load the timeline of ${many(total, "task")}, ${bytes(total * TASK_BYTES)}</button></p>` : timeline(data, route, put)}
+    <div class="columns">${functions(data)}${sizes(data, route, put)}${partitions(data)}${phases(data)}${traffic(data)}${earlier(data)}${counters(data)}</div>
     ${unsuccessful(data)}${output(data, put)}${history(data, put)}`;
 }
 
@@ -110,14 +110,14 @@ function heading(job, now, mayKill) {
 
 function failure(job, { attempts = [] }) {
   const { error } = job;
-  const own = attempts.find((one) => one.attempt === error.attempt);
-  const group = own && byOutcome(attempts).find((group) => group.attempts.includes(own));
+  const failed = attempts.find((attempt) => attempt.attempt === error.attempt);
+  const group = failed && byOutcome(attempts).find((group) => group.attempts.includes(failed));
   const code = origin(error.traceback);
   return html`
     <section class="failure" aria-labelledby="cause">
       <h2 id="cause">${error.message}</h2>
       ${facts([
-        ["Record", error.input && html`${own?.record ? html`<code class="record">${own.record}</code>` : nothing}
+        ["Record", error.input && html`${failed?.record ? html`<code class="record">${failed.record}</code>` : nothing}
           <span>${recordPlace(error.input)}</span>`],
         ["Code", code && html`${code.code ? html`<code>${code.code}</code>` : nothing}
           <span>${fileName(code.file)} line ${code.line}${code.name ? `, in ${code.name}` : ""}</span>`],
@@ -145,7 +145,7 @@ const flow = (job, now) => facts([
 // Whether each stage reads only the one before it, so that the order of the rows shows the edges.
 function isChain(job) {
   const reads = ({ edges }, before) => edges.length === 1 && edges[0].source === before.name && edges[0].kind !== "broadcast";
-  return job.stages.slice(1).every((stage, at) => reads(stage, job.stages[at]));
+  return job.stages.slice(1).every((stage, index) => reads(stage, job.stages[index]));
 }
 
 // A stage's edges and output.

@@ -16,15 +16,15 @@ export const events = new Set(["jobs", "cluster"]);
 
 export const title = () => "jobs";
 
-export async function load(at, put, data) {
+export async function load(route, put, data) {
   const shown = Math.max(PAGE, data.jobs?.length ?? 0);
-  put(await page(at, Math.min(1000, shown)));
+  put(await page(route, Math.min(1000, shown)));
 }
 
-async function page(at, limit, after) {
+async function page(route, limit, after) {
   const query = new URLSearchParams({ limit });
-  if (at.state) for (const state of at.state === "running" ? ["running", "committing"] : [at.state]) query.append("state", state);
-  for (const word of (at.find ?? "").split(/\s+/).filter(Boolean)) {
+  if (route.state) for (const state of route.state === "running" ? ["running", "committing"] : [route.state]) query.append("state", state);
+  for (const word of (route.find ?? "").split(/\s+/).filter(Boolean)) {
     if (word.startsWith("user:")) query.set("user", word.slice(5));
     else query.set("name", word.includes("*") ? word : `*${word}*`);
   }
@@ -32,12 +32,12 @@ async function page(at, limit, after) {
   return get(`jobs?${query}`);
 }
 
-export function view(data, at, { now, put }) {
+export function view(data, route, { now, put }) {
   const jobs = data.jobs ?? [];
   const live = jobs.filter((job) => LIVE.has(job.state));
   const ended = jobs.filter((job) => !LIVE.has(job.state));
   const more = async () => {
-    const next = await page(at, PAGE, data.next);
+    const next = await page(route, PAGE, data.next);
     put({ jobs: [...jobs, ...next.jobs], next: next.next });
   };
   return html`
@@ -45,12 +45,12 @@ export function view(data, at, { now, put }) {
     <div class="filters">
       <nav aria-label="States">
         ${[undefined, ...STATES].map((state) => html`
-          <a href=${href({ ...at, state })} aria-current=${at.state === state ? "true" : nothing}>${state ?? "all"}</a>`)}
+          <a href=${href({ ...route, state })} aria-current=${route.state === state ? "true" : nothing}>${state ?? "all"}</a>`)}
       </nav>
-      <input type="search" id="find" placeholder="Search by name, or user:etl" aria-label="Find jobs by name or user" .value=${at.find ?? ""}
-        @change=${(event) => go(href({ ...at, find: event.target.value }), { replace: true })}>
+      <input type="search" id="find" placeholder="Search by name, or user:etl" aria-label="Find jobs by name or user" .value=${route.find ?? ""}
+        @change=${(event) => go(href({ ...route, find: event.target.value }), { replace: true })}>
     </div>
-    ${data.jobs && !jobs.length ? empty(at) : nothing}
+    ${data.jobs && !jobs.length ? empty(route) : nothing}
     ${jobs.length ? html`
       <table class="jobs rows">
         <thead><tr>
@@ -62,7 +62,7 @@ export function view(data, at, { now, put }) {
     ${data.next ? html`<p><button type="button" class="quiet" @click=${more}>Show older jobs</button></p>` : nothing}`;
 }
 
-const empty = (at) => at.find || at.state
+const empty = (route) => route.find || route.state
   ? html`<p class="empty">No matching jobs. <a href=${href({})}>Show all jobs</a></p>`
   : html`<p class="empty">No jobs yet. To submit one: <code>jobrunner submit wordcount.py books/ --output counts</code></p>`;
 
@@ -91,8 +91,8 @@ function took(job, now) {
 
 // The latest committed jobs with the same name, up to this one: [job, seconds], oldest first.
 export function lastRuns(job, jobs) {
-  return jobs.filter((one) => one.name === job.name && one.state === "committed" && one.submitted_at <= job.submitted_at)
-    .slice(0, RUNS_MAX).reverse().map((one) => [one, seconds(one.submitted_at, one.finished_at)]);
+  return jobs.filter((run) => run.name === job.name && run.state === "committed" && run.submitted_at <= job.submitted_at)
+    .slice(0, RUNS_MAX).reverse().map((run) => [run, seconds(run.submitted_at, run.finished_at)]);
 }
 
 function runs(job, jobs) {
@@ -101,7 +101,7 @@ function runs(job, jobs) {
   const longest = Math.max(...last.map(([, time]) => time));
   const label = `last runs: ${last.map(([, time]) => duration(time)).join(", ")}`;
   return html`<svg class="spark" viewBox="0 0 ${RUNS_MAX * 6} 16" role="img" aria-label=${label}><title>${label}</title>
-    ${last.map(([one, time], place) => spark((RUNS_MAX - last.length + place) * 6, Math.max(1, (time / longest) * 16), one === job))}</svg>`;
+    ${last.map(([run, time], index) => spark((RUNS_MAX - last.length + index) * 6, Math.max(1, (time / longest) * 16), run === job))}</svg>`;
 }
 
-const spark = (x, height, own) => svg`<rect class=${own ? "own" : ""} x=${x} y=${16 - height} width="4" height=${height}/>`;
+const spark = (x, height, isCurrent) => svg`<rect class=${isCurrent ? "own" : ""} x=${x} y=${16 - height} width="4" height=${height}/>`;

@@ -29,16 +29,16 @@ export function listen({ go, href, read }) {
   });
 }
 
-function move(by) {
+function move(step) {
   const links = [...document.querySelectorAll("[data-row]")].map((row) => row.querySelector("a[href]"));
-  const now = links.findIndex((link) => link.closest("[data-row]").contains(document.activeElement));
-  links[now < 0 ? 0 : Math.min(links.length - 1, Math.max(0, now + by))]?.focus();
+  const current = links.findIndex((link) => link.closest("[data-row]").contains(document.activeElement));
+  links[current < 0 ? 0 : Math.min(links.length - 1, Math.max(0, current + step))]?.focus();
 }
 
 export function help() {
   const dialog = document.createElement("dialog");
   render(html`<h2>Keyboard shortcuts</h2>
-    <dl class="keys">${KEYS.map(([key, what]) => html`<div><dt><kbd>${key}</kbd></dt><dd>${what}</dd></div>`)}</dl>
+    <dl class="keys">${KEYS.map(([key, action]) => html`<div><dt><kbd>${key}</kbd></dt><dd>${action}</dd></div>`)}</dl>
     <form method="dialog" class="buttons"><button autofocus>Close</button></form>`, dialog);
   dialog.onclose = () => dialog.remove();
   document.body.append(dialog);

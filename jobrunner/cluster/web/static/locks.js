@@ -15,12 +15,12 @@ export const title = () => "locks";
 
 export const every = () => 2000; // Locks have no events.
 
-export async function load(at, put) {
-  const found = await get(`locks?limit=${SHOWN_MAX}${at.find ? `&prefix=${encodeURIComponent(at.find)}` : ""}`);
-  put({ locks: found.locks, forced: found.forced, next: found.next });
+export async function load(route, put) {
+  const page = await get(`locks?limit=${SHOWN_MAX}${route.find ? `&prefix=${encodeURIComponent(route.find)}` : ""}`);
+  put({ locks: page.locks, forced: page.forced, next: page.next });
 }
 
-export function view({ locks, forced, next }, at, { role, reload }) {
+export function view({ locks, forced, next }, route, { role, reload }) {
   if (!locks) return nothing;
   const release = (lock, holder) => async () => {
     const reason = await confirm(`Force ${holder.owner} to release ${lock.name}? Its fencing token will become invalid.`, "Release");
@@ -37,14 +37,14 @@ export function view({ locks, forced, next }, at, { role, reload }) {
           ${role === "operate" ? html`<th><span class="hidden">Actions</span></th>` : nothing}</tr></thead>
         <tbody>${repeat(locks, (lock) => lock.name, (lock) => html`
           <tr><th scope="row" class="wide"><code>${lock.name}</code></th><td>${lock.mode}</td>
-            <td class="wide">${lock.job ? html`job <a href=${href({ job: lock.job })}>${lock.job}</a>` : owners(lock).map((one) => html`<div>${one.owner}</div>`)}
-              ${lock.waiters.length ? html`<small>then ${lock.waiters.map((one) => one.owner).join(", ")}</small>` : nothing}</td>
-            <td class="number">${owners(lock).map((one) => html`<div>${duration(one.age_s)}</div>`)}</td>
-            <td class="number">${owners(lock).map((one) => html`<div>${one.token}</div>`)}</td>
+            <td class="wide">${lock.job ? html`job <a href=${href({ job: lock.job })}>${lock.job}</a>` : owners(lock).map((holder) => html`<div>${holder.owner}</div>`)}
+              ${lock.waiters.length ? html`<small>then ${lock.waiters.map((waiter) => waiter.owner).join(", ")}</small>` : nothing}</td>
+            <td class="number">${owners(lock).map((holder) => html`<div>${duration(holder.age_s)}</div>`)}</td>
+            <td class="number">${owners(lock).map((holder) => html`<div>${holder.token}</div>`)}</td>
             <td class="number">${count(lock.waiting)}</td>
-            ${role === "operate" ? html`<td>${lock.holders.map((one) => html`<button type="button" class="quiet" @click=${release(lock, one)}>Force release…</button>`)}</td>` : nothing}</tr>`)}
+            ${role === "operate" ? html`<td>${lock.holders.map((holder) => html`<button type="button" class="quiet" @click=${release(lock, holder)}>Force release…</button>`)}</td>` : nothing}</tr>`)}
         </tbody></table></div>` : html`<p class="empty">No locks are held. <code>jobrunner lock NAME -- COMMAND</code> runs a command under a lock.</p>`}
     ${next ? html`<p class="empty">The list is truncated. <code>jobrunner locks</code> shows all locks.</p>` : nothing}
-    ${forced.length ? section("Forced releases", html`<ol class="history">${[...forced].reverse().map((one) => html`
-      <li><span class="number">${time(one.at)}</span><span><strong>${one.name}</strong> from ${one.owner}<small>${one.reason}</small></span></li>`)}</ol>`) : nothing}`;
+    ${forced.length ? section("Forced releases", html`<ol class="history">${[...forced].reverse().map((event) => html`
+      <li><span class="number">${time(event.at)}</span><span><strong>${event.name}</strong> from ${event.owner}<small>${event.reason}</small></span></li>`)}</ol>`) : nothing}`;
 }

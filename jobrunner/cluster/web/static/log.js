@@ -6,7 +6,7 @@ const ERROR = /error|exception|traceback|fatal|critical|panic|killed/i;
 
 class LogText extends HTMLElement {
   #text = "";
-  #at = -1; // Offset of the last match.
+  #matchOffset = -1; // Offset of the last match.
   #note = "";
 
   set text(text) {
@@ -15,7 +15,8 @@ class LogText extends HTMLElement {
     const atEnd = !pre || pre.scrollTop + pre.clientHeight >= pre.scrollHeight - 20;
     this.#text = text;
     this.#draw();
-    if (atEnd) this.querySelector("pre").scrollTop = Infinity;
+    const drawn = this.querySelector("pre");
+    if (atEnd) drawn.scrollTop = drawn.scrollHeight;
   }
 
   #draw() {
@@ -32,10 +33,10 @@ class LogText extends HTMLElement {
   }
 
   #next(pattern) {
-    const found = [...this.#text.matchAll(pattern)].filter((match) => match[0]);
-    const match = found.find((match) => match.index > this.#at) ?? found[0];
-    this.#note = match ? `${found.indexOf(match) + 1} of ${found.length}` : "not found";
-    this.#at = match ? match.index : -1;
+    const matches = [...this.#text.matchAll(pattern)].filter((match) => match[0]);
+    const match = matches.find((match) => match.index > this.#matchOffset) ?? matches[0];
+    this.#note = match ? `${matches.indexOf(match) + 1} of ${matches.length}` : "not found";
+    this.#matchOffset = match ? match.index : -1;
     this.#draw();
     if (match) this.#show(match.index, match.index + match[0].length);
   }

@@ -1,7 +1,7 @@
 // Components shared by several views.
 
 import { html, nothing, render, svg } from "./lit-html/lit-html.js";
-import { clock, fully, when } from "./format.js";
+import { clock, fullTime, when } from "./format.js";
 
 const SIGNS = {
   queued: svg`<circle cx="6" cy="6" r="4.5" stroke-dasharray="2 2"/>`,
@@ -20,7 +20,7 @@ export const sign = (state) =>
 export const stateMark = (state) => html`<span class="state ${state}">${sign(state)}${state}</span>`;
 
 export const time = (text, format = when) =>
-  text ? html`<time datetime=${text} title=${fully(Date.parse(text))}>${format(Date.parse(text))}</time>` : nothing;
+  text ? html`<time datetime=${text} title=${fullTime(Date.parse(text))}>${format(Date.parse(text))}</time>` : nothing;
 
 export const clockTime = (text) => time(text, clock);
 

@@ -18,8 +18,8 @@ class TimeSize extends HTMLElement {
 
   // all: from collect(). stage: number of the stage. marked: a worker, or undefined. submitted: Unix ms. onopen: callback.
   set data(data) {
-    const same = this.given && data.all === this.given.all && data.marked === this.given.marked && data.stage === this.given.stage;
-    this.given = data;
+    const same = this.props && data.all === this.props.all && data.marked === this.props.marked && data.stage === this.props.stage;
+    this.props = data;
     if (this.isConnected && !same) whenReady(this.#redraw);
   }
 
@@ -43,16 +43,16 @@ class TimeSize extends HTMLElement {
   }
 
   #build() {
-    if (!this.width || !this.given || !this.isConnected) return;
+    if (!this.width || !this.props || !this.isConnected) return;
     this.#plot?.destroy();
-    const { all, stage } = this.given;
+    const { all, stage } = this.props;
     this.dots = [];
     let [right, top] = [1, 0.001];
-    for (let at = 0; at < all.count; at += 1) {
-      if (all.stage[at] !== stage || all.fate[at] !== DONE) continue;
-      this.dots.push(at);
-      right = Math.max(right, all.read[at]);
-      top = Math.max(top, (all.ended[at] - all.began[at]) / 1000);
+    for (let index = 0; index < all.count; index += 1) {
+      if (all.stage[index] !== stage || all.outcome[index] !== DONE) continue;
+      this.dots.push(index);
+      right = Math.max(right, all.read[index]);
+      top = Math.max(top, (all.ended[index] - all.began[index]) / 1000);
     }
     const theme = colours(this);
     const axis = { stroke: theme.soft, font: axisFont, grid: { stroke: theme.line, width: 1 }, ticks: { show: false } };
@@ -65,29 +65,29 @@ class TimeSize extends HTMLElement {
              { ...axis, size: 56, values: (_, splits) => splits.map((time) => (time ? duration(time) : "0")) }],
       hooks: { drawAxes: [(plot) => this.#draw(plot, theme)], setCursor: [(plot) => this.#point(plot)] },
     }, [[0, right], [0, top]], this);
-    this.#plot.over.addEventListener("click", () => { if (this.hit !== undefined) this.given.onopen(this.hit); });
+    this.#plot.over.addEventListener("click", () => { if (this.hit !== undefined) this.props.onopen(this.hit); });
     this.append(this.#tip);
   }
 
   // Return a function that maps a task to its position in pixels.
-  #places(plot, canvas) {
-    const { all } = this.given;
+  #positions(plot, canvas) {
+    const { all } = this.props;
     const [left, top] = ["x", "y"].map((axis) => plot.valToPos(0, axis, canvas));
     const [byte, second] = [["x", left], ["y", top]].map(([axis, zero]) => (plot.valToPos(1e6, axis, canvas) - zero) / 1e6);
-    return (at) => [left + all.read[at] * byte, top + ((all.ended[at] - all.began[at]) / 1000) * second];
+    return (index) => [left + all.read[index] * byte, top + ((all.ended[index] - all.began[index]) / 1000) * second];
   }
 
   #draw(plot, theme) {
     const { ctx } = plot;
-    const { all, marked } = this.given;
-    const place = this.#places(plot, true);
+    const { all, marked } = this.props;
+    const positionOf = this.#positions(plot, true);
     ctx.save();
-    if (this.dots.length > DOTS_MAX) this.#drawCells(plot, theme, place);
-    else for (const at of this.dots) {
-      const [x, y] = place(at);
-      const own = marked === undefined || all.worker[at] === marked;
-      ctx.fillStyle = own ? theme.accent : theme.soft;
-      ctx.globalAlpha = own ? 0.75 : 0.4;
+    if (this.dots.length > DOTS_MAX) this.#drawCells(plot, theme, positionOf);
+    else for (const index of this.dots) {
+      const [x, y] = positionOf(index);
+      const isHighlighted = marked === undefined || all.worker[index] === marked;
+      ctx.fillStyle = isHighlighted ? theme.accent : theme.soft;
+      ctx.globalAlpha = isHighlighted ? 0.75 : 0.4;
       ctx.beginPath();
       ctx.arc(x, y, 3 * uPlot.pxRatio, 0, 2 * Math.PI);
       ctx.fill();
@@ -95,19 +95,19 @@ class TimeSize extends HTMLElement {
     ctx.restore();
   }
 
-  #drawCells({ ctx }, theme, place) {
+  #drawCells({ ctx }, theme, positionOf) {
     const cell = CELL_PX * uPlot.pxRatio;
     const columns = Math.ceil(ctx.canvas.width / cell);
     const counts = new Uint32Array(columns * Math.ceil(ctx.canvas.height / cell));
-    for (const at of this.dots) {
-      const [x, y] = place(at);
+    for (const index of this.dots) {
+      const [x, y] = positionOf(index);
       counts[Math.floor(y / cell) * columns + Math.floor(x / cell)] += 1;
     }
-    const most = Math.log(1 + counts.reduce((one, other) => Math.max(one, other), 0));
+    const maximum = Math.log(1 + counts.reduce((a, b) => Math.max(a, b), 0));
     ctx.fillStyle = theme.accent;
     for (const [number, count] of counts.entries()) {
       if (!count) continue;
-      ctx.globalAlpha = 0.2 + (0.8 * Math.log(1 + count)) / most;
+      ctx.globalAlpha = 0.2 + (0.8 * Math.log(1 + count)) / maximum;
       ctx.fillRect((number % columns) * cell, Math.floor(number / columns) * cell, cell, cell);
     }
   }
@@ -115,17 +115,17 @@ class TimeSize extends HTMLElement {
   #point(plot) {
     const { left, top } = plot.cursor;
     this.hit = undefined;
-    const place = this.#places(plot, false);
+    const positionOf = this.#positions(plot, false);
     let nearest = NEAR_PX;
-    for (const at of this.dots.length > DOTS_MAX || left < 0 ? [] : this.dots) {
-      const [x, y] = place(at);
-      const far = Math.hypot(x - left, y - top);
-      if (far < nearest) [nearest, this.hit] = [far, at];
+    for (const index of this.dots.length > DOTS_MAX || left < 0 ? [] : this.dots) {
+      const [x, y] = positionOf(index);
+      const distance = Math.hypot(x - left, y - top);
+      if (distance < nearest) [nearest, this.hit] = [distance, index];
     }
     this.#tip.hidden = this.hit === undefined;
     plot.over.style.cursor = this.#tip.hidden ? "default" : "pointer";
     if (this.#tip.hidden) return;
-    this.#tip.textContent = describe(this.given.all, this.hit, this.given.submitted);
+    this.#tip.textContent = describe(this.props.all, this.hit, this.props.submitted);
     this.#tip.style.cssText = left > this.width / 2 ? `right:${this.width - 56 - left + 12}px;top:${top}px` : `left:${left + 70}px;top:${top}px`;
   }
 }

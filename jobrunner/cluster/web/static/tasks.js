@@ -1,7 +1,7 @@
 // All attempts of a job as numeric columns, one row per attempt. Pure functions.
 
-export const FATES = ["done", "running", "failed", "lost"];
-const [DONE, RUNNING, FAILED, LOST] = FATES.keys();
+export const OUTCOMES = ["done", "running", "failed", "lost"];
+const [DONE, RUNNING, FAILED, LOST] = OUTCOMES.keys();
 const KIB = 1024;
 
 // "Lost" covers every end cause that is not the attempt's own failure.
@@ -27,64 +27,64 @@ export function decode(response) {
 // Times are milliseconds since the job was submitted. Running attempts end at `now`.
 export function collect(stages, pages, others, { submitted, now }) {
   const size = pages.reduce((sum, page) => sum + page.state.length, 0) + others.length;
-  const found = {
+  const all = {
     count: 0, stages, stage: new Uint8Array(size), task: new Uint32Array(size), attempt: new Int16Array(size).fill(-1),
-    fate: new Uint8Array(size), worker: new Uint16Array(size), began: new Float64Array(size), ended: new Float64Array(size),
+    outcome: new Uint8Array(size), worker: new Uint16Array(size), began: new Float64Array(size), ended: new Float64Array(size),
     read: new Float64Array(size), written: new Float64Array(size),
   };
   const numbers = new Map(stages.map((stage, number) => [stage.name, number]));
-  for (const page of pages) addPage(found, page, numbers.get(page.stage), now - submitted);
-  for (const one of others) {
-    if (!one.began_at || one.state === "preempted") continue; // Some were only queued and never ran.
-    const [stage, task, attempt] = one.attempt.split("/").slice(-3);
-    const at = found.count++;
-    found.stage[at] = numbers.get(stage) ?? 0;
-    [found.task[at], found.attempt[at], found.worker[at]] = [Number(task), Number(attempt), one.worker_id ?? 0];
-    found.fate[at] = LOST_ENDS.has(one.state) ? LOST : FAILED;
-    found.began[at] = Date.parse(one.began_at) - submitted;
-    found.ended[at] = one.ended_at ? Date.parse(one.ended_at) - submitted : found.began[at];
+  for (const page of pages) addPage(all, page, numbers.get(page.stage), now - submitted);
+  for (const view of others) {
+    if (!view.began_at || view.state === "preempted") continue; // Some were only queued and never ran.
+    const [stage, task, attempt] = view.attempt.split("/").slice(-3);
+    const index = all.count++;
+    all.stage[index] = numbers.get(stage) ?? 0;
+    [all.task[index], all.attempt[index], all.worker[index]] = [Number(task), Number(attempt), view.worker_id ?? 0];
+    all.outcome[index] = LOST_ENDS.has(view.state) ? LOST : FAILED;
+    all.began[index] = Date.parse(view.began_at) - submitted;
+    all.ended[index] = view.ended_at ? Date.parse(view.ended_at) - submitted : all.began[index];
   }
-  return found;
+  return all;
 }
 
-function addPage(found, page, stage, now) {
+function addPage(all, page, stage, now) {
   for (let row = 0; row < page.state.length; row += 1) {
     if (!page.state[row]) continue;
-    const at = found.count++;
-    found.stage[at] = stage;
-    found.task[at] = page.from + row;
-    found.worker[at] = page.worker[row];
-    found.began[at] = page.began_ms[row];
-    found.fate[at] = page.state[row] === 1 ? RUNNING : DONE;
-    found.ended[at] = page.state[row] === 1 ? Math.max(now, page.began_ms[row]) : page.began_ms[row] + page.ran_ms[row];
-    found.read[at] = page.read_kib[row] * KIB;
-    found.written[at] = page.written_kib[row] * KIB;
+    const index = all.count++;
+    all.stage[index] = stage;
+    all.task[index] = page.from + row;
+    all.worker[index] = page.worker[row];
+    all.began[index] = page.began_ms[row];
+    all.outcome[index] = page.state[row] === 1 ? RUNNING : DONE;
+    all.ended[index] = page.state[row] === 1 ? Math.max(now, page.began_ms[row]) : page.began_ms[row] + page.ran_ms[row];
+    all.read[index] = page.read_kib[row] * KIB;
+    all.written[index] = page.written_kib[row] * KIB;
   }
 }
 
-// The indexes of the attempts that overlap a time range, sorted by start time.
+// The indexes of the attempts that overlap a time range.
 export function between(all, from, to) {
-  const places = [];
-  for (let at = 0; at < all.count; at += 1) if (all.began[at] <= to && all.ended[at] >= from) places.push(at);
-  return places;
+  const indexes = [];
+  for (let index = 0; index < all.count; index += 1) if (all.began[index] <= to && all.ended[index] >= from) indexes.push(index);
+  return indexes;
 }
 
 // Assign each attempt to its worker's first free lane. Return one row per worker, and the lanes.
-export function lanes(all, places) {
+export function lanes(all, indexes) {
   const free = new Map(); // Worker -> the end of the last attempt in each of its lanes.
   const lane = new Map();
-  for (const at of [...places].sort((one, other) => all.began[one] - all.began[other])) {
-    if (!free.has(all.worker[at])) free.set(all.worker[at], []);
-    const ends = free.get(all.worker[at]);
-    let number = ends.findIndex((end) => end <= all.began[at]);
+  for (const index of [...indexes].sort((a, b) => all.began[a] - all.began[b])) {
+    if (!free.has(all.worker[index])) free.set(all.worker[index], []);
+    const ends = free.get(all.worker[index]);
+    let number = ends.findIndex((end) => end <= all.began[index]);
     if (number < 0) number = ends.length;
-    ends[number] = all.ended[at];
-    lane.set(at, number);
+    ends[number] = all.ended[index];
+    lane.set(index, number);
   }
   return { lane, sizes: new Map([...free].map(([worker, ends]) => [worker, ends.length]).sort(([a], [b]) => a - b)) };
 }
 
-export const workers = (all) => [...new Set(all.worker.subarray(0, all.count))].sort((one, other) => one - other);
+export const workers = (all) => [...new Set(all.worker.subarray(0, all.count))].sort((a, b) => a - b);
 
 // Add an attempt's overlap with each time bin to `sums`. `weight` is per millisecond.
 function spread(sums, from, width, began, ended, weight) {
@@ -100,15 +100,15 @@ function spread(sums, from, width, began, ended, weight) {
 export function rates(all, from, to, bins) {
   const width = (to - from) / bins;
   const [running, done, read] = [0, 1, 2].map(() => new Float64Array(bins));
-  for (let at = 0; at < all.count; at += 1) {
-    const [began, ended] = [all.began[at], all.ended[at]];
+  for (let index = 0; index < all.count; index += 1) {
+    const [began, ended] = [all.began[index], all.ended[index]];
     if (ended < from || began > to) continue;
     spread(running, from, width, began, ended, 1 / width);
-    if (all.fate[at] !== DONE) continue;
+    if (all.outcome[index] !== DONE) continue;
     const bin = Math.floor((ended - from) / width);
     if (bin >= 0 && bin < bins) done[bin] += 1000 / width;
     const took = Math.max(1, ended - began);
-    spread(read, from, width, began, began + took, (all.read[at] * 1000) / took / width);
+    spread(read, from, width, began, began + took, (all.read[index] * 1000) / took / width);
   }
   return { at: Float64Array.from(running, (_, bin) => from + (bin + 0.5) * width), running, done, read };
 }
@@ -116,11 +116,11 @@ export function rates(all, from, to, bins) {
 // The mean number of running attempts per bin, as one array per worker.
 export function density(all, rows, from, to, bins) {
   const width = (to - from) / bins;
-  const place = new Map(rows.map((worker, row) => [worker, row]));
+  const rowOf = new Map(rows.map((worker, row) => [worker, row]));
   const sums = rows.map(() => new Float32Array(bins));
-  for (let at = 0; at < all.count; at += 1) {
-    if (all.ended[at] < from || all.began[at] > to) continue;
-    spread(sums[place.get(all.worker[at])], from, width, all.began[at], all.ended[at], 1 / width);
+  for (let index = 0; index < all.count; index += 1) {
+    if (all.ended[index] < from || all.began[index] > to) continue;
+    spread(sums[rowOf.get(all.worker[index])], from, width, all.began[index], all.ended[index], 1 / width);
   }
   return sums;
 }

@@ -4,7 +4,7 @@
 // utilization, with one row per worker. Failed attempts are always drawn.
 
 import { bytes, clock, digits, duration, many, zone } from "./format.js";
-import { between, density, FAILED, FATES, lanes, LOST, rates, RUNNING, workers } from "./tasks.js";
+import { between, density, FAILED, OUTCOMES, lanes, LOST, rates, RUNNING, workers } from "./tasks.js";
 
 const BARS_MAX = 2000;
 const LANE_PX = 14;
@@ -43,13 +43,13 @@ class JobTimeline extends HTMLElement {
   #tip = document.createElement("div");
   #resize = new ResizeObserver(([entry]) => this.#fit(Math.floor(entry.contentRect.width)));
   #redraw = () => this.#build();
-  #picture = null; // Bar positions, for hit testing.
+  #layout = null; // Bar positions, for hit testing.
 
   // all: from collect(). submitted: Unix ms. marked: a worker, or undefined. view: [from, to] in seconds, or null. onzoom, onopen: callbacks.
   set data(data) {
-    const first = !this.given;
-    const same = !first && data.all === this.given.all && data.marked === this.given.marked && data.installMs === this.given.installMs && String(data.view) === String(this.given.view);
-    this.given = data;
+    const first = !this.props;
+    const same = !first && data.all === this.props.all && data.marked === this.props.marked && data.installMs === this.props.installMs && String(data.view) === String(this.props.view);
+    this.props = data;
     if (this.isConnected && !same) whenReady(this.#redraw);
   }
 
@@ -79,23 +79,23 @@ class JobTimeline extends HTMLElement {
   }
 
   // The job's full time range, in Unix seconds.
-  #whole() {
-    const { all, submitted } = this.given;
+  #fullRange() {
+    const { all, submitted } = this.props;
     let last = 1;
-    for (let at = 0; at < all.count; at += 1) last = Math.max(last, all.ended[at]);
+    for (let index = 0; index < all.count; index += 1) last = Math.max(last, all.ended[index]);
     return [submitted / 1000, (submitted + last) / 1000];
   }
 
   #build() {
-    if (!this.width || !this.given || !this.isConnected) return;
+    if (!this.width || !this.props || !this.isConnected) return;
     this.#clear();
-    const { all, submitted, view } = this.given;
+    const { all, submitted, view } = this.props;
     this.colours = colours(this);
-    const range = view ? view.map((second) => submitted / 1000 + second) : this.#whole();
+    const range = view ? view.map((second) => submitted / 1000 + second) : this.#fullRange();
     const [from, to] = range.map((second) => second * 1000 - submitted);
-    const found = rates(all, from, to, Math.max(20, Math.floor((this.width - AXIS_PX) / 5)));
+    const series = rates(all, from, to, Math.max(20, Math.floor((this.width - AXIS_PX) / 5)));
     const curves = CURVES.filter(([name]) => name !== "done" || all.count >= RATE_MIN);
-    this.#plots = [this.#bars(range), ...curves.map((curve) => this.#curve(range, found, ...curve)).filter(Boolean)];
+    this.#plots = [this.#bars(range), ...curves.map((curve) => this.#curve(range, series, ...curve)).filter(Boolean)];
     this.append(this.#tip);
   }
 
@@ -111,7 +111,7 @@ class JobTimeline extends HTMLElement {
       width: this.width, height, legend: { show: false },
       tzDate: (seconds) => zone() ? uPlot.tzDate(new Date(seconds * 1000), "UTC") : new Date(seconds * 1000),
       cursor: { sync: { key: "timeline" }, y: false, points: { show: false }, drag: { x: true, y: false, setScale: false },
-                bind: { dblclick: () => () => this.given.onzoom(null) } },
+                bind: { dblclick: () => () => this.props.onzoom(null) } },
       ...more,
       axes: [{ ...axis, space: 80, ...more.axes[0] }, { ...axis, size: AXIS_PX, ...more.axes[1] }],
       hooks: { setSelect: [select], ...more.hooks },
@@ -119,26 +119,26 @@ class JobTimeline extends HTMLElement {
   }
 
   #zoom(from, to) {
-    const start = this.given.submitted / 1000;
-    this.given.onzoom([Math.max(0, from - start), to - start]);
+    const start = this.props.submitted / 1000;
+    this.props.onzoom([Math.max(0, from - start), to - start]);
   }
 
   // --- bars ---------------------------------------------------------------------------------------------------------
 
   #bars(range) {
-    const { all, submitted } = this.given;
+    const { all, submitted } = this.props;
     const [from, to] = range.map((second) => second * 1000 - submitted);
-    const places = between(all, from, to);
-    const dense = places.length > BARS_MAX;
+    const indexes = between(all, from, to);
+    const dense = indexes.length > BARS_MAX;
     const { lane, sizes } = dense
       ? { lane: null, sizes: new Map(workers(all).map((worker) => [worker, 1])) }
-      : lanes(all, places);
+      : lanes(all, indexes);
     const total = [...sizes.values()].reduce((sum, size) => sum + size, 0) || 1;
     const height = Math.min(HEIGHT_PX[1], Math.max(HEIGHT_PX[0], total * LANE_PX));
     const starts = new Map();
     let row = 0;
     for (const [worker, size] of sizes) { starts.set(worker, row); row += size; }
-    this.#picture = { places, dense, lane, starts, total, sizes };
+    this.#layout = { indexes, dense, lane, starts, total, sizes };
     const names = [...sizes].map(([worker, size]) => [starts.get(worker) + size / 2, `worker ${worker}`]);
     const step = Math.ceil(names.length / Math.max(1, Math.floor(height / 14)));
     const shown = names.filter((_, place) => place % step === 0);
@@ -150,7 +150,7 @@ class JobTimeline extends HTMLElement {
       hooks: { drawAxes: [(plot) => this.#drawInstallation(plot), (plot) => (dense ? this.#drawDensity(plot, from, to) : this.#drawBars(plot))],
                setCursor: [(plot) => this.#point(plot)] },
     }), [range, [0, 0]], this);
-    plot.over.addEventListener("click", () => { if (this.hit !== undefined && !plot.select.width) this.given.onopen(this.hit); });
+    plot.over.addEventListener("click", () => { if (this.hit !== undefined && !plot.select.width) this.props.onopen(this.hit); });
     plot.over.addEventListener("wheel", (event) => this.#wheel(event, plot), { passive: false });
     return plot;
   }
@@ -158,12 +158,12 @@ class JobTimeline extends HTMLElement {
   // The wheel alone scrolls the page. With Ctrl it zooms, and with Shift or horizontally it pans.
   #wheel(event, plot) {
     const { min, max } = plot.scales.x;
-    const aside = event.shiftKey ? event.deltaY || event.deltaX : event.deltaX;
+    const panPx = event.shiftKey ? event.deltaY || event.deltaX : event.deltaX;
     if (event.ctrlKey || event.metaKey) {
-      const [factor, at] = [event.deltaY < 0 ? 0.7 : 1 / 0.7, plot.posToVal(plot.cursor.left, "x")];
-      this.#zoom(at - (at - min) * factor, at + (max - at) * factor);
-    } else if (aside) {
-      const by = ((max - min) * aside) / plot.over.clientWidth;
+      const [factor, center] = [event.deltaY < 0 ? 0.7 : 1 / 0.7, plot.posToVal(plot.cursor.left, "x")];
+      this.#zoom(center - (center - min) * factor, center + (max - center) * factor);
+    } else if (panPx) {
+      const by = ((max - min) * panPx) / plot.over.clientWidth;
       this.#zoom(min + by, max + by);
     } else return;
     event.preventDefault();
@@ -171,10 +171,10 @@ class JobTimeline extends HTMLElement {
 
   // A band before the first attempt, as long as the slowest worker's installation.
   #drawInstallation(plot) {
-    const { all, submitted, installMs } = this.given;
+    const { all, submitted, installMs } = this.props;
     if (!installMs) return;
     const { ctx, bbox } = plot;
-    const first = all.began.subarray(0, all.count).reduce((one, other) => Math.min(one, other));
+    const first = all.began.subarray(0, all.count).reduce((a, b) => Math.min(a, b));
     const began = Math.max(0, first - installMs);
     const place = (ms) => Math.min(bbox.left + bbox.width, Math.max(bbox.left, plot.valToPos((submitted + ms) / 1000, "x", true)));
     const [left, right] = [place(began), place(began + installMs)];
@@ -188,76 +188,76 @@ class JobTimeline extends HTMLElement {
   }
 
   #drawBars({ ctx, bbox, scales }) {
-    const { all, submitted, marked } = this.given;
-    const { places, lane, starts, total } = this.#picture;
+    const { all, submitted, marked } = this.props;
+    const { indexes, lane, starts, total } = this.#layout;
     const { colours } = this;
     const fills = all.stages.map((stage) => (stage.kind === "map" ? colours.map : colours.accent));
     const scale = bbox.width / (scales.x.max - scales.x.min) / 1000;
     const left = (ms) => bbox.left + (ms + submitted - scales.x.min * 1000) * scale;
-    const high = bbox.height / total;
-    const gap = Math.min(2 * uPlot.pxRatio, high * 0.2);
+    const rowHeight = bbox.height / total;
+    const gap = Math.min(2 * uPlot.pxRatio, rowHeight * 0.2);
     ctx.save();
     ctx.beginPath();
     ctx.rect(bbox.left, bbox.top, bbox.width, bbox.height);
     ctx.clip();
-    for (const at of places) {
-      const [x, top] = [left(all.began[at]), bbox.top + (starts.get(all.worker[at]) + lane.get(at)) * high];
-      const width = Math.max(uPlot.pxRatio, (all.ended[at] - all.began[at]) * scale - Math.min(1, high));
-      const fate = all.fate[at];
-      ctx.fillStyle = fate === FAILED ? colours.bad : fate === LOST ? colours.lost : fills[all.stage[at]];
-      ctx.globalAlpha = fate === RUNNING ? 0.55 : marked !== undefined && marked !== all.worker[at] ? 0.35 : 1;
-      ctx.fillRect(x, top + gap / 2, width, high - gap);
-      if (fate === FAILED && width > 9 * uPlot.pxRatio && high > 8 * uPlot.pxRatio) cross(ctx, x + width / 2, top + high / 2, colours.page);
+    for (const index of indexes) {
+      const [x, top] = [left(all.began[index]), bbox.top + (starts.get(all.worker[index]) + lane.get(index)) * rowHeight];
+      const width = Math.max(uPlot.pxRatio, (all.ended[index] - all.began[index]) * scale - Math.min(1, rowHeight));
+      const outcome = all.outcome[index];
+      ctx.fillStyle = outcome === FAILED ? colours.bad : outcome === LOST ? colours.lost : fills[all.stage[index]];
+      ctx.globalAlpha = outcome === RUNNING ? 0.55 : marked !== undefined && marked !== all.worker[index] ? 0.35 : 1;
+      ctx.fillRect(x, top + gap / 2, width, rowHeight - gap);
+      if (outcome === FAILED && width > 9 * uPlot.pxRatio && rowHeight > 8 * uPlot.pxRatio) cross(ctx, x + width / 2, top + rowHeight / 2, colours.page);
     }
     ctx.restore();
   }
 
   #drawDensity({ ctx, bbox }, from, to) {
-    const { all } = this.given;
-    const { starts, total, places } = this.#picture;
+    const { all } = this.props;
+    const { starts, total, indexes } = this.#layout;
     const cell = 2 * uPlot.pxRatio;
     const bins = Math.max(1, Math.floor(bbox.width / cell));
     const sums = density(all, [...starts.keys()], from, to, bins);
-    const most = Math.max(1, sums.reduce((most, row) => Math.max(most, row.reduce((one, other) => Math.max(one, other), 0)), 0));
-    const high = bbox.height / total;
-    const gap = high > 6 * uPlot.pxRatio ? 2 * uPlot.pxRatio : 0;
+    const maximum = Math.max(1, sums.reduce((maximum, row) => Math.max(maximum, row.reduce((a, b) => Math.max(a, b), 0)), 0));
+    const rowHeight = bbox.height / total;
+    const gap = rowHeight > 6 * uPlot.pxRatio ? 2 * uPlot.pxRatio : 0;
     ctx.save();
     ctx.fillStyle = this.colours.accent;
-    for (const [row, one] of sums.entries()) {
-      for (const [bin, busy] of one.entries()) {
+    for (const [row, means] of sums.entries()) {
+      for (const [bin, busy] of means.entries()) {
         if (busy < 0.01) continue;
-        ctx.globalAlpha = 0.12 + 0.88 * (busy / most);
-        ctx.fillRect(bbox.left + bin * cell, bbox.top + row * high, cell, Math.max(1, high - gap));
+        ctx.globalAlpha = 0.12 + 0.88 * (busy / maximum);
+        ctx.fillRect(bbox.left + bin * cell, bbox.top + row * rowHeight, cell, Math.max(1, rowHeight - gap));
       }
     }
     ctx.globalAlpha = 1;
     ctx.fillStyle = this.colours.bad;
-    for (const at of places) {
-      if (all.fate[at] !== FAILED) continue;
-      const x = bbox.left + ((all.began[at] - from) / (to - from)) * bbox.width;
-      ctx.fillRect(x, bbox.top + starts.get(all.worker[at]) * high, Math.max(cell, 1), Math.max(1, high - gap));
+    for (const index of indexes) {
+      if (all.outcome[index] !== FAILED) continue;
+      const x = bbox.left + ((all.began[index] - from) / (to - from)) * bbox.width;
+      ctx.fillRect(x, bbox.top + starts.get(all.worker[index]) * rowHeight, Math.max(cell, 1), Math.max(1, rowHeight - gap));
     }
     ctx.restore();
   }
 
   // Update the tooltip.
   #point(plot) {
-    const { all, submitted } = this.given;
+    const { all, submitted } = this.props;
     const { left, top } = plot.cursor;
     this.hit = undefined;
     this.#tip.hidden = true;
     if (left < 0 || plot.cursor.event === undefined && !plot.over.matches(":hover")) return;
-    const { places, dense, lane, starts, total, sizes } = this.#picture;
+    const { indexes, dense, lane, starts, total, sizes } = this.#layout;
     const row = (top / plot.over.clientHeight) * total;
-    const at = plot.posToVal(left, "x") * 1000 - submitted;
+    const time = plot.posToVal(left, "x") * 1000 - submitted;
     let text = "";
     if (dense) {
       const worker = [...sizes.keys()][Math.floor(row)];
-      text = `worker ${worker}, ${clock(at + submitted)}. Drag to zoom until attempts are visible.`;
+      text = `worker ${worker}, ${clock(time + submitted)}. Drag to zoom until attempts are visible.`;
     } else {
       const slack = ((plot.scales.x.max - plot.scales.x.min) * 2000) / plot.over.clientWidth;
-      this.hit = places.find((one) => starts.get(all.worker[one]) + lane.get(one) === Math.floor(row) &&
-                                      all.began[one] - slack <= at && at <= all.ended[one] + slack);
+      this.hit = indexes.find((index) => starts.get(all.worker[index]) + lane.get(index) === Math.floor(row) &&
+                                      all.began[index] - slack <= time && time <= all.ended[index] + slack);
       if (this.hit !== undefined) text = describe(all, this.hit, submitted);
     }
     plot.over.style.cursor = this.hit === undefined ? "crosshair" : "pointer";
@@ -271,17 +271,17 @@ class JobTimeline extends HTMLElement {
   // --- curves -------------------------------------------------------------------------------------------------------
 
   // The y axis labels only the maximum.
-  #curve(range, found, name, format) {
-    const { submitted } = this.given;
-    const most = Math.max(...found[name]);
-    if (!most) return null;
+  #curve(range, series, name, format) {
+    const { submitted } = this.props;
+    const maximum = Math.max(...series[name]);
+    if (!maximum) return null;
     const { colours } = this;
     return new uPlot(this.#options(CURVE_PX, {
-      scales: { x: { range: () => range }, y: { range: [0, most * 1.1] } },
+      scales: { x: { range: () => range }, y: { range: [0, maximum * 1.1] } },
       series: [{}, { stroke: colours.accent, fill: colours.tint, width: 1.5, points: { show: false } }],
-      axes: [{ show: false }, { splits: () => [most], values: () => [format(most)] }],
+      axes: [{ show: false }, { splits: () => [maximum], values: () => [format(maximum)] }],
       padding: [6, RIGHT_PX, 4, 0],
-    }), [found.at.map((ms) => (ms + submitted) / 1000), found[name]], this);
+    }), [series.at.map((ms) => (ms + submitted) / 1000), series[name]], this);
   }
 }
 
@@ -301,12 +301,12 @@ function cross(ctx, x, y, colour) {
   ctx.stroke();
 }
 
-export function describe(all, at, submitted) {
-  const number = all.attempt[at] < 0 ? "" : `/${all.attempt[at]}`;
-  const fate = FATES[all.fate[at]] === "done" ? "" : `, ${FATES[all.fate[at]]}`;
-  const read = all.read[at] ? `, read ${bytes(all.read[at])}` : "";
-  return `${all.stages[all.stage[at]].name}/${all.task[at]}${number}${fate}: ${duration((all.ended[at] - all.began[at]) / 1000)} ` +
-         `from ${clock(all.began[at] + submitted)} on worker ${all.worker[at]}${read}`;
+export function describe(all, index, submitted) {
+  const number = all.attempt[index] < 0 ? "" : `/${all.attempt[index]}`;
+  const outcome = OUTCOMES[all.outcome[index]] === "done" ? "" : `, ${OUTCOMES[all.outcome[index]]}`;
+  const read = all.read[index] ? `, read ${bytes(all.read[index])}` : "";
+  return `${all.stages[all.stage[index]].name}/${all.task[index]}${number}${outcome}: ${duration((all.ended[index] - all.began[index]) / 1000)} ` +
+         `from ${clock(all.began[index] + submitted)} on worker ${all.worker[index]}${read}`;
 }
 
 customElements.define("job-timeline", JobTimeline);

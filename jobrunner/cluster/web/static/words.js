@@ -1,6 +1,6 @@
 // One-line descriptions of jobs and attempts. Pure functions.
 
-import { bytes, count, duration, many } from "./format.js";
+import { bytes, duration, many } from "./format.js";
 
 export const LIVE = new Set(["queued", "running", "committing"]);
 
@@ -65,22 +65,20 @@ export const cause = (state) => CAUSES[state] ?? state;
 // Group attempts by outcome: [{message, state, attempts}], most frequent first.
 export function byOutcome(attempts) {
   const groups = new Map();
-  for (const one of attempts) {
-    const key = JSON.stringify([one.state, one.message]);
-    if (!groups.has(key)) groups.set(key, { message: one.message, state: one.state, attempts: [] });
-    groups.get(key).attempts.push(one);
+  for (const attempt of attempts) {
+    const key = JSON.stringify([attempt.state, attempt.message]);
+    if (!groups.has(key)) groups.set(key, { message: attempt.message, state: attempt.state, attempts: [] });
+    groups.get(key).attempts.push(attempt);
   }
-  return [...groups.values()].sort((one, other) => other.attempts.length - one.attempts.length);
+  return [...groups.values()].sort((a, b) => b.attempts.length - a.attempts.length);
 }
 
 export const attemptsOn = (attempts) => {
-  const workers = new Set(attempts.map((one) => one.worker_id ?? one.worker));
+  const workers = new Set(attempts.map((attempt) => attempt.worker_id ?? attempt.worker));
   return `${many(attempts.length, "attempt")} on ${many(workers.size, "worker")}`;
 };
 
 export const task = (attempt) => attempt.split("/").slice(1).join("/");
 
-export { count };
-
-/** Where a record starts. The offset is negative if its input format does not report one. */
+/** Where a record starts. The offset is negative if its input format does not report attempt. */
 export const recordPlace = (position) => (inFile(position) ? `${inFile(position)} of ${position.url}` : position.url);

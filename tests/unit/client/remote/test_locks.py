@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 
 from jobrunner import Client, LockBusy, LockInDoubt, LockLost, Refused, SpecError, Unavailable, Unknown
 from jobrunner.cli.app import make_app
-from jobrunner.cli.commands.locks import run_under
+from jobrunner.cli.commands.locks import run_while_locked
 from jobrunner.cli.output.formatting import change_object, locks_text
 from jobrunner.client.remote.kv import Kv
 from jobrunner.client.remote.lease import KEEPALIVES_PER_TTL, LeaseState
@@ -438,7 +438,7 @@ def test_signals_reach_the_command_under_a_lock() -> None:
             return LeaseState.HELD
 
     before = signal.getsignal(signal.SIGUSR2)
-    assert run_under(HeldLock(), ["sleep", "60"]) == 128 + signal.SIGUSR2
+    assert run_while_locked(HeldLock(), ["sleep", "60"]) == 128 + signal.SIGUSR2
     assert signal.getsignal(signal.SIGUSR2) == before
 
 

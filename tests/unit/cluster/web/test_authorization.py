@@ -28,7 +28,7 @@ def test_known_host_is_accepted(host: str) -> None:
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:7180", "127.0.0.1.evil.example", "localhost.evil"])
 def test_unknown_host_is_rejected(host: str) -> None:
     """With DNS rebinding, a page reaches the server under its own name and the browser treats it as same-origin."""
-    with pytest.raises(Denied, match="a name in"):
+    with pytest.raises(Denied, match="add the name to"):
         make_authorizer().check_name({"Host": host})
 
 

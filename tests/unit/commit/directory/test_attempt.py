@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.commit.directory.attempt import OutputWriter
-from jobrunner.commit.directory.disk import AHEAD_BYTES, FileSink, PosixDisk
+from jobrunner.commit.directory.disk import BACKGROUND_SYNC_BYTES, FileSink, PosixDisk
 from jobrunner.commit.directory.paths import StagingPaths, parse_staging_path, part_name, staging_paths
 from jobrunner.protocol.values import OutputFile
 from jobrunner.support.errors import Refused, SpecError, StageGone
@@ -135,12 +135,12 @@ def test_disk_full_error_names_file() -> None:
 def test_background_sync_error_is_raised_by_every_later_sync() -> None:
     """The kernel reports it only once, so the final sync could otherwise seal data that never reached the disk."""
     sink = FileSink(os.open("/dev/null", os.O_WRONLY))  # Accepts all writes, but fsync fails.
-    sink.write(memoryview(bytes(AHEAD_BYTES)))
+    sink.write(memoryview(bytes(BACKGROUND_SYNC_BYTES)))
     for _ in range(2):
         with pytest.raises(OSError, match="Invalid argument"):
             sink.sync()
     with pytest.raises(OSError, match="Invalid argument"):
-        sink.write(memoryview(bytes(AHEAD_BYTES)))
+        sink.write(memoryview(bytes(BACKGROUND_SYNC_BYTES)))
     sink.close()
     sink.close()
 
@@ -148,7 +148,7 @@ def test_background_sync_error_is_raised_by_every_later_sync() -> None:
 def test_large_file_is_intact_after_background_syncs(tmp_path: Path) -> None:
     """The sync thread must neither block nor lose concurrent writes."""
     sink = PosixDisk().open_new(str(tmp_path / "file"))
-    chunk = bytes(range(256)) * (AHEAD_BYTES >> 10)
+    chunk = bytes(range(256)) * (BACKGROUND_SYNC_BYTES >> 10)
     for _ in range(9):
         sink.write(memoryview(chunk))
     sink.sync()

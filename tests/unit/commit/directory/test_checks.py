@@ -60,7 +60,7 @@ def test_absent_or_empty_output_is_accepted(tmp_path: Path) -> None:
 def test_existing_output_is_replaced_only_on_request(tmp_path: Path) -> None:
     """The default must never destroy results, and the error explains how to opt in."""
     run_job(make_commit(tmp_path / "out"))
-    assert "use --mode overwrite" in refused(tmp_path / "out")
+    assert 'use mode="overwrite"' in refused(tmp_path / "out")
     check_output(str(tmp_path / "out"), "overwrite")
 
 

@@ -22,7 +22,7 @@ def tree(request: pytest.FixtureRequest) -> FakeTree:
 
 def make_commit(tree: FakeTree) -> DirectoryCommitter:
     plan = make_plan(1, f"hdfs://host{OUT}", commit="rename")
-    disk = RenameDisk(tree, refuses=not tree.moves_inside)
+    disk = RenameDisk(tree, can_replace=not tree.moves_inside)
     return DirectoryCommitter(plan, disk=disk, path=OUT, sleep=no_sleep)
 
 
@@ -85,5 +85,5 @@ def test_rename_without_effect_is_retryable_error() -> None:
     tree.make("/a/x")
     tree.do_rename = lambda source, target: None  # type: ignore[method-assign]
     with pytest.raises(OSError, match="no effect") as caught:
-        RenameDisk(tree, refuses=True).rename("/a", "/b")
+        RenameDisk(tree, can_replace=True).rename("/a", "/b")
     assert caught.value.errno == errno.EAGAIN

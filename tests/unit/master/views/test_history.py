@@ -2,7 +2,7 @@
 
 import pytest
 
-from jobrunner.cli.output.formatting import history_text, of_attempt
+from jobrunner.cli.output.formatting import attempt_history, history_text
 from jobrunner.master.state.commands import EndSession, Kill
 from jobrunner.master.state.jobs import JobEventLog
 from jobrunner.master.views.jobs import cluster_events, job_history
@@ -87,14 +87,15 @@ def test_attempt_history_shows_its_own_outcome(cluster: FakeCluster) -> None:
     running = cluster.state.jobs[JOB].stages[MAP].running[0]
     failed = AttemptFailure(running.attempt, running.token, EndCause.EXCEPTION, "ValueError: boo")
     cluster.state.jobs[JOB].add_attempt_event(failed.attempt, 5, failed.cause, cause=failed.message)
-    result = of_attempt(job_history(cluster.state, GetHistory(JOB, running.attempt.task)), running.attempt)
+    result = attempt_history(job_history(cluster.state, GetHistory(JOB, running.attempt.task)), running.attempt)
     assert result.now == "ended: exception" and sessions
     text = history_text(result)
     assert "map/0/0 exception" in text and "ValueError: boo" in text
     assert result.of == str(running.attempt)
     unknown = AttemptId(JOB, MAP, 0, 7)
     assert (
-        "this attempt is unknown" in of_attempt(job_history(cluster.state, GetHistory(JOB, unknown.task)), unknown).now
+        "this attempt is unknown"
+        in attempt_history(job_history(cluster.state, GetHistory(JOB, unknown.task)), unknown).now
     )
 
 

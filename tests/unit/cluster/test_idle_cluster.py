@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.cluster.kept import ClusterKeeper, ClusterRecipe
-from jobrunner.cluster.prefork import Inheritance
+from jobrunner.cluster.idle_cluster import ClusterKeeper, ClusterRecipe
+from jobrunner.cluster.prefork import InheritedState
 from jobrunner.support.settings.structs import ClusterSection, Settings, WebSection
 
 
@@ -25,7 +25,7 @@ class StoppableCluster:
 
 
 def recipe(**changes: Any) -> ClusterRecipe:
-    plain = ClusterRecipe(inheritance=Inheritance.read(), settings=Settings(), masters=None, workers=1, slots=2)
+    plain = ClusterRecipe(inheritance=InheritedState.read(), settings=Settings(), masters=None, workers=1, slots=2)
     return replace(plain, **changes)
 
 

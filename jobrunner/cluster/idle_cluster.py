@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.cluster.prefork import Inheritance
+from jobrunner.cluster.prefork import InheritedState
 from jobrunner.support.settings.structs import Settings
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 class ClusterRecipe(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that determines an embedded cluster."""
 
-    inheritance: Inheritance | None  # None for a cluster that must be new, and that serves one run.
+    inheritance: InheritedState | None  # None for a cluster that must be new, and that serves one run.
     settings: Settings
     masters: int | None
     workers: int
@@ -87,7 +87,7 @@ class ClusterKeeper:
         """Stop a cluster that no run can use, whatever its options."""
         with self._lock:
             idle = self._idle
-            if idle and not (idle.cluster.is_reusable and idle.recipe.inheritance == Inheritance.read()):
+            if idle and not (idle.cluster.is_reusable and idle.recipe.inheritance == InheritedState.read()):
                 self.stop()
 
     def reset_after_fork(self) -> None:

@@ -1,0 +1,65 @@
+"""Garbage collection of the finished tasks that failed jobs keep for a resumed run."""
+
+from collections.abc import Callable, Iterator
+from itertools import product
+from pathlib import Path
+
+from jobrunner.client.remote.client import Client
+from jobrunner.client.submission.preparation import this_user
+from jobrunner.data.storage.urls import canonical_url
+from jobrunner.engine.resume.matching import History
+from jobrunner.engine.resume.retention import cache_store, stores_in_cluster_directory
+from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, scope_of
+from jobrunner.protocol.rpc.tokens import AccessRole
+from jobrunner.support.errors import SpecError
+
+
+def running_jobs(client: Client) -> set[str]:
+    """Return the ids of the jobs whose files must not be deleted, because they are not yet cleaned up."""
+    return {job.id for job in client.jobs() if not job.cleaned_up}
+
+
+class WorkCollector:
+    """Finds this user's finished work for an output, or for all outputs, in the user's cache and in a checkpoint."""
+
+    def __init__(self, *, output: str | None, checkpoint: str | None) -> None:
+        self._output = output and canonical_url(output)
+        self._checkpoints = [checkpoint_store(canonical_url(checkpoint))] if checkpoint else []
+        self._stores: list[WorkStore] = [cache_store()]
+        self._users = {this_user()}
+        self._running = set[str]()
+
+    def add_cluster(self, client: Client) -> None:
+        """Also search a cluster's workers, and spare its running jobs. Raises Denied or Unavailable."""
+        if client.grant is not None:
+            client.grant.require(AccessRole.SUBMIT)
+            self._users.add(client.grant.user)
+        self._running = running_jobs(client)
+        self._stores += client._kept_work(this_user(), "").stores
+
+    def add_stopped_cluster(self, directory: Path) -> None:
+        self._stores += stores_in_cluster_directory(directory)
+
+    def collect(self, *, delete: bool, warn: Callable[[str], None]) -> Iterator[str]:
+        """Yield a line about the work of each job. Only an error of the checkpoint is raised, as SpecError."""
+        for store, user in product([*self._stores, *self._checkpoints], sorted(self._users)):
+            try:
+                for lineage in store.lineages(scope_of(user, self._output)):
+                    if store.names(lineage):  # Some object stores list deleted directories for a while.
+                        yield self._collect_lineage(store, lineage, delete=delete)
+            except OSError as error:
+                if store in self._checkpoints:
+                    raise SpecError(f"checkpoint: {store}: {error.strerror or error}") from error
+                warn(f"{store}: {error.strerror or error}")
+
+    def _collect_lineage(self, store: WorkStore, lineage: str, *, delete: bool) -> str:
+        history = History(lineage)
+        history.add(store)
+        owner = f"job {history.latest.job} with output {history.latest.output}" if history.runs else lineage
+        line = f"{owner}: {len(history.tasks)} finished tasks in {store}"
+        if any(run.job in self._running for run in history.runs.values()):
+            return f"{line}; still running"
+        if not delete:
+            return line
+        store.delete(lineage)
+        return f"deleted: {line}"

@@ -1,0 +1,57 @@
+"""Reading the files that workers serve over HTTP: the logs of attempts, and the code of failed jobs."""
+
+import urllib.request
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+
+from jobrunner.protocol.client import AttemptInfo
+from jobrunner.protocol.rpc.tls import client_certificates, client_context
+from jobrunner.support.settings.structs import Settings
+from jobrunner.worker.logs import log_directory
+
+_FALLBACKS_MAX = 2  # The number of other workers to ask for the log of an unreachable worker.
+
+
+class WorkerFiles(msgspec.Struct, frozen=True):
+    token: str
+    settings: Settings
+    cluster_directory: Path | None = None
+    fallback_workers: Sequence[str] = ()  # The addresses of workers that can read `worker.logs_url`.
+
+    def open(self, address: str, path: str) -> BinaryIO:
+        """Request `path` from the worker at `address`, and return the body as a stream. Raises OSError."""
+        if not address:
+            raise OSError("no worker")
+        scheme = "http"
+        handlers: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]  # A proxy would see the token.
+        if certificates := client_certificates(self.settings.cluster):
+            scheme = "https"
+            handlers.append(urllib.request.HTTPSHandler(context=client_context(certificates)))
+        headers = {"Authorization": f"Bearer {self.token}"}
+        request = urllib.request.Request(f"{scheme}://{address}{path}", headers=headers)
+        timeout_s = 2 * self.settings.probe_timeout_s  # The worker may have to ask a master in turn.
+        response: BinaryIO = urllib.request.build_opener(*handlers).open(request, timeout=timeout_s)
+        return response
+
+    def read(self, address: str, path: str) -> bytes:
+        with self.open(address, path) as response:
+            return response.read()
+
+    def read_log(self, info: AttemptInfo, stream: str, offset: int) -> Iterator[bytes]:
+        """Yield a log from `offset` on, from the attempt's worker, or else the log store or the cluster directory."""
+        for worker in (info.worker, *self.fallback_workers[:_FALLBACKS_MAX]):
+            with suppress(OSError):
+                while data := self.read(worker, f"/logs/{info.attempt}?stream={stream}&offset={offset}"):
+                    yield data
+                    offset += len(data)
+                return
+        if self.cluster_directory is not None:
+            path = Path(log_directory(str(self.cluster_directory), info.attempt), stream)
+            with suppress(OSError), path.open("rb") as file:
+                file.seek(offset)
+                if data := file.read():
+                    yield data

@@ -1,0 +1,54 @@
+"""`verify`, `recover` and `gc` for every kind of output. Storage errors are raised as SpecError."""
+
+import os
+from collections.abc import Container, Iterator
+from contextlib import contextmanager
+
+from jobrunner.commit.reader import VerifyReport
+from jobrunner.commit.recovery import Leftover, RecoveryResult
+from jobrunner.commit.registry import committer_at
+from jobrunner.data.storage.urls import is_local, local_path, shown_url
+from jobrunner.support.errors import SpecError
+
+
+def verify(url: str) -> VerifyReport:
+    """Compare the files of an output with its manifest, or those of a table with its metadata."""
+    with _storage_errors(url):
+        committer = committer_at(url)
+        if is_local(url) and not os.path.isdir(local_path(url)) and not committer.recognizes(url):
+            raise SpecError(f"{url!r} is neither the output directory of a job nor a table")
+        return committer.verify(url)
+
+
+def recover(url: str) -> list[RecoveryResult]:
+    """Finish the commits that were decided but interrupted, and return a result for each job with files left."""
+    with _storage_errors(url):
+        return committer_at(url).open_location(url).recover()
+
+
+class OutputGarbage:
+    """The files that jobs have left at an output, and that are not part of it."""
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        with _storage_errors(url):
+            self._location = committer_at(url).open_location(url)
+            self.leftovers = self._location.leftovers()
+
+    def deletable(self, running: Container[str]) -> list[Leftover]:
+        """Return the leftovers that neither `recover` nor the `running` jobs need."""
+        needed = {leftover.job for leftover in self.leftovers if leftover.is_decided or leftover.job in running}
+        # Unfinished uploads do not identify their job, so they all stay while any job might need them.
+        return [leftover for leftover in self.leftovers if leftover.job not in needed and (leftover.job or not needed)]
+
+    def delete(self, leftover: Leftover) -> None:
+        with _storage_errors(self._url):
+            self._location.delete(leftover)
+
+
+@contextmanager
+def _storage_errors(url: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise SpecError(f"cannot access {shown_url(url)}: {shown_url(error.strerror or str(error))}") from error
