@@ -176,15 +176,15 @@ def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMaster
     good = ["submit", "wordcount.py", "in.txt", "--output", "out"]
     for words, line in (
         ([*good, "--reducers", "0"], "--reducers must be at least 1"),
-        ([*good, "--mode", "append"], "mode: found 'append', allowed: error, replace"),
+        ([*good, "--mode", "append"], "--mode append needs a Delta"),
         ([*good, "--param", "x"], "--param must have the form NAME=VALUE, not 'x'"),
-        ([*good, "--job-id", ""], "job_id: found '', allowed: text of 1 to 200"),
+        ([*good, "--job-id", ""], "--job-id must be text of 1 to 200"),
         (["submit", "wordcount.py", "--output", "out"], "the job has no input"),
         (["submit", "wordcount.py", "no1", "no2", "--output", "out"], "no1"),
         (["submit", "wordcount.py", "in.txt", "--output", "in.txt"], "in.txt"),
         (
             ["run", "wordcount.py", "in.txt", "--output", "out", "--masters", "3"],
-            "together with masters",
+            "cannot be combined with --masters",
         ),
         (["cluster", "up", "--ray", "nowhere"], "jobrunner: Ray"),  # Invalid address, or Ray is not installed.
         (["cluster", "up", "--slots", "0"], "--slots must be at least 1, not 0"),

@@ -190,7 +190,7 @@ def test_status_reports_problems() -> None:
 
 @pytest.mark.parametrize("options", [{"ray": "head"}, {"ray": "ray://h:1"}, {"ray": 1}, {"ray": True, "cluster": "a"}])
 def test_invalid_ray_option_is_refused(options: dict[str, object]) -> None:
-    with pytest.raises(SpecError, match=r"^ray: "):
+    with pytest.raises(SpecError, match=r"^ray= "):
         Job(map=str.split).run(input="in", output="out", **options)  # type: ignore[arg-type]
 
 
