@@ -40,7 +40,7 @@ _program_layers: set[_Layer] = set()
 _block_layers: ContextVar[frozenset[_Layer]] = ContextVar("block_layers", default=frozenset())
 
 
-class _Configuration(AbstractContextManager[None]):
+class _ConfigureBlock(AbstractContextManager[None]):
     def __init__(self, layer: _Layer) -> None:
         self._layer = layer
 
@@ -89,7 +89,7 @@ def configure(**options: Unpack[DefaultOptions]) -> AbstractContextManager[None]
     check_combination(options)
     layer = _Layer(options)
     _program_layers.add(layer)
-    return _Configuration(layer)
+    return _ConfigureBlock(layer)
 
 
 def configured_options() -> DefaultOptions:

@@ -335,18 +335,7 @@ def create_cluster_dir(
     overrides `worker.slots`; if it is 0, each worker decides at startup.
     """
     check_new_group(settings.cluster, len(addresses) or settings.cluster.masters)
-    expected = ["lock", SETTINGS_FILE, TOKEN_FILE]
-    certificates = Path(settings.cluster.tls_ca).parent
-    if certificates.parent == path.absolute():
-        expected.append(certificates.name)
-    try:
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        check_writers(path, is_new=True)
-        foreign = [entry.name for entry in path.iterdir() if entry.name not in expected]
-    except OSError as error:
-        raise SpecError(f"cannot use {path} as a cluster directory: {error.strerror or error}") from None
-    if foreign:
-        raise SpecError(f"{path} is not empty and not a cluster directory (it holds {foreign[0]!r}): choose another")
+    claim_directory(path, settings)
     host = canonical_host(settings.cluster.host)
     ui_address(settings.web)
     check_hosts([host, *(address.rpartition(":")[0] for address in addresses)], settings)
@@ -371,6 +360,22 @@ def create_cluster_dir(
     begin(directory)
     directory.write()
     return directory
+
+
+def claim_directory(path: Path, settings: Settings, *, own_files: Iterable[str] = ()) -> None:
+    """Create a new cluster's directory. Raises SpecError if it holds anything but the files of an earlier attempt."""
+    expected = ["lock", SETTINGS_FILE, TOKEN_FILE, *own_files]
+    certificates = Path(settings.cluster.tls_ca).parent
+    if certificates.parent == path.absolute():
+        expected.append(certificates.name)
+    try:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        check_writers(path, is_new=True)
+        foreign = [entry.name for entry in path.iterdir() if entry.name not in expected]
+    except OSError as error:
+        raise SpecError(f"cannot use {path} as a cluster directory: {error.strerror or error}") from None
+    if foreign:
+        raise SpecError(f"{path} is not empty and not a cluster directory (it holds {foreign[0]!r}): choose another")
 
 
 def add_worker(directory: ClusterDir, *, port: int) -> None:

@@ -75,6 +75,8 @@ def up(
         from jobrunner.cluster.ray.launch import ray_up
         from jobrunner.cluster.ray.placement import with_limits
 
+        if workers == 0:
+            raise SpecError("--workers is an upper limit on Ray, so it must be at least 1; omit it for no limit")
         started, warnings = ray_up(home, ray_address or "", with_limits(settings, workers=workers, slots=slots))
         if workers and settings.ray.workers_max not in (0, workers):
             warnings.append(f"--workers is ignored, because the setting ray.workers_max is {settings.ray.workers_max}")

@@ -21,7 +21,7 @@ from jobrunner.cluster.ray.daemon import ClusterFiles, listening_host
 from jobrunner.cluster.ray.head import connect, connect_for_job, import_ray, is_connected_elsewhere
 from jobrunner.cluster.ray.placement import ask_all, check_section, create_actor, results_of, with_binding
 from jobrunner.cluster.run_directory import TEMPORARY
-from jobrunner.support.errors import JobrunnerError, Unavailable
+from jobrunner.support.errors import JobrunnerError, error_from_wire
 from jobrunner.support.settings.structs import Settings
 
 _STOP_S = 25.0
@@ -130,7 +130,8 @@ class _ScalerInChild:
         assert self._child.stdout is not None
         self._response = self._response or self._child.stdout.readline().strip()
         if not self._response.isdecimal():
-            raise Unavailable(self._response or "the driver for Ray has exited")
+            kind, _, message = self._response.partition(" ")
+            raise error_from_wire(kind, message or "the driver for Ray has exited", {})
 
     def stop(self) -> None:
         self._child.communicate("\n")
@@ -145,7 +146,7 @@ def _serve_as_driver(directory: str, address: str) -> None:
         scaler = _OwnScaler(cluster)
         scaler.wait_until_started()
     except JobrunnerError as error:
-        os.write(response, f"{error}\n".encode())
+        os.write(response, f"{type(error).__name__} {error}\n".encode())
         return
     os.write(response, f"{scaler.planned_slots()}\n".encode())
     sys.stdin.readline()

@@ -17,6 +17,7 @@ from jobrunner.cluster.directory import (
     ClusterDir,
     ClusterFile,
     RayClusterRef,
+    claim_directory,
     locked,
     write_private,
 )
@@ -25,6 +26,7 @@ from jobrunner.cluster.ray.daemon import ClusterFiles, DaemonStatus
 from jobrunner.cluster.ray.head import client_of_ray, connect, draining_nodes, end_head, find_or_start, import_ray
 from jobrunner.cluster.ray.masters import record_masters, start_masters
 from jobrunner.cluster.ray.placement import (
+    TLS_DIRECTORY,
     actors_of,
     ask_all,
     check_section,
@@ -37,6 +39,7 @@ from jobrunner.cluster.ray.placement import (
 )
 from jobrunner.master.config import check_new_group
 from jobrunner.support.error_text import counted
+from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.portability import process_started
@@ -78,6 +81,7 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
             _statuses(cluster)
         else:
             check_new_group(settings.cluster, settings.cluster.masters)
+            claim_directory(directory, settings, own_files=(TLS_DIRECTORY, "ray.log"))
             address, head_pid = find_or_start(directory, address, settings)
             ref = RayClusterRef(address, settings.ray.namespace)
             _record_head(ref, address, head_pid)
@@ -105,7 +109,11 @@ def _start_scaler(cluster: ClusterDir) -> None:
     scaler = create_actor(
         cluster, ScalerActor, *arguments, name="scaler-0", scheduling_strategy=here, get_if_exists=True, max_restarts=-1
     )
-    results_of([scaler.check.remote()])
+    try:
+        results_of([scaler.check.remote()])
+    except JobrunnerError:
+        import_ray().kill(scaler)  # The next `cluster up` must get a new scaler, not this one's error.
+        raise
 
 
 def ray_down(directory: Path) -> list[str]:

@@ -17,13 +17,13 @@ from jobrunner.cluster.ray.head import UV_HOOK_VARIABLE, import_ray, last_error
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.extras import NOT_ON_PYPI, is_jobrunner
-from jobrunner.support.settings.structs import ClusterSection, RaySection, Settings
+from jobrunner.support.settings.structs import RaySection, Settings
 
 Actor = Any  # Ray creates the methods of a handle at run time.
 ActorCall = Any  # An ObjectRef.
 _Key = TypeVar("_Key")
 _CALL_TIMEOUT_S = 120.0
-_TLS_DIRECTORY = "generated-tls"  # It is replaced without asking, so users must not choose this name by chance.
+TLS_DIRECTORY = "generated-tls"  # It is replaced without asking, so users must not choose this name by chance.
 
 
 def ray_ref(cluster: ClusterDir) -> RayClusterRef:
@@ -79,8 +79,6 @@ def json_setting(section: RaySection, key: str) -> dict[str, Any]:
 
 def with_limits(settings: Settings, *, workers: int | None, slots: int | None) -> Settings:
     """Return the settings with the options `workers` and `slots`, which are upper limits on Ray."""
-    if workers is None and settings.cluster.workers != ClusterSection().workers:
-        workers = settings.cluster.workers
     ray = msgspec.structs.replace(settings.ray, workers_max=settings.ray.workers_max or workers or 0)
     worker = msgspec.structs.replace(settings.worker, slots=slots or settings.worker.slots)
     return msgspec.structs.replace(settings, ray=ray, worker=worker)
@@ -98,9 +96,9 @@ def with_tls(settings: Settings, directory: Path) -> Settings:
     """Create certificates in a new cluster's directory, if it listens on its nodes' addresses and has none."""
     if settings.ray.bind == "loopback" or certificates_of(settings.cluster) is not None:
         return settings
-    shutil.rmtree(directory / _TLS_DIRECTORY, ignore_errors=True)  # An earlier `cluster up` may have been killed.
-    make_certificates(directory / _TLS_DIRECTORY)
-    return with_certificates_in(settings, directory / _TLS_DIRECTORY)
+    shutil.rmtree(directory / TLS_DIRECTORY, ignore_errors=True)  # An earlier `cluster up` may have been killed.
+    make_certificates(directory / TLS_DIRECTORY)
+    return with_certificates_in(settings, directory / TLS_DIRECTORY)
 
 
 # --- actors ----------------------------------------------------------------------------------------------------------
