@@ -67,6 +67,7 @@ nav:
       - recipes/sessions.md
       - recipes/near-duplicates.md
       - recipes/embeddings.md
+      - recipes/training-set.md
       - recipes/flaky-api.md
       - recipes/images.md
       - recipes/testing.md

@@ -41,6 +41,7 @@ from jobrunner.dataset.plan import (
     Projection,
     ProjectNode,
     SampleNode,
+    ShuffleNode,
     SortNode,
     UnionNode,
     called,
@@ -159,7 +160,7 @@ class Dataset(Generic[T]):
             >>> jr.from_items([1]).map(lambda n: {"n": n}, schema={"n": "int32"}).schema
             n: int32
         """
-        return resolve(self._node, results.default_settings(), tolerated=()).schemas.get(self._node)
+        return resolve(self._node, results.default_settings(), tolerated=()).result_schema()
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a task cannot use a Dataset; join() it, or use the list that its collect() returns")
@@ -619,6 +620,27 @@ class Dataset(Generic[T]):
             parsed = parse_key("sort", key)
         descending = _directions("sort", descending, parsed)
         return Dataset(SortNode(called("sort", str(parsed)), (self._node,), parsed, descending))
+
+    def shuffle(self, seed: int | None = None) -> "Dataset[T]":
+        """Put all records in a random order.
+
+        Args:
+            seed: With the same seed, the same input gives the same order, whatever the number of tasks. By default,
+                each action draws a seed when it submits its job, so retried tasks agree.
+
+        Returns:
+            A dataset with the same records and schema.
+
+        Raises:
+            SpecError: If `seed` is not a non-negative integer or None.
+
+        Examples:
+            >>> jr.from_items(range(5)).shuffle(seed=0).collect(inline=True)
+            [1, 0, 4, 3, 2]
+        """
+        if seed is not None:
+            _check_count("seed", seed, least=0)
+        return Dataset(ShuffleNode(called("shuffle", f"seed={seed}"), (self._node,), seed))
 
     # --- others ------------------------------------------------------------------------------------------------------
 

@@ -23,7 +23,7 @@ import msgspec
 
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
-from jobrunner.data.formats.lazy_imports import object_reuse, pa, value_batches
+from jobrunner.data.formats.lazy_imports import arrow, arrow_types, object_reuse, pa, value_batches
 from jobrunner.data.formats.textual.text import WHOLE_LINE
 from jobrunner.dataset.expressions.tree import Expression, functions_in
 from jobrunner.dataset.fields import FieldStep, blame, known_fields
@@ -42,6 +42,7 @@ from jobrunner.engine.functions.user_function import (
     with_limits,
 )
 from jobrunner.engine.runtime.user_code import ProgressMeter, RecordCursor, Steps
+from jobrunner.support.error_text import DROP_RECORDS
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
@@ -250,8 +251,8 @@ def records_of(result: object, method: str) -> Iterable[object]:
         return ()
     if isinstance(result, list | tuple):
         return result
-    if isinstance(result, pa.RecordBatch | pa.Table):
-        return records_in(iter(_batches_in(result)))
+    if is_frame(result):
+        return rows_in_frame(result, method)
     _refuse_unawaited(result, method)
     is_single = isinstance(result, str | bytes | bytearray | Mapping) or as_row(result) is not None
     if is_single or not isinstance(result, Iterable) or hasattr(result, "columns"):
@@ -271,10 +272,36 @@ def _refuse_unawaited(result: object, method: str) -> None:
         raise Fatal(f"{method}: the function returned an async generator: {AWAIT_IT}")
 
 
-def _batches_in(table: "pa.RecordBatch | pa.Table") -> list["pa.RecordBatch"]:
-    if isinstance(table, pa.Table):
-        return list(table.to_batches())
-    return [table]
+def is_frame(result: object) -> bool:
+    """Return True for a table or a data frame of any library, but not for a single column."""
+    return hasattr(result, "__arrow_c_stream__") and (hasattr(result, "columns") or hasattr(result, "schema"))
+
+
+def rows_in_frame(frame: object, method: str) -> Iterator[object]:
+    """Yield the rows of anything that the function of `map_batches` may return. Raises Fatal."""
+    from jobrunner.dataset.tables.frames import batches_in
+
+    try:
+        yield from CarriedRows().run(batches_in(frame, None))
+    except Fatal as error:
+        raise Fatal(str(error).replace("map_batches", method, 1)) from None
+
+
+class CarriedRows(Operator, frozen=True):
+    """The rows of batches as dicts, whose vectors remember that they are float32."""
+
+    takes = "batches"
+
+    def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator[object]:
+        return watched((batch, self._rows(batch)) for batch in small_batches(items))
+
+    def _rows(self, batch: "pa.RecordBatch") -> list[dict[str, object]]:
+        rows = dict_rows(batch)
+        for field in batch.schema:
+            if arrow_types.contains_type(field.type, arrow_types.is_float32_vector):
+                for row in rows:
+                    row[field.name] = arrow.with_typed_lists(row[field.name], field.type, arrow_types.is_float32_vector)
+        return rows
 
 
 # --- the user's functions --------------------------------------------------------------------------------------------
@@ -639,6 +666,8 @@ class ToOutput(Operator, frozen=True):
 
 
 def _row_or_pair(record: object) -> object:
+    if record is None:
+        raise Fatal(f"write: a record is None: {DROP_RECORDS}")
     if _is_line(record) and not object_reuse.is_row(record):
         shown = f"{record!r:.200} of type {type(record).__name__}"
         fix = 'give it a name with map(lambda value: {"name": value}), or use write_text()'

@@ -473,6 +473,14 @@ class SampleNode(Node, frozen=True, eq=False):
     seed: int
 
 
+class ShuffleNode(Node, frozen=True, eq=False):
+    seed: int | None
+
+    def draw_seed(self) -> int:
+        """Return the seed for one submission. Its top bit makes the order independent of any `sample`."""
+        return (int.from_bytes(os.urandom(8)) if self.seed is None else self.seed) | 1 << 63
+
+
 class CheckedNode(Node, frozen=True, eq=False):
     """The root of a plan with checks. Its first input is the output, and the others are the checks called `names`."""
 
@@ -496,7 +504,7 @@ def is_selection(node: Node) -> bool:
     """Return whether a node has some of the records of its input, unchanged but in any order."""
     if isinstance(node, MapNode):
         return node.method == "filter"
-    return isinstance(node, FilterNode | DistinctNode | SortNode | LimitNode | SampleNode)
+    return isinstance(node, FilterNode | DistinctNode | SortNode | LimitNode | SampleNode | ShuffleNode)
 
 
 def sees_order(node: Node, *, is_ordered: bool) -> list[bool]:
@@ -506,7 +514,7 @@ def sees_order(node: Node, *, is_ordered: bool) -> list[bool]:
             return [any(map(_reducer_sees_order, node.reducers.values()))]
         case DistinctNode(key=Key(fields=(None,))):
             return [False]
-        case KeyedNode() | LimitNode() | SampleNode():
+        case KeyedNode() | LimitNode() | SampleNode() | ShuffleNode():
             return [True]
         case JoinNode(spec=JoinSpec(filters=True)) | KeyFilterNode():
             return [is_ordered, False]

@@ -8,6 +8,7 @@ types           families and layouts of Arrow types, and the common type of two
 inference       the type of Python values
 conversion      the conversion of an array to a type
 rows            the only converter of Python values to Arrow, and the capture of rows
+metadata        the metadata of columns: extension types, Hugging Face's features and GeoParquet
 arrow           arrays from buffers and back, without pyarrow's slow imports
 fields          the fields of a dict, a dataclass or a model
 object_reuse    copies of the objects that user code may modify after yielding them

@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from jobrunner.data.columns.types import DIGITS_MAX, map_children
+from jobrunner.data.columns.types import DIGITS_MAX, contains_type, is_float32_vector, is_list, is_tensor, map_children
 
 try:
     from pyarrow._acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
@@ -184,6 +184,8 @@ def python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
         else:
             exact = column.cast(kind)
         values: list[Any] = _fast_values(exact) or exact.to_pylist()
+        if kind.num_fields and contains_type(kind, is_tensor):
+            return [with_typed_lists(value, kind, is_tensor) for value in values]
         return values
     except UnicodeDecodeError:
         return list(map(_with_surrogates, exact))
@@ -197,6 +199,8 @@ def _fast_values(column: pa.Array | pa.ChunkedArray) -> list[Any] | None:
     convert: Callable[[pa.Array], list[Any] | None]
     if pa.types.is_decimal128(kind):
         convert = _decimals
+    elif is_tensor(kind):
+        convert = _tensors
     elif pa.types.is_date32(kind):
         convert = _dates
     elif pa.types.is_timestamp(kind):
@@ -221,6 +225,34 @@ def _fast_values(column: pa.Array | pa.ChunkedArray) -> list[Any] | None:
 
 def _objects(values: list[Any]) -> np.ndarray:
     return np.fromiter(values, object, len(values))  # `np.array` would inspect each value.
+
+
+class Float32List(list[float]):
+    """A vector that passes through a sort or a join as a Python list, and is then written as float32 again."""
+
+
+def with_typed_lists(value: Any, kind: pa.DataType, is_wanted: Callable[[pa.DataType], bool]) -> Any:
+    """Return a Python value of type `kind`, in which the wanted lists have become tensors or `Float32List`s."""
+    if value is None or not contains_type(kind, is_wanted):
+        return value
+    if is_float32_vector(kind):
+        return Float32List(value)
+    if is_tensor(kind):
+        return _tensors(kind.wrap_array(pa.array([value], kind.storage_type)))[0]
+    if pa.types.is_struct(kind):
+        return {field.name: with_typed_lists(value[field.name], field.type, is_wanted) for field in kind}
+    return [with_typed_lists(item, kind.value_type, is_wanted) for item in value] if is_list(kind) else value
+
+
+def _tensors(column: pa.Array) -> list[Any]:
+    items = column.storage.flatten()
+    if (pa.types.is_integer(items.type) or pa.types.is_floating(items.type)) and not items.null_count:
+        flat = numbers_of(items)
+    else:
+        flat = np.array(python_values(items))
+    axes = column.type.permutation or range(len(column.type.shape))
+    tensors = flat.reshape(len(column), *column.type.shape)
+    return [tensor.transpose(axes).copy() for tensor in tensors]
 
 
 def _numbers(column: pa.Array) -> list[Any]:

@@ -21,6 +21,7 @@ from jobrunner.data.columns.types import (
     field_error,
     is_list,
     is_nested,
+    is_tensor,
     path_below,
     plain_type,
 )
@@ -102,7 +103,24 @@ def _recode(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool
         column = _uuid_bytes(column, path)
     if target.extension_name == "arrow.bool8" and pa.types.is_boolean(kind):
         column = column.cast(pa.int8())
+    if is_tensor(target) and is_list(kind) and is_list(kind.value_type):
+        column = _flat_tensors(column, target, path)
     return pa.ExtensionArray.from_storage(target, convert(column, target.storage_type))
+
+
+def _flat_tensors(column: pa.Array, target: pa.FixedShapeTensorType, path: str) -> pa.Array:
+    """Convert nested lists of a tensor's shape to its storage."""
+    axes = target.permutation or range(len(target.shape))
+    positions = np.arange(target.storage_type.list_size).reshape(target.shape).transpose(axes)
+    items = column.drop_null()
+    for length in positions.shape:
+        if not is_list(items.type) or items.null_count or np.any(numbers_of(items.value_lengths()) != length):
+            raise field_error(path, f"a value does not have the shape {positions.shape} of the declared tensor")
+        items = items.flatten()
+    order = np.arange(len(items)).reshape(-1, positions.size)[:, np.argsort(positions.ravel())]
+    flat = pa.FixedSizeListArray.from_arrays(items.take(number_column(order.ravel())), positions.size)
+    rows = np.cumsum(numbers_of(column.is_valid()), dtype=np.int64) - 1
+    return flat.take(array_of(rows, pa.int64(), validity(column)))
 
 
 def in_plain_layout(column: pa.Array) -> pa.Array:

@@ -30,6 +30,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns import inference
 from jobrunner.data.columns.arrow import (
+    Float32List,
     array_of,
     binary_column,
     decimal_column,
@@ -41,6 +42,7 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.columns.inference import NO_TEXT
+from jobrunner.data.columns.metadata import metadata_of, with_metadata
 from jobrunner.data.columns.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
 from jobrunner.data.columns.types import (
     DIGITS_MAX,
@@ -53,6 +55,7 @@ from jobrunner.data.columns.types import (
     path_below,
     with_fields,
 )
+from jobrunner.support.error_text import DROP_RECORDS
 from jobrunner.support.spec.column_types import SCALE, ColumnType, describe_conflict, merge_row_types, widest_type
 
 if TYPE_CHECKING:
@@ -79,6 +82,8 @@ class InvalidRowError(ColumnTypeError):
         fix = "a row is a dict, a dataclass or a pydantic model"
         if is_pair(item):
             fix = MIXED_RESULTS
+        elif item is None:
+            fix = DROP_RECORDS
         return f"expected a row, got {item!r:.200} of type {type(item).__name__}: {fix}"
 
 
@@ -132,6 +137,10 @@ def plain_copy(value: Any) -> Any:
         if value.ndim:
             return np.array(value, value.dtype.type)
         return value[()]
+    if kind is Float32List and {float}.issuperset(map(type, value)):
+        vector = np.array(value, np.float32)
+        if np.array_equal(vector, value, equal_nan=True):  # A function may have changed the items.
+            return vector
     if kind.__name__ in ("NaTType", "NAType"):  # pandas.NaT and pandas.NA.
         return None
     if isinstance(value, Enum):
@@ -198,6 +207,11 @@ def scalar_type(kind: pa.DataType) -> ColumnType:
     if column_type.startswith(_OPAQUE):
         return "null"
     return column_type
+
+
+def output_schema(schema: pa.Schema) -> pa.Schema:
+    """Return an equal schema with only the metadata that also holds in another file."""
+    return with_metadata(without_metadata(schema), metadata_of(schema))
 
 
 def without_metadata(schema: pa.Schema) -> pa.Schema:
@@ -314,6 +328,8 @@ def _value_type(target: pa.DataType | None) -> pa.DataType | None:
     """Return the type that Python values take before `conform` encodes them as `target`."""
     if isinstance(target, pa.DictionaryType | pa.RunEndEncodedType):
         return _value_type(target.value_type)
+    if isinstance(target, pa.FixedShapeTensorType):
+        return None
     if isinstance(target, pa.BaseExtensionType) and target.storage_type.num_fields:
         return _value_type(target.storage_type)
     return target

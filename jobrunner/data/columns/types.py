@@ -105,6 +105,14 @@ def is_nested(kind: pa.DataType) -> bool:
     return bool(is_list(kind) or pa.types.is_struct(kind) or pa.types.is_map(kind))
 
 
+def is_tensor(kind: pa.DataType) -> bool:
+    return isinstance(kind, pa.FixedShapeTensorType)
+
+
+def is_float32_vector(kind: pa.DataType) -> bool:
+    return is_list(kind) and bool(kind.value_type == pa.float32())
+
+
 def is_ordered_categorical(kind: pa.DataType) -> bool:
     return bool(pa.types.is_dictionary(kind) and kind.ordered)
 

@@ -24,7 +24,7 @@ from jobrunner.data.columns.types import (
     is_list,
     is_ordered_categorical,
 )
-from jobrunner.dataset.expressions import arithmetic, casts, comparisons, parsing, text, times
+from jobrunner.dataset.expressions import arithmetic, casts, comparisons, hashing, parsing, text, times
 from jobrunner.dataset.expressions.arguments import shown_value
 from jobrunner.dataset.expressions.arrays import Numbers, is_true, plain, repeated, take_rows
 from jobrunner.dataset.expressions.calls import call_for_rows
@@ -92,6 +92,7 @@ _ON_ARRAYS: dict[str, Callable[..., pa.Array]] = {
     "is_null": pc.is_null,
     "is_not_null": pc.is_valid,
     "cast": casts.cast,
+    "hash": hashing.stable_hash,
     "str.contains": text.contains,
     "str.starts_with": text.starts_with,
     "str.ends_with": text.ends_with,

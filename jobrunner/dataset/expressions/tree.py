@@ -144,6 +144,27 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
             options["strict"] = False
         return Call("cast", (self,), options)
 
+    def hash(self, seed: int = 0) -> Expression:
+        """Compute a hash that depends only on the value and the seed, in every run and version.
+
+        Equal values have equal hashes, even as an int32 and a float. To hash several columns, put them in a `struct`.
+
+        Args:
+            seed: Different seeds give independent hashes.
+
+        Returns:
+            A non-negative int64, or None for None.
+
+        Raises:
+            SpecError: If `seed` is not an integer.
+
+        Examples:
+            >>> pages = jr.from_items([{"url": "/a"}, {"url": None}])
+            >>> pages.select(bucket=jr.col("url").hash() % 100).collect(inline=True)
+            [{'bucket': 91}, {'bucket': None}]
+        """
+        return Call("hash", (self,), {"seed": checked("hash", seed, int)})
+
     def abs(self) -> Expression:
         """Return the absolute value of a number or a duration.
 

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.lazy_imports import pa, row_values
 from jobrunner.data.formats.outputs import OutputFormat
-from jobrunner.data.formats.registry import is_database, output_format
+from jobrunner.data.formats.registry import is_database, is_table, output_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter, RecordFindings, RowCounter
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
@@ -26,6 +26,7 @@ from jobrunner.dataset.plan import (
     MapNode,
     Node,
     ReadNode,
+    ShuffleNode,
     ordered_nodes,
     output_of,
     sees_order,
@@ -76,12 +77,12 @@ def compile_plan(
     """
     compiler = Compiler(msgspec.structs.replace(plan, needs_result=sink != "count"), is_ordered=is_collected)
     stages = compiler.stages
-    schema = None
-    if sink == "rows":
-        schema = plan.schemas.get(plan.root)
+    schema = plan.result_schema() if sink == "rows" else None
     if schema is not None and plan.unparsed:
         schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
     format = output_format(format)
+    if schema is not None and (is_table(format) or is_database(format)):  # They have schemas of their own.
+        schema = row_values.without_metadata(schema)
     rule = format._merge_rule()
     if rule is not None:
         from jobrunner.dataset.planning.merging import check_new_columns, merged  # Lazy: it imports pyarrow.
@@ -297,7 +298,9 @@ def _before_limits(nodes: Sequence[Node]) -> set[Node]:
     upstream = set[Node]()
     for node in reversed(nodes):
         if isinstance(node, LimitNode) or node in upstream:
-            upstream.update(source for source in node.inputs if not isinstance(source, KeyedNode | JoinNode))
+            upstream.update(
+                source for source in node.inputs if not isinstance(source, KeyedNode | JoinNode | ShuffleNode)
+            )
     return upstream
 
 

@@ -24,6 +24,7 @@ from jobrunner.dataset.plan import (
     ProjectNode,
     ReadNode,
     SampleNode,
+    ShuffleNode,
     SortNode,
     UnionNode,
     output_of,
@@ -94,7 +95,7 @@ def _origin(settings: Settings, node: Node, position: int, name: str) -> Express
             return without_functions(projection.computed[name])
         case ProjectNode(projection=projection):
             source = projection.copied_column(name)
-        case FilterNode() | SortNode() | SampleNode() | UnionNode() | MapNode(method="filter"):
+        case FilterNode() | SortNode() | SampleNode() | ShuffleNode() | UnionNode() | MapNode(method="filter"):
             source = name
         case DistinctNode(key=Key(fields=(None,))):
             source = name

@@ -11,12 +11,12 @@ from typing import TypeVar
 
 from msgspec.structs import asdict, replace
 
-from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset.expressions.tree import Call, Column, Expression, substitute
 from jobrunner.dataset.fields import FieldStep
-from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, Store
+from jobrunner.dataset.operators import Apply, CarriedRows, Filter, FlatMap, Map, MapBatches, Operator, Store, Ungroup
 from jobrunner.dataset.plan import (
     AggregateNode,
     DistinctNode,
@@ -33,6 +33,7 @@ from jobrunner.dataset.plan import (
     ProjectNode,
     ReadNode,
     SampleNode,
+    ShuffleNode,
     SortNode,
     UnionNode,
 )
@@ -41,6 +42,7 @@ from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.field_tracking import FieldTracker, named_fields
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.columns import Explode, KeepFields, ProjectFields, Where
+from jobrunner.dataset.records.field_notes import SendFields
 from jobrunner.dataset.records.grouping import (
     Aggregation,
     ByKey,
@@ -86,13 +88,17 @@ class RecordPlanner:
                 return [branch for branches in inputs for branch in branches]
             case KeyedNode():
                 checked = [_with_order_check(branch, node) for branch in inputs[0]]
+                if isinstance(node, SortNode | DistinctNode):
+                    checked = self._carried(node.inputs[0], checked)
                 return [self._shuffle(node, checked, is_ordered=is_ordered)]
             case LimitNode():
                 return [first_records(self._stages, inputs[0], node)]
+            case ShuffleNode():
+                return [self._random_order(node, self._carried(node.inputs[0], inputs[0]))]
             case SampleNode():
                 return self.sample(node, inputs[0])
             case JoinNode():
-                return self._join(node, *inputs, is_ordered=is_ordered)
+                return self._join(node, *map(self._carried, node.inputs, inputs), is_ordered=is_ordered)
         return self.narrow(node, inputs[0])
 
     def read(self, node: ReadNode) -> Branch:
@@ -203,6 +209,27 @@ class RecordPlanner:
             parents.append(self._stages.close(branch.ended(last, node.call)))
         reducing = Branch(parents=tuple(parents), shuffle=shuffle).then(after, node.call)
         return reducing.receiving(branches) if isinstance(node, DistinctNode | SortNode) else reducing
+
+    def _carried(self, source: Node, branches: Branches) -> list[Branch]:
+        """Convert batches that may have float32 vectors to rows, in a way that keeps that type."""
+        schema = self._plan.schemas.get(source)
+        if schema is not None and not arrow_types.contains_type(pa.struct(schema), arrow_types.is_float32_vector):
+            return list(branches)
+        return [branch.then(CarriedRows()) if branch.gives_batches else branch for branch in branches]
+
+    def _random_order(self, node: ShuffleNode, branches: Branches) -> Branch:
+        from jobrunner.dataset.tables.exchange import ByRandomKey
+
+        seed = node.draw_seed()
+        few = self._stages.few(branches)
+        keyed = self._stages.numbered(few, lambda _, edges, at: ByRandomKey(edges, at, seed), node.call)
+        parents = []
+        for branch in keyed:
+            if branch.tracks_fields:
+                branch = branch.then(SendFields(branch.steps, has_keys=True))
+            parents.append(self._stages.close(branch))
+        reducing = Branch(parents=tuple(parents), shuffle=ShuffleOptions(is_sorted=True))
+        return reducing.then(Ungroup(), node.call).receiving(keyed)
 
     def sample(self, node: SampleNode, branches: Branches) -> Branches:
         from jobrunner.dataset.tables.exchange import SampleRecords, SampleRows

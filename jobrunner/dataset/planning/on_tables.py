@@ -36,6 +36,7 @@ from jobrunner.dataset.plan import (
     Projection,
     ProjectNode,
     SampleNode,
+    ShuffleNode,
     SortNode,
     UnionNode,
     expression_of,
@@ -58,7 +59,7 @@ from jobrunner.dataset.tables.columns import (
     ToBatches,
     Widen,
 )
-from jobrunner.dataset.tables.exchange import AddPositions, ByHash, LoadBatches, StoreBatches
+from jobrunner.dataset.tables.exchange import AddPositions, AddRandomKey, ByHash, LoadBatches, StoreBatches
 from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin, ShuffleJoin
 from jobrunner.dataset.tables.key_filters import ApplyKeyFilter, BuildKeyFilter, CollectKeys
 from jobrunner.dataset.tables.keys import SortKey, is_comparable
@@ -149,6 +150,8 @@ class TablePlanner:
                 return self._map_groups(node, table, is_ordered=is_ordered)
             case LimitNode():
                 return self._limit(node, table)
+            case ShuffleNode():
+                return self._random_order(node, self.in_order(table))
             case SampleNode():
                 table = self.in_order(table)
                 return replace(table, branches=self._records.sample(node, table.branches))
@@ -317,6 +320,13 @@ class TablePlanner:
             directions = (directions,) * len(names)
         keys = [SortKey(name, descending, nulls_last=True) for name, descending in zip(names, directions, strict=True)]
         return table.ordered_by(keys, call)
+
+    def _random_order(self, node: ShuffleNode, table: TypedBranches) -> TypedBranches:
+        name = self._hidden()
+        seed = node.draw_seed()
+        few = self._stages.few(table.branches)
+        keyed = self._stages.numbered(few, lambda _, edges, at: AddRandomKey(edges, at, seed, name), node.call)
+        return TypedBranches(keyed, table.types | {name: pa.int64()}).ordered_by([SortKey(name)], node.call)
 
     def _limit(self, node: LimitNode, table: TypedBranches) -> TypedBranches:
         count = node.offset + node.count

@@ -49,6 +49,16 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
             self._pruned[node] = self.scans[node].narrow(self.columns(node), node.hints)
         return self._pruned[node]
 
+    def result_schema(self) -> pa.Schema | None:
+        """Return the schema of the root, with the metadata of the columns that are carried to it. Raises SpecError."""
+        if not self.schemas:
+            return None
+        from jobrunner.data.columns.metadata import with_metadata  # Lazy, because they import pyarrow.
+        from jobrunner.dataset.planning.lineage import result_metadata
+
+        metadata = result_metadata(self.root, self.schemas, self.scans)
+        return with_metadata(self.schemas[self.root], metadata) if self.root in self.schemas else None
+
     def joins_tables(self, node: JoinNode) -> bool:
         """Return whether a join can run on Arrow."""
         return node.reads is not None and self.input_schemas(node) is not None

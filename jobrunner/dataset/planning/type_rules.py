@@ -37,6 +37,7 @@ from jobrunner.dataset.plan import (
     Node,
     ProjectNode,
     SampleNode,
+    ShuffleNode,
     SortNode,
     UnionNode,
     expression_of,
@@ -157,7 +158,7 @@ def _after(node: Node, schema: pa.Schema) -> pa.Schema | None:
             _check_comparable(node.key, schema)
             if node.order is not None:
                 _check_comparable(node.order, schema)
-        case MapNode(method="filter") | LimitNode() | SampleNode():
+        case MapNode(method="filter") | LimitNode() | SampleNode() | ShuffleNode():
             return schema
     return None
 

@@ -9,7 +9,7 @@ sort         ByOrder ─► shuffle by range ─► InOrder
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby, islice
 from operator import itemgetter
-from types import NoneType
+from types import GeneratorType, NoneType
 from typing import Any
 
 import msgspec
@@ -18,7 +18,17 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.keys import CANONICAL_TYPES, canonical, frozen, sort_encoder, unpinned
-from jobrunner.dataset.operators import Apply, Group, Operator, Pair, positions, records_of, run_positions
+from jobrunner.dataset.operators import (
+    Apply,
+    Group,
+    Operator,
+    Pair,
+    is_frame,
+    positions,
+    records_of,
+    rows_in_frame,
+    run_positions,
+)
 from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
 from jobrunner.dataset.records.joins import KeyTypes, Kind, mixed_keys
@@ -173,9 +183,20 @@ class MapGroups(Apply, frozen=True):
     def several(self, result: object) -> Iterable[object]:
         if isinstance(result, tuple):
             raise Fatal(f"map_groups: the function returned the tuple {result!r:.200}: yield it, or return a list")
+        if isinstance(result, GeneratorType | chain):  # A timed generator is a chain.
+            return chain.from_iterable(map(self._rows, records_of(result, self.method)))
         if as_row(result) is None:
             return records_of(result, self.method)
-        return (result,)
+        return self._rows(result)
+
+    def _rows(self, result: object) -> Iterable[object]:
+        """Return the rows of a table or of a dict of arrays. Anything else is one record."""
+        if not isinstance(result, dict):
+            return rows_in_frame(result, self.method) if is_frame(result) else (result,)
+        for value in result.values():
+            if not (hasattr(value, "__array__") and getattr(value, "ndim", 1) > 0):
+                return (result,)
+        return rows_in_frame(result, self.method) if result else (result,)
 
 
 def _unpickled(values: Iterator[tuple[bytes, bytes]]) -> Iterator[list[object]]:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from jobrunner.client.job import Input
 from jobrunner.data.columns.arrow import text_column
+from jobrunner.data.columns.metadata import metadata_of
 from jobrunner.data.columns.types import contains_type, plain_schema, value_type
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.inputs import (
@@ -185,6 +186,7 @@ class _FileScan(Scan):
         warn_of_absent(urls[0], absent)
         fields |= {name: self._declared.get(name, pa.null()) for name in absent}
         self.schema = pa.schema({name: fields[name] for name in selected or fields})
+        self.metadata = metadata_of(stored)
 
     def _partition_values(self, name: str) -> pa.Array:
         """Return a column with the value in the path of each file."""

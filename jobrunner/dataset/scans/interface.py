@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -28,6 +28,7 @@ from jobrunner.support.settings.structs import InputSection
 if TYPE_CHECKING:
     import pyarrow as pa
 
+    from jobrunner.data.columns.metadata import ColumnMetadata
     from jobrunner.dataset.expressions.tree import Expression
 
 CONSTANT_BYTES = 32  # The size in memory that is assumed for a value that its file does not store.
@@ -96,6 +97,7 @@ class Scan:
     """A source with known columns. All of them are nullable, and the schema has no metadata."""
 
     schema: pa.Schema
+    metadata: Mapping[str, ColumnMetadata] = {}
     unopened_files = 0  # Files that a `Demand` has ruled out. The schema may lack some of their columns.
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:

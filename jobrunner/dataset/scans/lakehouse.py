@@ -8,6 +8,7 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
+from jobrunner.data.columns.metadata import metadata_of
 from jobrunner.data.formats.inputs import (
     InputFormat,
     InputSplit,
@@ -170,6 +171,7 @@ class _LakehouseScan(Scan):
         self, urls: Sequence[str], format: LakehouseFormat, context: ReadContext, tables: Sequence[_TableVersion]
     ) -> None:
         self.schema = united_schema((table.address.name, table.schema) for table in tables)
+        self.metadata = metadata_of(self.schema)
         self._urls = tuple(urls)
         self._format = format
         self._context = context

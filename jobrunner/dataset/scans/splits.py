@@ -7,6 +7,7 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
+from jobrunner.data.columns.metadata import metadata_of
 from jobrunner.data.columns.types import plain_schema
 from jobrunner.data.formats.inputs import InputFormat, ReadContext
 from jobrunner.data.formats.projection import NarrowedSplits
@@ -34,6 +35,7 @@ def open_splits(urls: Sequence[str], format: InputFormat, section: InputSection)
 class _SplitScan(Scan):
     def __init__(self, urls: Sequence[str], format: InputFormat, context: ReadContext, schema: pa.Schema) -> None:
         self.schema = plain_schema(schema)
+        self.metadata = metadata_of(schema)
         self._urls = tuple(urls)
         self._format = format
         self._context = context

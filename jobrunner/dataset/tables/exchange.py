@@ -7,7 +7,7 @@ from itertools import chain, compress, count, pairwise
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, Mask, batch_of, binary_column, number_column, numbers_of
+from jobrunner.data.columns.arrow import Integers, Mask, Words, batch_of, binary_column, number_column, numbers_of
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import sliced
 from jobrunner.dataset.plan import HIDDEN
@@ -212,6 +212,39 @@ class EvenRanges(RowNumbers, frozen=True):
                 batch = batch.slice(len(part))
 
 
+def _random_words(seed: int, numbers: Integers) -> Words:
+    start = mix(np.array([seed], np.uint64) + _STEP)
+    return mix(start + numbers.view(np.uint64) * _STEP)
+
+
+class ByRandomKey(RowNumbers, frozen=True):
+    """Pairs with distinct random keys, as decided by the seed and each record's number."""
+
+    seed: int
+
+    def run(self, items: Iterator[object]) -> Iterator[tuple[int, object]]:
+        starts = count(self.first_number(), _DECIDED_RECORDS)
+        keys = (_random_words(self.seed, np.arange(start, start + _DECIDED_RECORDS)) for start in starts)
+        return zip(chain.from_iterable(words.view(np.int64).tolist() for words in keys), items, strict=False)
+
+
+class AddRandomKey(RowNumbers, frozen=True):
+    """Add the keys of `ByRandomKey` as a column."""
+
+    seed: int
+    name: str
+
+    takes = "batches"
+    gives = "batches"
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        number = self.first_number()
+        for batch in items:
+            keys = _random_words(self.seed, np.arange(number, number + len(batch)))
+            yield with_columns(batch, {self.name: number_column(keys.view(np.int64))})
+            number += len(batch)
+
+
 class SampleRecords(RowNumbers, frozen=True):
     """Keep each record with the probability `fraction`, as decided by the seed and the record's number."""
 
@@ -224,8 +257,7 @@ class SampleRecords(RowNumbers, frozen=True):
         return compress(items, chain.from_iterable(masks))
 
     def are_kept(self, numbers: Integers) -> Mask:
-        start = mix(np.array([self.seed], np.uint64) + _STEP)
-        random_bits = mix(start + numbers.view(np.uint64) * _STEP) >> np.uint64(11)
+        random_bits = _random_words(self.seed, numbers) >> np.uint64(11)
         return random_bits < np.uint64(self.fraction * (1 << 53))
 
 

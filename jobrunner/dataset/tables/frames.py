@@ -11,7 +11,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import NoPythonValue, batch_of, python_values
 from jobrunner.data.columns.conversion import conform_batch
 from jobrunner.data.columns.rows import column_of
-from jobrunner.data.columns.types import ColumnTypeError, contains_type, plain_schema, value_type
+from jobrunner.data.columns.types import ColumnTypeError, contains_type, is_tensor, plain_schema, value_type
 from jobrunner.data.formats.values.data_frames import table_of_frame
 from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.support.errors import Fatal
@@ -39,7 +39,7 @@ def to_frame(table: pa.Table) -> "pd.DataFrame":
     try:
         frame = table.to_pandas(integer_object_nulls=True, use_threads=False)
         for position, column in enumerate(table.columns):
-            if _has_nested_times(column.type):
+            if _has_nested_times(column.type) or contains_type(column.type, is_tensor):
                 frame.isetitem(position, _objects(column))
     except (ValueError, OverflowError, pa.ArrowNotImplementedError) as error:
         raise Fatal(f"pandas cannot hold a value: {error}; drop() or cast() its column first") from None
@@ -54,8 +54,8 @@ def _to_numpy(column: pa.Array) -> np.ndarray:
     """Convert a column. Integers with nulls become objects, not rounded floats. Fixed-size lists become a matrix."""
     if pa.types.is_dictionary(column.type):
         column = column.dictionary_decode()
-    if isinstance(column, pa.FixedShapeTensorArray) and not column.null_count:
-        return np.array(column.to_numpy_ndarray())
+    if isinstance(column, pa.FixedShapeTensorArray):
+        return _objects(column) if column.null_count else np.array(python_values(column))
     if pa.types.is_fixed_size_list(column.type) and not column.null_count:
         items = _to_numpy(column.flatten())
         return items.reshape(len(column), column.type.list_size, *items.shape[1:])

@@ -178,7 +178,7 @@ class GraphBuilder:
         self._writes.append((stage, output))
         encoded = ""
         if schema is not None:
-            encoded = row_values.encode_arrow_schema(row_values.without_metadata(schema))
+            encoded = row_values.encode_arrow_schema(row_values.output_schema(schema))
         if self._schemas.setdefault(output, encoded) != encoded:
             self._schemas[output] = ""
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import socket
 import sqlite3
@@ -28,7 +29,7 @@ from PIL import Image
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
 from tests.support.docs.documentation import ROOT, blocks, clone, read
-from tests.support.programs.downloads import environment_with
+from tests.support.programs.downloads import MODEL_LIBRARIES, environment_with
 from tests.support.stores.postgres import postgres
 
 pytestmark = pytest.mark.timeout(1800)  # The first run of an extended test installs its environment.
@@ -220,6 +221,30 @@ def test_similar_documents_get_similar_embeddings(tmp_path: Path, monkeypatch: p
     similarity = vectors @ vectors.T
     assert np.allclose(similarity.diagonal(), np.ones(5), atol=1e-4)
     assert similarity[0, 2] > 0.9 > 0.6 > similarity[0, 1], "documents 1 and 3 differ in one word"
+
+
+CHECK_SHARDS = """
+from pathlib import Path
+
+tokenizer = Tokenizer.from_pretrained("openai-community/gpt2").compile()
+train, test = ([tokenizer.decode(row["input_ids"]) for row in shards[name]] for name in ("train", "test"))
+extracted = {trafilatura.extract(page.read_bytes()) for page in Path("examples/data/pages").iterdir()}
+long_texts = sorted(text for text in extracted if len(text) >= 500)
+assert train and test and sorted(train + test) == long_texts and len(long_texts) < len(extracted)
+"""
+
+
+@pytest.mark.extended
+def test_each_long_text_is_in_one_shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    programs = environment_with(*MODEL_LIBRARIES)
+    monkeypatch.delenv("SSL_CERT_FILE")  # See tests/conftest.py.
+    monkeypatch.setenv("HF_DATASETS_CACHE", str(tmp_path / "cache"))
+    pages = shutil.copytree(ROOT / "examples/data/pages", tmp_path / "examples/data/pages")
+    shutil.copy(pages / "tutorial-arch.html", pages / "duplicate.html")
+    program = "\n".join(text for _, text in blocks(RECIPES / "training-set.md"))
+    (tmp_path / "prepare.py").write_text(program + CHECK_SHARDS)
+    subprocess.run([programs / "python", "prepare.py"], cwd=tmp_path, check=True)
+    assert len(list(tmp_path.glob("shards/train/part-*"))) == 2
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from decimal import Context, Decimal
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
 import jobrunner as jr
@@ -148,6 +149,8 @@ def _as_decimals(value: object) -> object:
 
 def _text(value: object) -> str:
     """Return text that is equal for equal values of the same type, and for NaNs."""
+    if isinstance(value, np.ndarray):  # A tensor, which pyarrow gives as a flat list.
+        return _text(value.ravel().tolist())
     if isinstance(value, float):
         return repr(value + 0.0)  # -0.0 becomes 0.0, since either may stand for a group of both.
     if isinstance(value, Decimal):

@@ -8,6 +8,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+MODEL_LIBRARIES = (
+    "geopandas==1.2.1",
+    "datasets[vision]==5.2.0",
+    "ray[data]==2.61.0",
+    "tokenizers==1.0.1",
+    "trafilatura==2.4.0",
+)
+
 _ROOT = Path(__file__).parents[3]
 _CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "jobrunner-tests")
 
@@ -27,11 +35,11 @@ def built(name: str, files: dict[str, str], command: list[str]) -> Path:
     return directory
 
 
-def environment_with(requirement: str) -> Path:
-    """Return the `bin` directory of a virtual environment with one pinned package, and this checkout for Delta."""
+def environment_with(requirement: str, *more: str) -> Path:
+    """Return the `bin` directory of a virtual environment with pinned packages, and this checkout for Delta."""
     uv = [sys.executable, "-m", "uv", "--quiet"]
     create = [*uv, "venv", "--clear", "--python", sys.executable, "venv"]
-    install = [*uv, "pip", "install", "--python", "venv", requirement, "--editable", f"{_ROOT}[delta]"]
+    install = [*uv, "pip", "install", "--python", "venv", requirement, *more, "--editable", f"{_ROOT}[delta]"]
     script = f"unset SSL_CERT_FILE; {shlex.join(create)} && {shlex.join(install)}"  # See tests/conftest.py.
     dependencies = {"dependencies.toml": (_ROOT / "pyproject.toml").read_text()}  # A change gives a new environment.
     return built(requirement.replace("==", "-"), dependencies, ["sh", "-c", script]).resolve() / "venv/bin"

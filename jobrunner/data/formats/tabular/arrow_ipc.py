@@ -71,7 +71,8 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         """Decode dictionaries, because an Arrow file cannot change one between batches."""
-        return pa.schema([field.with_type(arrow_types.without_dictionaries(field.type)) for field in schema])
+        fields = [field.with_type(arrow_types.without_dictionaries(field.type)) for field in schema]
+        return pa.schema(fields, schema.metadata)
 
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
         return read_table_rows(part, _read_batches)

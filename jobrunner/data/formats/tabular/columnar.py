@@ -111,7 +111,7 @@ class ColumnFormat(SeekingFormat):
             raise BadInput(f"{shown_url(file.url)}: has two columns named {repeated}; {fix}", url=file.url, offset=0)
         if self.nanoseconds == "drop":
             fields = [field.with_type(arrow.in_microseconds(field.type)) for field in fields]
-        return pa.schema(fields)
+        return pa.schema(fields, stored.metadata)
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         types = file_column_types(file)

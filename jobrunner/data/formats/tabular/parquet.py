@@ -97,9 +97,13 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
         require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # The reader names encryption as the problem.
 
     def _selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
+        from jobrunner.data.columns.metadata import metadata_of, with_metadata  # Lazy: it imports pyarrow.
+
         declared = {name: value_texts.named_type(kind) for name, kind in self.types.items()}
         selected = super()._selected_schema(file, stored, undecoded)
-        return pa.schema([field.with_type(declared.get(field.name, field.type)) for field in selected])
+        retyped = pa.schema([field.with_type(declared.get(field.name, field.type)) for field in selected])
+        kept = {name: column for name, column in metadata_of(selected).items() if name not in declared}
+        return with_metadata(retyped, kept)
 
     @property
     def _shares_rows(self) -> bool:
@@ -159,7 +163,8 @@ class ParquetRowWriter(RowWriter):
     ) -> None:
         self._has_empty = not is_exact and "struct<>" in str(schema.types)
         if self._has_empty:
-            schema = pa.schema([field.with_type(_filled(pa.nulls(0, field.type)).type) for field in schema])
+            fields = [field.with_type(_filled(pa.nulls(0, field.type)).type) for field in schema]
+            schema = pa.schema(fields, schema.metadata)
         self._stream = stream
         self._schema = schema
         self._compression = compression

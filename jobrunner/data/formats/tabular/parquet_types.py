@@ -47,7 +47,8 @@ class ParquetTypes:
                 self.undecoded[field.name] = VARIANT
             elif restored.type != field.type and schema.names.count(field.name) == 1:
                 self._restored[field.name] = restored.type
-        self.schema = pa.schema([field.with_type(self._restored.get(field.name, field.type)) for field in schema])
+        fields = [field.with_type(self._restored.get(field.name, field.type)) for field in schema]
+        self.schema = pa.schema(fields, source.metadata.metadata)
 
     def restore(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """Give the declared types to a batch with any of the file's columns, without copying."""

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 import pyarrow as pa
 
+from jobrunner.data.columns.metadata import ColumnMetadata, common_metadata, metadata_of, with_metadata
 from jobrunner.data.columns.types import NoCommonType, plain_schema, wider_type
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
@@ -12,15 +13,19 @@ from jobrunner.support.errors import SpecError
 def united_schema(schemas: Iterable[tuple[str, pa.Schema]]) -> pa.Schema:
     """Return the plain schema of all columns in order of appearance, given each file's URL and schema.
 
-    Raises SpecError for a column whose types conflict.
+    Raises SpecError for a column whose types or meanings conflict. The result has the metadata that all files share.
     """
     types: dict[str, pa.DataType] = {}
     origins: dict[str, str] = {}
+    sources: dict[str, list[tuple[str, ColumnMetadata]]] = {}
     previous = pa.schema([])
     for url, schema in schemas:
-        if schema.equals(previous):
+        if schema is previous or schema.equals(previous, check_metadata=True):
             continue
         previous = schema
+        shown = shown_url(url)
+        for name, column in metadata_of(schema).items():
+            sources.setdefault(name, []).append((shown, column))
         for field in plain_schema(schema):
             known = types.get(field.name, pa.null())
             try:
@@ -32,4 +37,4 @@ def united_schema(schemas: Iterable[tuple[str, pa.Schema]]) -> pa.Schema:
                 ) from None
             if types[field.name] != known:
                 origins[field.name] = url
-    return pa.schema(types)
+    return with_metadata(pa.schema(types), {name: common_metadata(name, found) for name, found in sources.items()})

@@ -27,6 +27,8 @@ class ArrowData(InputFormat):
     @classmethod
     def read_from(cls, data: object) -> ArrowData:
         """Read all of an object with `__arrow_c_stream__`, which may work only once. Raises SpecError."""
+        from jobrunner.data.columns.metadata import metadata_of, with_metadata  # Lazy: it imports pyarrow.
+
         if not hasattr(data, "__arrow_c_stream__"):
             expected = "a table of pyarrow, pandas, Polars or DuckDB"
             raise SpecError(f"from_arrow needs {expected}, not {type(data).__name__}; for dicts, use from_items")
@@ -34,7 +36,7 @@ class ArrowData(InputFormat):
             reader = pa.RecordBatchReader.from_stream(_without_pandas(data))
             if repeated := repeated_name(list(reader.schema)):
                 raise SpecError(f"from_arrow: the table has two columns named {repeated}; rename one")
-            schema = arrow_types.plain_schema(reader.schema)
+            schema = with_metadata(arrow_types.plain_schema(reader.schema), metadata_of(reader.schema))
             # The caller may change the memory before the job runs, and a stream may reuse it for its next batch.
             copy = _encode((conversion.conform_batch(batch, schema) for batch in reader), schema)
         except (pa.ArrowException, arrow_types.ColumnTypeError, ValueError, TypeError, OverflowError, OSError) as error:

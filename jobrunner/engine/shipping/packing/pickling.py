@@ -18,6 +18,7 @@ import msgspec
 
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.storage.blobs import BlobSpools
+from jobrunner.engine.functions.decorators import user_functions
 from jobrunner.engine.functions.random_numbers import advance_generators
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.bundle import (
@@ -175,7 +176,8 @@ def _unpicklable(job: JobGraph, error: Exception) -> SpecError:
     """Return an error that names the unpicklable function and the variable responsible."""
     from jobrunner.engine.functions.user_function import function_name
 
-    for key, function in _functions(job):
+    called = [(key, function) for key, fused in _functions(job) for function in (*user_functions(fused), fused)]
+    for key, function in called:
         reason = _pickling_error(function)
         if reason is None:
             continue
@@ -186,6 +188,8 @@ def _unpicklable(job: JobGraph, error: Exception) -> SpecError:
         what = "function"
         if key.endswith("_format"):
             what = "format"
+        elif not inspect.isroutine(function):
+            reason += "; create models and connections in the method setup_slot(), which runs on the workers"
         name = function_name(function)
         return SpecError(f"{key}: {what} {name} cannot be sent to workers{detail}: {reason}", function=name)
     return SpecError(f"the job's functions cannot be sent to workers: {type(error).__name__}: {error}")

@@ -1,0 +1,57 @@
+"""The metadata of a result's columns. A column keeps it for as long as operations only carry its values."""
+
+import logging
+from collections.abc import Mapping
+
+import pyarrow as pa
+
+from jobrunner.data.columns.metadata import ColumnMetadata, common_metadata, metadata_of
+from jobrunner.dataset import plan as nodes
+from jobrunner.dataset.scans.interface import Scan
+from jobrunner.engine.functions.reducers import First, Max, Min
+
+_Schemas = Mapping[nodes.Node, pa.Schema]
+_Columns = Mapping[str, ColumnMetadata]
+
+
+def result_metadata(root: nodes.Node, schemas: _Schemas, scans: Mapping[nodes.Node, Scan]) -> _Columns:
+    """Raises SpecError if a union or a join mixes values that have different meanings."""
+    found: dict[nodes.Node, _Columns] = {}
+    for node in nodes.topological(nodes.output_of(root)):
+        inputs = [found.get(source, {}) for source in node.inputs]
+        if node in scans:
+            found[node] = scans[node].metadata
+        elif (declared := getattr(node, "schema", None)) is not None:
+            found[node] = metadata_of(declared)
+        elif node in schemas:
+            found[node] = _carried(schemas, node, inputs)
+        elif len(inputs) > 1 and (lost := [name for side in inputs for name in side if side[name]]):
+            message = "%s: the columns %s lose their metadata, because the other side has no schema; declare one"
+            logging.getLogger(__name__).warning(message, node.call, lost)
+    return found.get(nodes.output_of(root), {})
+
+
+def _carried(schemas: _Schemas, node: nodes.Node, inputs: list[_Columns]) -> _Columns:
+    def common(name: str) -> ColumnMetadata:
+        sides = zip(("the left", f"the right side of {node.call}"), inputs, strict=True)
+        return common_metadata(name, [(side, columns[name]) for side, columns in sides if name in columns])
+
+    names = schemas[node].names
+    sources: dict[str, object] = {name: name for name in names}
+    match node:
+        case nodes.UnionNode():
+            return {name: common(name) for name in names}
+        case nodes.JoinNode(spec=spec) if not spec.filters:
+            added = spec.right_names(*(schemas[source] for source in node.inputs))
+            mixed = [name for name in spec.shared if spec.how == "outer" or all(side.get(name) for side in inputs)]
+            right = {new: inputs[1].get(old, {}) for new, old in added.items()}
+            return {**inputs[0], **right, **{name: common(name) for name in mixed}}
+        case nodes.ProjectNode(projection=projection):
+            sources = {name: projection.copied_column(name) for name in names if name not in projection.unnested}
+        case nodes.ExplodeNode():
+            sources[node.name] = None
+        case nodes.AggregateNode():
+            sources = dict(zip(node.key.names, node.key.fields, strict=True))
+            for name, reducer in node.reducers.items():
+                sources[name] = nodes.parse_field(reducer.field) if isinstance(reducer, First | Min | Max) else None
+    return {name: inputs[0].get(source, {}) if isinstance(source, str) else {} for name, source in sources.items()}
