@@ -8,6 +8,7 @@ MODULES = {
     "wordcount": "benchmarks.jobs.wordcount",
     "sort": "benchmarks.jobs.sort",
     "everyday": "benchmarks.jobs.everyday",
+    "extraction": "benchmarks.jobs.extraction",
     "streaming": "benchmarks.jobs.streaming",
     "mrjob": "benchmarks.jobs.mrjob_script",
     "tiny": "benchmarks.jobs.tiny",

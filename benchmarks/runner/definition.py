@@ -63,3 +63,4 @@ class Benchmark(NamedTuple):
     answer: Callable[[Trial], object] | None = None  # Reads a trial's output. None if the sides check themselves.
     is_same: Callable[[object, object], bool] = operator.eq
     samples_peaks: bool = False  # Each workload also gets rows for its memory and its temporary disk.
+    packages: Sequence[str] = ()  # Further ones for jobrunner's side, as NAME==VERSION.

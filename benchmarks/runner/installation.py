@@ -8,7 +8,7 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -88,15 +88,17 @@ def source_tree(directory_or_commit: str) -> Path:
     return _cached("commit", commit, check_out)
 
 
-def install_jobrunner(tree: Path) -> Installation:
+def install_jobrunner(tree: Path, packages: Sequence[str]) -> Installation:
     """Install a tree with its locked dependencies. Development tools stay out, because some slow down every start."""
 
     def install(directory: Path) -> None:
         options = ["--frozen", "--compile-bytecode", "--python", sys.executable, "--project", tree]
         options += [f"--extra={extra}" for extra in _EXTRAS]
         output_of(*_UV, "sync", *options, UV_PROJECT_ENVIRONMENT=str(directory))
+        if packages:
+            output_of(*_UV, "pip", "install", "--compile-bytecode", "--python", directory, *packages)
 
-    key = (sys.version, tree, _EXTRAS, (tree / "uv.lock").read_bytes())
+    key = (sys.version, tree, _EXTRAS, (tree / "uv.lock").read_bytes(), *packages)
     python = _cached("jobrunner", key, install) / "bin/python"
     output_of(python, "-m", "compileall", "-q", tree / "jobrunner")
     return Installation(python=python, versions={})

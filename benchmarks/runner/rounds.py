@@ -37,10 +37,12 @@ def install_sides(benchmark: Benchmark, base: Path | None) -> list[InstalledSide
     """Install all sides. With `base`, the second side is jobrunner from that tree."""
     installed = []
     for side in benchmark.sides:
-        installation = install_peer(side.peer) if side.peer else install_jobrunner(ROOT)
+        installation = install_peer(side.peer) if side.peer else install_jobrunner(ROOT, benchmark.packages)
         installed.append(InstalledSide(side, installation))
     if base is not None:
-        installed.insert(1, InstalledSide(benchmark.sides[0]._replace(name="base"), install_jobrunner(base)))
+        installed.insert(
+            1, InstalledSide(benchmark.sides[0]._replace(name="base"), install_jobrunner(base, benchmark.packages))
+        )
     return installed
 
 
