@@ -105,6 +105,7 @@ def _run_trial(benchmark: Benchmark, installed: InstalledSide, trial: Trial, wor
     variables = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "JOBRUNNER_"))}
     variables["PYTHONPATH"] = str(workspace)
     variables["CLASSPATH"] = installation.class_path
+    variables["DO_NOT_TRACK"] = "true"  # Daft would report its use from a background thread.
     variables["XDG_CACHE_HOME"] = str(workspace / "cache" / side.name)
     sampling = nullcontext({})
     if benchmark.samples_peaks:
