@@ -6,9 +6,10 @@
 # Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
-python3 -m pip install --quiet --disable-pip-version-check --no-compile --target packages \
+# dill, which datasets uses, recognizes installed libraries by the name of their directory.
+python3 -m pip install --quiet --disable-pip-version-check --no-compile --target site-packages \
   datasets==5.2.0 geopandas==1.2.1 pyarrow==27.0.0
-PYTHONPATH=packages python3 - <<'PYTHON'
+PYTHONPATH=site-packages python3 - <<'PYTHON'
 import os
 
 import geopandas
