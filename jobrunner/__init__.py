@@ -70,7 +70,7 @@ if TYPE_CHECKING:
         read_parquet,
         read_text,
     )
-    from jobrunner.engine.functions.context import counter, named_output, param, task
+    from jobrunner.engine.functions.context import counter, named_output, param
     from jobrunner.engine.functions.decorators import batch, whole_split
     from jobrunner.engine.functions.reducers import (
         Collect,
@@ -86,6 +86,7 @@ if TYPE_CHECKING:
         Sum,
         TopK,
     )
+    from jobrunner.engine.functions.task_context import task
     from jobrunner.engine.functions.total_order import TotalOrder
     from jobrunner.protocol.run_options import RunOptions
     from jobrunner.protocol.run_report import RunReport
@@ -166,7 +167,8 @@ _HOMES = {
     "jobrunner.data.formats.textual.text": ("Text",),
     "jobrunner.data.formats.binary.warc": ("Warc",),
     "jobrunner.data.formats.binary.whole_files": ("File", "Files"),
-    "jobrunner.engine.functions.context": ("counter", "named_output", "param", "task"),
+    "jobrunner.engine.functions.context": ("counter", "named_output", "param"),
+    "jobrunner.engine.functions.task_context": ("task",),
 }  # fmt: skip
 _HOME = {name: module for module, names in _HOMES.items() for name in names}
 

@@ -12,10 +12,10 @@ from jobrunner.client.configuration import configured_options, with_defaults
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
-from jobrunner.engine.functions.decorators import is_async, is_batch, is_fused, takes_split
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Each, First, Max, Min, Sum, refuse_field
 from jobrunner.engine.functions.total_order import TotalOrder
+from jobrunner.engine.functions.traits import is_async, is_batch, is_fused, is_stage_function
 from jobrunner.engine.graph.builder import GraphBuilder, is_built_in_reducer, label_of
 from jobrunner.engine.graph.limits import check_call_limits, check_timeout, read_resource_request, read_retry_delay
 from jobrunner.engine.graph.stages import (
@@ -75,7 +75,7 @@ class Step:
     def __post_init__(self) -> None:
         if not callable(self.map):
             raise _invalid("map", self.map, "a function of one record")
-        if is_batch(self.map) and takes_split(self.map):
+        if is_batch(self.map) and is_stage_function(self.map):
             raise SpecError("a map function cannot have both @batch and @whole_split")
         if self.reduce is not None and not _can_reduce(self.reduce):
             raise _invalid("reduce", self.reduce, "a function of key and values, a built-in reducer, or None")
@@ -443,7 +443,7 @@ class Job(JobDefinition):
     def _check_maps(self, maps: Sequence[object]) -> None:
         check_call_limits(self.concurrency, self.rate_limit, maps)
         policy = error_policy(self.on_error, self.retries, self.timeout)
-        if any(is_batch(function) or takes_split(function) for function in maps):
+        if any(is_batch(function) or is_stage_function(function) for function in maps):
             refuse_policy(policy, "with a map function that takes many records at once")
 
     def _check_steps(self, steps: Sequence[Step], maps: Sequence[Sequence[object]], main_format: OutputFormat) -> None:

@@ -17,7 +17,7 @@ import msgspec
 
 from jobrunner.compat.lines import cells, column_of, contents, find_separator, joined, spans, trailing_numbers
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
-from jobrunner.engine.functions.decorators import stage_function
+from jobrunner.engine.functions.traits import stage_function
 from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ def parse_key_parts(name: str, options: str) -> tuple[KeyPart, ...]:
     return tuple(part if part.flags else msgspec.structs.replace(part, flags=flags) for part in parts)
 
 
-@stage_function("columns", "columns")  # As a partition function, it is called with whole columns of keys.
+@stage_function("batches", "records")  # As a partition function, it is called with whole columns of keys.
 class KeyPartitioner(msgspec.Struct, frozen=True):
     """The order of keys and their assignment to reducers. An instance is the partition function of its step.
 

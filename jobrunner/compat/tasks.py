@@ -33,7 +33,7 @@ from jobrunner.compat.lines import (
 )
 from jobrunner.compat.workspace import Filter, TaskSetup, Workspace
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
-from jobrunner.engine.functions.decorators import stage_function
+from jobrunner.engine.functions.traits import stage_function
 
 _CHUNK_BYTES = 1 << 25  # Map output is grouped and combined in chunks of this size.
 
@@ -155,7 +155,7 @@ def _filtered(blocks: Iterator[bytes], filters: tuple[Filter, ...], workspace: W
     return blocks
 
 
-@stage_function("columns", "columns")
+@stage_function("batches", "tables", runs_program=True)
 class Pipeline(msgspec.Struct, frozen=True):
     """The function of a map or reduce task. The last column of its batches holds lines or values."""
 

@@ -51,12 +51,12 @@ from jobrunner.dataset.plan import (
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, no_attribute
-from jobrunner.engine.functions.decorators import is_async, is_batch, takes_split
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
 from jobrunner.engine.functions.reducers import (
     BuiltinReducer,
     Reducer,
 )
+from jobrunner.engine.functions.traits import is_async, is_batch, is_stage_function
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.graph.limits import StepResources, check_call_limits, check_timeout, read_retry_delay
 from jobrunner.engine.shipping.loop_variables import note_variables
@@ -1379,7 +1379,7 @@ def _check_function(method: str, fn: object) -> None:
         if method == "filter":
             allowed += ', or an expression such as col("cents") > 0'
         raise SpecError(f"{method}() takes {allowed}, not {fn!r:.200}")
-    if takes_split(fn) or (is_batch(fn) and method != "map_batches"):
+    if is_stage_function(fn) or (is_batch(fn) and method != "map_batches"):
         raise SpecError(f"{method}() cannot take a @batch or @whole_split function; use map_batches()")
     call: object
     if inspect.isroutine(fn):

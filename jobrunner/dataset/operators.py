@@ -30,8 +30,8 @@ from jobrunner.dataset.fields import FieldStep, blame, known_fields
 from jobrunner.dataset.origins import read_ahead, sliced, task_cursor
 from jobrunner.dataset.plan import BatchFormat, Key, Projection
 from jobrunner.engine.functions.context import OutsideTask, SharedSplit, SplitInfo, task
-from jobrunner.engine.functions.decorators import FunctionTraits, Gives, Takes
 from jobrunner.engine.functions.rate_limit import CallLimits
+from jobrunner.engine.functions.traits import FunctionTraits, Gives, Takes
 from jobrunner.engine.functions.user_function import (
     AWAIT_IT,
     TimedCalls,
@@ -132,6 +132,7 @@ class Fused(msgspec.Struct, frozen=True):
         return FunctionTraits(
             takes=self.takes,
             gives=self.gives,
+            is_stage_function=True,
             functions=tuple(function for operator in self.operators for function in operator.functions),
             policies=tuple(policy for operator in self.operators for policy in operator.policies),
             stops_early=any(operator.stops_early for operator in self.operators),

@@ -16,9 +16,9 @@ from jobrunner.client.job import Input
 from jobrunner.data.formats.inputs import ExpectedColumns
 from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in
-from jobrunner.engine.functions.decorators import is_async
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Std, Sum
+from jobrunner.engine.functions.traits import is_async
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import IncrementalOptions

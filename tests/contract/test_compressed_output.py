@@ -38,5 +38,5 @@ def test_table_is_read_by_duckdb(codec: str, format: str, query: str, tmp_path: 
 
 
 def test_hadoop_codec_is_refused_for_a_table(tmp_path: Path) -> None:
-    with pytest.raises(jr.SpecError, match="found snappy with Csv, allowed: gzip or zstd"):
+    with pytest.raises(jr.SpecError, match="snappy does not work with Csv; use gzip or zstd"):
         write(tmp_path / "out", "csv", "snappy")

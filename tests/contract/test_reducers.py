@@ -244,7 +244,7 @@ def test_unsupported_value_error_names_key(reducer: BuiltinReducer, value: Any) 
 
 @pytest.mark.parametrize("count", [0, -1, 1.5, True, "3"])
 def test_top_k_rejects_invalid_count(count: Any) -> None:
-    with pytest.raises(SpecError, match="TopK: found"):
+    with pytest.raises(SpecError, match="needs an integer count of at least 1"):
         TopK(count)
 
 

@@ -531,7 +531,7 @@ def test_misuse_of_named_outputs_is_an_error() -> None:
     for function in ({"combine": noting_reduce}, {"partition": partition}):
         with pytest.raises(jr.Fatal, match="from a combine or partition function"):
             run_inline(jr.Job(map=noting_map, reduce=noting_reduce, outputs={"seen": "jsonl"}, **function), "aaaa")
-    with pytest.raises(jr.Fatal, match="found 'seen', allowed: none; declare it"):
+    with pytest.raises(jr.Fatal, match="no named output 'seen'; declare it"):
         run_inline(jr.Job(map=noting_map, reduce=jr.Sum(), on_error="skip"), "a")
     with pytest.raises(TaskError, match="named output 'seen': expected a row"):
         run_inline(jr.Job(map=lambda line: jr.named_output("seen").write(line), outputs={"seen": "csv"}), "a")

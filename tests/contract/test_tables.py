@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 
 from jobrunner import Collect, Count, Distinct, First, Job, Max, Mean, Min, Sum, TopK, batch
 from jobrunner.data.formats.textual.text import Text
-from jobrunner.engine.functions.decorators import is_batch
 from jobrunner.engine.functions.keys import encode_key, encode_keys
 from jobrunner.engine.functions.reducers import BuiltinReducer
+from jobrunner.engine.functions.traits import is_batch
 from jobrunner.engine.shuffle.map_side.batch_rows import (
     column_keys,
 )

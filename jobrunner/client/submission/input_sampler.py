@@ -14,7 +14,6 @@ from typing import Any
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.inputs import RecordReader, open_file_range
 from jobrunner.engine.functions.context import Task, running
-from jobrunner.engine.functions.decorators import PAIR_TABLES
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.engine.functions.slot_state import new_slot
 from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, PART_KEYS, cut_points
@@ -147,13 +146,7 @@ class _SampledInput(MapInput):
         if ranges:  # For setup() and close(). A wrong file name can only skew the partition sizes.
             task.split = split_info(files, ranges[0])
 
-    def records(self) -> Iterator[RecordReader]:
-        return self._open(batches=False)
-
-    def batches(self) -> Iterator[RecordReader]:
-        return self._open(batches=True)
-
-    def _open(self, *, batches: bool) -> Iterator[RecordReader]:
+    def readers(self, *, batches: bool) -> Iterator[RecordReader]:
         for file_range in self._ranges:
             self._task.split = split_info(self._files, file_range)
             source = open_file_range(self._plan, self._files, file_range, {}, self.bad.unread, batches=batches)
@@ -195,7 +188,7 @@ def _mapped_keys(source: MapRunner) -> Iterator[bytes]:
     Raises UnsupportedKey, BadPair, or any error from the function.
     """
     with source.locate_errors():
-        if source.gives in PAIR_TABLES:
+        if source.gives == "tables":
             for table in source.results():
                 keys_only = "value" not in table.schema.names
                 for column, _ in table_chunks(table, bytes_max=1 << 24, keys_only=keys_only):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.formats.limit import RecordBudget
 from jobrunner.data.storage.urls import shown_url
-from jobrunner.engine.functions.decorators import takes_of
+from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.planner.splits import InputDivision
 from jobrunner.support.errors import JobrunnerError, SpecError
@@ -47,7 +47,7 @@ def trial_division(request: JobRequest, division: InputDivision) -> InputDivisio
     last_records = []
     plans = input_plans(request.graph, division.section)
     for source, plan, splits in zip(request.graph.sources, plans, division.splits, strict=True):
-        batches = takes_of(source.map) not in ("records", "lists")
+        batches = traits_of(source.map).takes == "batches"
         split_count = 1
         left = request.limit
         for split in splits[:-1]:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import msgspec
 
 from jobrunner.dataset.expressions.arguments import checked, literal_value, parse_type, shown_value
-from jobrunner.engine.functions.decorators import is_async
+from jobrunner.engine.functions.traits import is_async
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.shipping.loop_variables import note_variables
 from jobrunner.support.errors import SpecError

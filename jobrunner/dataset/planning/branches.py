@@ -37,8 +37,8 @@ from jobrunner.dataset.records.field_notes import ReceiveFields, SendFields
 from jobrunner.dataset.records.grouping import ByOrder, ByValue
 from jobrunner.dataset.records.joins import BroadcastJoin, Join
 from jobrunner.dataset.scans.interface import PrunedSource
-from jobrunner.engine.functions.decorators import Takes
 from jobrunner.engine.functions.total_order import TotalOrder
+from jobrunner.engine.functions.traits import Takes
 from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import JobGraph
@@ -357,7 +357,7 @@ def _input_kind(branch: Branch) -> Takes:
     if branch.source is None:
         if takes == "stored":
             return "stored"
-        return "records" if branch.shuffle is None else "groups"
+        return "records"
     if branch.scan is not None:
         return "batches"
     format = input_format(branch.source.format)

@@ -37,7 +37,7 @@ from jobrunner.dataset.planning.destination import checked_columns, resolve_for_
 from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.dataset.scans.interface import UnreadableSourceError, local_context
-from jobrunner.engine.functions.decorators import FunctionTraits
+from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.settings.structs import Settings
@@ -53,7 +53,7 @@ class _UncompiledFunction(msgspec.Struct, frozen=True):
 
     @property
     def __jobrunner__(self) -> FunctionTraits:
-        return FunctionTraits(takes="records", functions=self.functions)
+        return FunctionTraits(is_stage_function=True, functions=self.functions)
 
     @property
     def __name__(self) -> str:

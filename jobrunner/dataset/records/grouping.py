@@ -33,9 +33,9 @@ from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
 from jobrunner.dataset.records.joins import KeyTypes, Kind, mixed_keys
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
-from jobrunner.engine.functions.decorators import FunctionTraits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Collect, Count, First, Reducer
 from jobrunner.engine.functions.timing import as_input
+from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing, may_be_missing
 from jobrunner.support.errors import Fatal

@@ -2,7 +2,8 @@
 
 reducers        built-in reducers
 decorators      `@batch` and `@whole_split`
-context         `task()`, `counter()` and `param()`
+traits          how the runtime calls each kind of function
+context         the running attempt, `counter()` and `param()`; `task_context` has the public `task()`
 total_order     range partitioning
 keys            the order-preserving key encoding
 user_function   invocation of user functions and validation of their results

@@ -55,7 +55,7 @@ class OutsideTask(JobrunnerError):
 
 
 class SplitInfo(msgspec.Struct, frozen=True):
-    """The byte range of an input file that a map task is reading."""
+    """The part of an input file that a map task is reading. `start` and `length` are in bytes."""
 
     path: str
     start: int
@@ -98,39 +98,39 @@ class StoredBatches(Protocol):
         ...
 
 
-class AsyncCall(msgspec.Struct):
-    """The context of one call that may be repeated, or that is async, so that its task reads further records."""
+class CallContext(msgspec.Struct):
+    """The context of a call that may be retried, or that is still running while its task reads later records."""
 
     split: SplitInfo | SharedSplit | None
     # Rows for named outputs, which are written in the order of the input. None once the call has returned.
     named_rows: deque[tuple[str, object]] | None
 
 
-current_call: ContextVar[AsyncCall | None] = ContextVar("current_call", default=None)
+current_call: ContextVar[CallContext | None] = ContextVar("current_call", default=None)
 
 
 class Counter(msgspec.Struct):
-    """An integer summed over all tasks of the job. Discarded attempts are not included."""
+    """A named integer that is summed over all tasks of the job. `value` is the current attempt's share."""
 
     name: str
     value: int = 0
 
     def add(self, amount: int = 1) -> None:
-        """Add an integer amount. Raises Fatal if it has a fractional part."""
+        """Add `amount`, which may be negative. Raises Fatal if it is not a whole number."""
         if type(amount) is not int:
-            amount = self.whole(amount)
+            amount = _whole_number(self.name, amount)
         self.value += amount  # With a call in this statement, another thread's addition could be lost.
 
-    def whole(self, amount: Any) -> int:
-        """Convert an amount to int. Raises Fatal if it has a fractional part."""
-        whole = int(amount)
-        is_number = isinstance(amount, Number)  # Strings and Arrow scalars never equal an int.
-        if whole == amount or (not is_number and float(whole) == float(amount)):
-            return whole
-        raise Fatal(
-            f"counter {self.name!r}: found {amount!r:.100}, allowed: whole numbers; count in a smaller unit, such as "
-            "round(seconds * 1000), or yield the amounts to Sum()"
-        )
+
+def _whole_number(counter_name: str, amount: Any) -> int:
+    whole = int(amount)
+    is_number = isinstance(amount, Number)  # Strings and Arrow scalars never equal an int.
+    if whole == amount or (not is_number and float(whole) == float(amount)):
+        return whole
+    raise Fatal(
+        f"counter {counter_name!r} can only count whole numbers, not {amount!r:.100}; count in a smaller unit, such as "
+        "round(seconds * 1000), or yield the amounts to Sum()"
+    )
 
 
 class _UnboundCounter(Counter):
@@ -153,7 +153,7 @@ class _UnboundCounter(Counter):
     def _bound(self) -> Counter:
         if _current is not None:
             return _current.counter(self.name)
-        if _is_child_of_task():
+        if IN_TASK in os.environ:
             raise OutsideTask(f"counter {self.name!r}: a child process of a task cannot count; return the amount")
         return _counters_outside.setdefault(self.name, Counter(self.name))
 
@@ -177,12 +177,12 @@ class NamedOutput(msgspec.Struct, frozen=True):
 
 
 def _refuse_named_row(name: str, row: object) -> None:
-    raise Fatal(f"named_output({name!r}): written too early, allowed: in a map or reduce function, setup() and close()")
+    raise Fatal(f"named_output({name!r}) was written too early; write in a map or reduce function, setup() or close()")
 
 
 @dataclass(slots=True)
 class Task:
-    """The attempt running in this process."""
+    """The attempt running in this process. Users see only the members that `TaskContext` lists."""
 
     attempt_id: AttemptId
     given_params: InitVar[Params]
@@ -190,15 +190,15 @@ class Task:
     on_progress: Callable[[], None] = lambda: None
     counters: dict[str, Counter] = field(default_factory=dict)
     clock: Callable[[], float] = time.monotonic
-    plan: Any = None  # The JobPlan, for jobrunner's own functions.
+    plan: Any = None  # The JobPlan.
     parameters: TaskParams = field(init=False)
     # For each broadcast edge of the task's stage, a function that reads its pairs, by source task and then by key.
     broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
-    stored_broadcasts: dict[str, StoredBatches] = field(default_factory=dict, init=False)  # Those that carry batches.
+    stored_broadcasts: dict[str, StoredBatches] = field(default_factory=dict, init=False)  # Edges that carry batches.
     cache: list[tuple[object, Any]] = field(default_factory=list, init=False)  # The keys and values of `cached`.
     scan_hints: ScanHints = field(default_factory=ScanHints, init=False)
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
-    whole_split: SplitInfo | SharedSplit | None = field(default=None, init=False)  # `split` without a current record.
+    whole_split: SplitInfo | SharedSplit | None = field(default=None, init=False)  # `split` between records.
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
     bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.
@@ -280,7 +280,7 @@ class Task:
         return self.scratch
 
     def cached(self, key: object, build: Callable[[], T]) -> T:
-        """Return what `build` makes of the stage's broadcasts, perhaps in an earlier task. For jobrunner's own use."""
+        """Return the result of `build`, which an earlier task with the same broadcasts may have computed."""
         for known, value in self.cache:
             if known == key:
                 return cast(T, value)
@@ -289,10 +289,6 @@ class Task:
         return built
 
     def file(self, name: str) -> str:
-        """Return the path of a file or extracted archive shipped with the job through Job(files=...) or --file.
-
-        Raises SpecError if the job has no such file.
-        """
         if name in _files:
             return _files[name]
         for shipped, path in _files.items():  # `name` may be a directory, or a file in a directory or archive.
@@ -308,7 +304,6 @@ class Task:
         )
 
     def progress(self) -> None:
-        """Report progress during a long computation to prevent a timeout. Cheap enough to call frequently."""
         now = self.clock()
         if now - self._progress_at >= PROGRESS_S:
             self._progress_at = now
@@ -318,8 +313,7 @@ class Task:
         """Return the counter `name`. Raises SpecError if the name is invalid or there are too many counters."""
         if type(name) is not str:
             if not isinstance(name, str):
-                found = f"found a name of type {type(name).__name__}"
-                raise SpecError(f"counter {name!r:.100}: {found}, allowed: text, such as str(name)")
+                raise SpecError(f"counter {name!r:.100} needs a name of type str, not {type(name).__name__}")
             name = str.__str__(name)  # Subclasses such as numpy.str_ cannot be serialized.
         known = self.counters.get(name)
         if known is None:
@@ -327,7 +321,8 @@ class Task:
                 raise SpecError(f"counter {name!r:.100}: the name is reserved for a built-in counter; choose another")
             if len(self.counters) >= COUNTERS_MAX or len(name) > NAME_CHARS_MAX:
                 raise SpecError(
-                    f"counter {name!r:.100}: at most {COUNTERS_MAX} counters, with names of {NAME_CHARS_MAX} characters"
+                    f"counter {name!r:.100}: a task can have at most {COUNTERS_MAX} counters, "
+                    f"whose names have at most {NAME_CHARS_MAX} characters"
                 )
             if name != name.encode(errors="replace").decode():
                 raise SpecError(f"counter {name!r:.100}: the name has bytes that are not valid UTF-8; use ascii(name)")
@@ -335,18 +330,18 @@ class Task:
         return known
 
     def count(self, name: str, amount: int) -> None:
-        """Add to a built-in counter, which `counter` refuses. For jobrunner's own functions."""
+        """Add to a built-in counter, whose name `counter` would refuse."""
         self.counters.setdefault(name, Counter(name)).add(amount)
 
     def counted(self) -> dict[str, int]:
         """Return the nonzero counters by name. Raises Fatal if a counter does not fit in 64 bits."""
-        for name, one in self.counters.items():
-            if one.whole(one.value) not in MSGPACK_INTEGERS:
+        for name, counter in self.counters.items():
+            if _whole_number(name, counter.value) not in MSGPACK_INTEGERS:
                 raise Fatal(
-                    f"counter {name!r}: found a value of {int(one.value).bit_length()} bits in one task, "
-                    "allowed: -2**63 to 2**64 - 1; count in a larger unit"
+                    f"counter {name!r} reached a value of {int(counter.value).bit_length()} bits in one task, "
+                    "but must stay between -2**63 and 2**64 - 1; count in a larger unit"
                 )
-        return {name: int(one.value) for name, one in sorted(self.counters.items()) if one.value}
+        return {name: int(counter.value) for name, counter in sorted(self.counters.items()) if counter.value}
 
     def notes(self) -> AttemptNotes:
         """Return the notes that the task's functions have caused."""
@@ -391,10 +386,16 @@ def dismiss(message: str) -> None:
 
 
 def counter(name: str) -> Counter:
-    """Return the running attempt's counter `name`, which starts at 0.
+    """Return a job-wide counter, which starts at 0. Only attempts whose output is used contribute to its total.
 
-    Outside a task, it returns a counter that belongs to whichever task is running when it is used. While none is, it
+    A counter created outside a task counts for whichever task is running when it is used. If none is running, it
     counts in this process, so that a test can check its `value`.
+
+    Args:
+        name: The name in `status` and `JobResult.counters`, of at most 200 characters.
+
+    Raises:
+        SpecError: The name is invalid or reserved, or the task already has 500 counters.
     """
     if _current is None:
         return _UnboundCounter(name)
@@ -402,7 +403,7 @@ def counter(name: str) -> Counter:
 
 
 def named_output(name: str) -> NamedOutput:
-    """Return the output `name` of `Job(outputs=...)`, to which map and reduce functions can `write` rows."""
+    """Return the output that `Job(outputs=...)` declares as `name`. Map and reduce functions `write` rows to it."""
     return NamedOutput(name)
 
 
@@ -413,18 +414,22 @@ def param(name: str, default: None) -> str | None: ...
 @overload
 def param(name: str, default: T) -> T: ...
 def param(name: str, default: object = MISSING) -> object:
-    """Return the job parameter `name` as a string, or converted to the type of `default` if that is given.
-
-    A list, tuple or set is parsed from comma-separated values (`us,uk`) or JSON, and a dict from JSON. True and False
-    from Python stay bools, and None means that the parameter is not set.
+    """Return a parameter of the run, as set by `params=` or `--param`.
 
     Outside a task, it returns `default`, and a later run of this program that sets the parameter is refused.
 
-    Raises SpecError if the parameter cannot be converted, or is not set and has no default.
+    Args:
+        name: The parameter's name.
+        default: The result if the parameter is not set, or is None. Otherwise the value is converted to this type: a
+            list, tuple or set from `us,uk` or JSON, and a dict from JSON. Without a default, the result is a string,
+            except that True and False from Python stay bools.
+
+    Raises:
+        SpecError: The parameter cannot be converted, or is not set and has no default.
     """
     if _current is not None:
         return _current.parameters.read(name, default)
-    if _is_child_of_task():
+    if IN_TASK in os.environ:
         raise OutsideTask(f"param {name!r}: a child process of a task cannot read parameters; pass it the value")
     if default is MISSING:
         raise OutsideTask(f"param {name!r} has no value outside a map or reduce function; give it a default")
@@ -432,10 +437,6 @@ def param(name: str, default: object = MISSING) -> object:
         caller = sys._getframe(1)
         read_outside[name] = f"{caller.f_code.co_filename}:{caller.f_lineno}"
     return default
-
-
-def _is_child_of_task() -> bool:
-    return IN_TASK in os.environ
 
 
 @contextmanager

@@ -87,13 +87,13 @@ class LastKey(Enum):
     LAST = 0
 
 
-def _unsupported(key: object, why: str = "") -> UnsupportedKey:
+def _unsupported(key: object, reason: str = "") -> UnsupportedKey:
     kind = f"{type(key).__module__}.{type(key).__qualname__}".removeprefix("builtins.")
     shown = repr(key)
     if len(shown) > 200:
         shown = shown[:200] + "..."
     allowed = "None, numbers, str, bytes, date, datetime, time, timedelta, UUID and tuples of these"
-    return UnsupportedKey(f"key {shown} of type {kind}{why} (keys are {allowed})", value=shown, kind=kind)
+    return UnsupportedKey(f"key {shown} of type {kind}{reason} (keys are {allowed})", value=shown, kind=kind)
 
 
 def encode_key(key: object, nested: bool = False) -> bytes:
@@ -400,7 +400,7 @@ class Zones:
             self.add_times(_instances(datetime, items, kinds))
 
     def add_times(self, times: Sequence[datetime]) -> None:
-        """Add the zones of datetimes. As for Python's comparisons, only the same object is the same zone."""
+        """Add the zones of datetimes. As in Python's comparisons, zones are equal only if they are the same object."""
         zones = list(map(attrgetter("tzinfo"), times))
         if zones and all(map(is_, zones, repeat(zones[0]))):
             del zones[1:]

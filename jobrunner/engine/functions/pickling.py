@@ -85,7 +85,7 @@ def order_classes(order: Sequence[int], memo_size: int) -> None:
     _order = order, memo_size
     classes = [_registered_class(index) for index in order]
     _shared[:] = [*_COMMON, *classes]
-    for cached in (_record_layouts, _memo_objects, _initial_memo, _prelude, _own_reducers, layouts):
+    for cached in (_record_layouts, _memo_objects, _initial_memo, _prelude, _subclass_reducers, layouts):
         cached.cache_clear()
 
 
@@ -102,7 +102,10 @@ def class_order() -> tuple[Sequence[int], int]:
 
 class _RemovedClass:
     def __new__(cls, *arguments: object) -> NoReturn:
-        raise BadValue("reused map output has an instance of a class that was changed or removed; run without --resume")
+        raise BadValue(
+            "reused map output has an instance of a class that was changed or removed; "
+            "run without resume=True (--resume)"
+        )
 
 
 def _shared_object(index: int) -> object:
@@ -176,8 +179,8 @@ def layouts() -> dict[type, ObjectLayout]:
 @cache
 def _record_layouts() -> dict[type, ObjectLayout | None]:
     _, memo_size = _order
-    own = _shared[len(_COMMON) :]
-    return {kind: _record_layout(kind) for kind in own[:memo_size]}
+    job_classes = _shared[len(_COMMON) :]
+    return {kind: _record_layout(kind) for kind in job_classes[:memo_size]}
 
 
 def _record_layout(kind: Any) -> ObjectLayout | None:
@@ -242,16 +245,16 @@ def _has_default_pickling(kind: type) -> bool:
 
 
 @cache
-def _own_reducers() -> dict[type, Callable[[Any], Reduction]]:
+def _subclass_reducers() -> dict[type, Callable[[Any], Reduction]]:
     """Return a dispatch table for the job's subclasses of key types that have a constructor but no pickling methods.
 
     Pickle would call that constructor with the finished value, which fails or converts the value a second time.
     The table also keeps the `fold` of subclasses of datetime and time.
     """
-    own = _shared[len(_COMMON) :]
-    folded = [kind for kind in own if kind.__reduce_ex__ in (datetime.__reduce_ex__, time.__reduce_ex__)]
+    job_classes = _shared[len(_COMMON) :]
+    folded = [kind for kind in job_classes if kind.__reduce_ex__ in (datetime.__reduce_ex__, time.__reduce_ex__)]
     table: dict[type, Callable[[Any], Reduction]] = dict.fromkeys(folded, _KEEP_FOLD)
-    for kind in own:
+    for kind in job_classes:
         for base in _KEY_BASES:
             if issubclass(kind, base) and _has_only_own_constructor(kind, base):
                 table[kind] = partial(_reduce_subclass, base)
@@ -276,9 +279,9 @@ def _new_instance(base: Any, kind: type, *arguments: object) -> object:
 
 
 def _dispatch_table() -> dict[Any, Any]:
-    table: dict[Any, Any] = {kind: kind.__reduce__ for kind in (Decimal, date, timedelta, timezone)}  # Faster.
+    table: dict[Any, Any] = {kind: kind.__reduce__ for kind in (Decimal, date, timedelta, timezone)}  # A shortcut.
     table |= {datetime: _KEEP_FOLD, time: _KEEP_FOLD, ZoneInfo: _reduce_zone}
-    table |= {**_own_reducers(), **copyreg.dispatch_table}
+    table |= {**_subclass_reducers(), **copyreg.dispatch_table}
     if dateutil_zone := getattr(sys.modules.get("dateutil.tz"), "tzfile", None):
         table[dateutil_zone] = _reduce_dateutil_zone
     if interval := getattr(sys.modules.get("pyarrow"), "MonthDayNano", None):
@@ -335,7 +338,7 @@ class RowPickler:
         # Retry each value alone, so that its row does not depend on its neighbors.
         if len(values) == 1:
             return [self.dump(values[0])]
-        return [self.dump_immutable([one])[0] for one in values]
+        return [self.dump_immutable([value])[0] for value in values]
 
     def dump_snapshots(self, snapshots: Sequence[object], kinds: Sequence[type | None]) -> list[bytes]:
         """Return a row for each immutable value or snapshot of a flat value. `kinds` has the types of the values."""
@@ -406,7 +409,7 @@ def _is_immutable(kind: type) -> bool:
 class _TreePickler(pickle.Pickler):
     """A pickler for fast mode, which has no memo. It raises ValueError for a frozenset or a shared mutable object."""
 
-    seen: dict[int, object]  # It keeps temporary objects alive, so that their ids stay unique.
+    seen: dict[int, object]  # Keeps temporary objects alive, so that their ids stay unique.
 
     def persistent_id(self, value: Any) -> None:
         kind: Any = type(value)
@@ -425,7 +428,7 @@ class _TreePickler(pickle.Pickler):
 
 
 class _NestedPickle:
-    """A pickle inside a row, for a value that needs the latest protocol, a memo, or a class that is not in it."""
+    """A pickle inside a row, for a value that needs the latest protocol, a memo, or a class that the prelude lacks."""
 
     def __init__(self, value: object) -> None:
         self._file = io.BytesIO()

@@ -24,9 +24,9 @@ from jobrunner.support.ids import TaskId
 _NUMPY = "numpy.random"
 _SEEDED = 0x80000000  # The first word of a Mersenne Twister after seeding. The first draw overwrites it.
 _task: TaskId | None = None  # The most recently seeded task.
-_seed = 0  # Its seed for `random`.
+_seed = 0  # That task's seed for `random`.
 _drawn_in_children: set[str] = set()
-_twin = random.Random(0)
+_reference = random.Random(0)  # Shows the next number of a generator that nothing has drawn from.
 _generators: dict[int, tuple[Any, bytes]] = {}  # The job's RNGs and their initial states, by id.
 
 
@@ -62,19 +62,19 @@ def drawn_generators() -> tuple[bool, bool, bool]:
 
     Call this once, after the task, because it draws a number itself.
     """
-    _twin.seed(_seed)  # Cheaper than reading the state.
+    _reference.seed(_seed)  # Cheaper than reading the state.
     numpy_random: Any = sys.modules.get(_NUMPY)
-    of_numpy = False
+    used_numpy = False
     if numpy_random is not None:
         state = numpy_random.get_state(legacy=False)["state"]
         words = state.get("key", [0])  # Only a Mersenne Twister has them.
-        of_numpy = bool(words[0] != _SEEDED)
-    of_random = random.getrandbits(64) != _twin.getrandbits(64)
-    return of_random or "random" in _drawn_in_children, of_numpy or "numpy" in _drawn_in_children, bool(_generators)
+        used_numpy = bool(words[0] != _SEEDED)
+    used_random = random.getrandbits(64) != _reference.getrandbits(64)
+    return used_random or "random" in _drawn_in_children, used_numpy or "numpy" in _drawn_in_children, bool(_generators)
 
 
 def peek_drawn() -> tuple[bool, bool, bool]:
-    """Like `drawn_generators`, in the middle of a task."""
+    """Like `drawn_generators`, but leave the generators' state unchanged, so that the task can continue."""
     state = random.getstate()
     drawn = drawn_generators()
     random.setstate(state)

@@ -7,7 +7,7 @@ No attempt owns a share of the rate, so the limit holds for any number of attemp
 attempts, and those on workers that the masters consider lost. Only durations are exchanged, so clocks need not agree.
 This is the generic cell rate algorithm (ITU-T I.371) with reservations.
 
-A call is never early, but it can be late, which would crowd the following second. So a permit expires soon after it is
+A call is never early, but a late one would raise the rate in the next second. So a permit expires soon after it is
 due, and permits are spaced slightly wider than the rate requires. The rest of that margin absorbs network jitter.
 """
 
@@ -23,7 +23,7 @@ MISSES_MAX = 3  # After this many reservations in a row have expired unused, a s
 HORIZON_S = 1.0  # No reservation starts later than this, so a new leader knows when its predecessor's have ended.
 RATE_MIN, RATE_MAX = 1e-5, 1e9  # Calls per second.
 CONCURRENCY_MAX = 10_000
-RETRY_DELAY_S = 1.0  # The default pause before the first retry. Three retries then outlast an outage of five seconds.
+RETRY_DELAY_S = 1.0  # The default pause before the first retry. Three retries then cover an outage of five seconds.
 RETRY_DELAY_MAX_S = 60.0  # Each further pause is twice as long, up to this.
 
 

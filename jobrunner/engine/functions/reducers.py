@@ -34,7 +34,7 @@ from jobrunner.support.errors import SpecError, TaskError
 
 _NAN = float("nan")
 _WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes})
-_NAT_TYPES = ("datetime64", "NaTType")  # Of numpy and pandas. Their "not a time" compares like a NaN.
+_NAT_TYPES = ("datetime64", "NaTType")  # numpy's and pandas' "not a time" compares like a NaN.
 _PLAIN_NUMBERS = frozenset({int, float})
 _INT64_MAX = (1 << 63) - 1
 # The type in which arrays are added and its size in bytes, by numpy's `dtype.kind`.
@@ -79,7 +79,7 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
         """Yield (key, result) for the mapped values, or nothing if there are none. Raises BadValue."""
-        refuse_field("reducer", self)
+        refuse_field("reduce", self)
         total = None
         seen = False
         for value in values:
@@ -120,19 +120,19 @@ class FieldReducer(BuiltinReducer, frozen=True, repr_omit_defaults=True):
 def _check_field(reducer: "FieldReducer | TopK | Collect | Quantile") -> None:
     is_expression = hasattr(type(reducer.field), "is_not_null")
     if not (is_expression or isinstance(reducer.field, str | None)):
-        allowed = "the name of one field, an expression, or nothing"
-        raise SpecError(f"{type(reducer).__name__}: found {reducer.field!r:.200}, allowed: {allowed}")
+        kind = type(reducer).__name__
+        raise SpecError(f"{kind}() takes the name of one field, an expression, or nothing, not {reducer.field!r:.200}")
 
 
-def refuse_field(key: str, reducer: object) -> None:
+def refuse_field(keyword: str, reducer: object) -> None:
     """Raise SpecError if a reducer that receives the values of pairs names a field, or is only for datasets."""
     if isinstance(reducer, Quantile):
         fix = "in a job, use sort_values=True and a reduce function"
-        raise SpecError(f"{key}: found {reducer}, allowed: Quantile only in Dataset.aggregate(...); {fix}")
+        raise SpecError(f"{keyword}= cannot be {reducer}, which works only in Dataset.aggregate(...); {fix}")
     if isinstance(reducer, Reducer) and reducer.field is not None:
         without_field = msgspec.structs.replace(reducer, field=None)
         raise SpecError(
-            f"{key}: found {reducer}, allowed: a field name only in Dataset.groupby(...).aggregate(...); "
+            f"{keyword}= cannot be {reducer}, which takes a field name only in Dataset.groupby(...).aggregate(...); "
             f"yield the field as the value, and use {without_field}"
         )
 
@@ -198,7 +198,7 @@ def _refuse_inexact_container(value: Any) -> None:
     """
     if not hasattr(value, "__array__"):
         return
-    # The class is asked, because a data frame presents its columns as attributes.
+    # Check the class, because a data frame exposes its columns as attributes.
     if hasattr(type(value), "dtype"):
         dtypes = [value.dtype]
     else:
@@ -241,7 +241,7 @@ def _has_wrapped(left: Any, right: Any, total: Any) -> bool:
 
 
 def _has_duration_wrapped(left: Any, right: Any, total: Any) -> bool:
-    """Return whether a sum of timedelta64 has overflowed. A NaT operand is no overflow: it fails every comparison."""
+    """Return whether a sum of timedelta64 has overflowed. NaT fails every comparison, so it never counts."""
     for operand in (left, right):
         if _numpy_kind(operand) == "m" and operand.dtype != total.dtype:  # The conversion of units can overflow, too.
             restored = operand.astype(total.dtype).astype(operand.dtype)
@@ -260,10 +260,6 @@ def _exact_integers(value: Any) -> Any:
     return value
 
 
-def _holds_only_ints(array: Any) -> bool:
-    return all(type(item) is int for item in array.__array__().flat)
-
-
 def _total(values: list[Any]) -> Any:
     """Return the sum of mapped values. Raises TypeError."""
     kinds = set(map(type, values))
@@ -278,14 +274,15 @@ def _total(values: list[Any]) -> Any:
 
 
 class Sum(FieldReducer, frozen=True):
-    """The sum, using Python's `+`. Ints and Decimals are exact at any size. True counts as 1. Floats stay floats.
+    """The sum of the values, or in a dataset of `field`, a column name or an expression whose None values are skipped.
 
-    Durations give a duration.
+    Ints and Decimals are exact at any size, True counts as 1, and durations give a duration. numpy arrays are added
+    element by element: ints exactly, and floats as float64. A sum of floats is reproducible across runs, but its last
+    digit may differ from `sum()` over all values. A value that cannot be added fails the job.
 
-    numpy's numbers count as Python's. Its arrays are added element by element: ints exactly, and floats as float64.
-
-    Floats are added in map output order, in groups that depend on the data. The result is reproducible across runs, but
-    its last digit may differ from `sum()` over all values.
+    Examples:
+        >>> jr.from_items([{"cents": 5}, {"cents": None}, {"cents": 7}]).aggregate(total=jr.Sum("cents")).collect()
+        [{'total': 12}]
     """
 
     def first(self, value: object) -> object:
@@ -299,10 +296,14 @@ class Sum(FieldReducer, frozen=True):
 
 
 class Count(FieldReducer, frozen=True):
-    """The number of occurrences of each key. The map function emits bare keys or (key, 1) pairs.
+    """The number of records, or in a dataset of those whose `field`, a column name or an expression, is not None.
 
-    Any other pair is rejected, because it could be intended as a two-field key. Emit ((first, second), 1) for such a
-    key. In a dataset, it counts the records, or with a field those in which it is not None.
+    In a job, the map function emits bare keys or (key, 1) pairs. Any other pair fails the job, because it could be
+    intended as a two-field key. Emit ((first, second), 1) for such a key.
+
+    Examples:
+        >>> jr.from_items([{"tip": 5}, {"tip": None}]).aggregate(rows=jr.Count(), tips=jr.Count("tip")).collect()
+        [{'rows': 2, 'tips': 1}]
     """
 
     def first(self, value: object) -> int:
@@ -330,12 +331,12 @@ def holds_nan(values: list[Any], seen: set[type] | None = None) -> bool:
             values = list(dict(zip(map(id, values), values, strict=True)).values())
         items: list[Any] = []
         for kind in kinds:
-            some = [value for value in values if type(value) is kind]
+            instances = [value for value in values if type(value) is kind]
             if issubclass(kind, tuple | list | deque):
-                items += chain.from_iterable(some)
+                items += chain.from_iterable(instances)
             elif names := _compared_fields(kind):
-                items += [getattr(value, name, None) for value in some for name in names]
-            elif (issubclass(kind, Number) or kind.__name__ in _NAT_TYPES) and any(map(ne, some, some)):
+                items += [getattr(value, name, None) for value in instances for name in names]
+            elif (issubclass(kind, Number) or kind.__name__ in _NAT_TYPES) and any(map(ne, instances, instances)):
                 return True
         values = items
     return False
@@ -383,14 +384,18 @@ def _extreme(choose: Callable[..., object], values: list[object]) -> object:
     """Apply `min` or `max`."""
     if len(values) == 1:
         return values[0]
-    others, key = _comparable(values)
-    return choose(others, key=key, default=values[0])
+    comparable, key = _comparable(values)
+    return choose(comparable, key=key, default=values[0])
 
 
 class Min(FieldReducer, frozen=True):
-    """The smallest value according to `<`. Ties go to the earliest value.
+    """The smallest value, or in a dataset of `field`, a column name or an expression whose None values are skipped.
 
-    Values that are or contain a NaN are skipped. If there are no others, the result is the earliest of them.
+    Ties go to the earliest value. Values that are or contain a NaN are skipped, unless there are no others.
+
+    Examples:
+        >>> jr.from_items([{"cents": 5}, {"cents": 7}]).aggregate(lowest=jr.Min("cents")).collect()
+        [{'lowest': 5}]
     """
 
     def fold(self, partials: list[object]) -> object:
@@ -401,9 +406,13 @@ class Min(FieldReducer, frozen=True):
 
 
 class Max(FieldReducer, frozen=True):
-    """The largest value according to `>`. Ties go to the earliest value.
+    """The largest value, or in a dataset of `field`, a column name or an expression whose None values are skipped.
 
-    Values that are or contain a NaN are skipped. If there are no others, the result is the earliest of them.
+    Ties go to the earliest value. Values that are or contain a NaN are skipped, unless there are no others.
+
+    Examples:
+        >>> jr.from_items([{"cents": 5}, {"cents": 7}]).aggregate(highest=jr.Max("cents")).collect()
+        [{'highest': 7}]
     """
 
     def fold(self, partials: list[object]) -> object:
@@ -414,10 +423,14 @@ class Max(FieldReducer, frozen=True):
 
 
 class Mean(FieldReducer, frozen=True):
-    """The arithmetic mean: the result of `Sum` divided by the number of values.
+    """The mean of the values, or in a dataset of `field`, a column name or an expression whose None values are skipped.
 
     The result is a float for ints and floats, a Fraction for Fractions, and a duration, rounded to microseconds, for
     durations. For Decimals it is a Decimal, but in a dataset a float.
+
+    Examples:
+        >>> jr.from_items([{"cents": 5}, {"cents": 8}]).aggregate(mean=jr.Mean("cents")).collect()
+        [{'mean': 6.5}]
     """
 
     def first(self, value: object) -> tuple[object, int]:
@@ -436,16 +449,20 @@ class Mean(FieldReducer, frozen=True):
         if type(total) is Decimal:
             digits = max(_DIGITS, len(total.as_tuple().digits))
             return Context(prec=digits).divide(total, count)
-        if _numpy_kind(total) == "O" and _holds_only_ints(total):  # See `_exact_integers`.
-            return (total / count).astype("float64")
+        if _numpy_kind(total) == "O" and all(type(number) is int for number in total.__array__().flat):
+            return (total / count).astype("float64")  # See `_exact_integers`.
         return total / count
 
 
 class Std(FieldReducer, frozen=True):
-    """The standard deviation of a sample, as a float, or None for a single value. It divides by `n - 1`.
+    """The sample standard deviation of the values, or in a dataset of `field`, a column name or an expression.
 
-    Large values that are close together lose no digits. Source: Chan, Golub and LeVeque, Updating Formulae and a
-    Pairwise Algorithm for Computing Sample Variances, 1979.
+    It divides by `n - 1`, so the result is a float, or None for a single value. A dataset skips None. Large values
+    that are close together lose no digits, thanks to the pairwise algorithm of Chan, Golub and LeVeque (1979).
+
+    Examples:
+        >>> jr.from_items([{"cents": 1}, {"cents": 3}, {"cents": 5}]).aggregate(spread=jr.Std("cents")).collect()
+        [{'spread': 2.0}]
     """
 
     def first(self, value: object) -> tuple[float, ...]:
@@ -471,10 +488,14 @@ class Std(FieldReducer, frozen=True):
 
 
 class Distinct(FieldReducer, frozen=True):
-    """The number of distinct values for each key. The count is exact and uses bounded memory.
+    """The exact number of distinct values, or in a dataset of those of `field`, a column name or an expression.
 
-    Values must be valid keys and are compared as keys: True, 1 and 1.0 count as one value, as do all NaNs.
-    To get the values themselves, use (key, value) as the key.
+    Values must be valid keys and are compared as keys: True, 1 and 1.0 count as one value, as do all NaNs. A dataset
+    skips None. Memory is bounded. To get the values themselves, use (key, value) as the key.
+
+    Examples:
+        >>> jr.from_items([{"id": 1}, {"id": 2}, {"id": 1}]).aggregate(users=jr.Distinct("id")).collect()
+        [{'users': 2}]
     """
 
     def first(self, value: object) -> frozenset[bytes]:
@@ -493,17 +514,26 @@ class Distinct(FieldReducer, frozen=True):
 
 
 class First(FieldReducer, frozen=True):
-    """The first value emitted for each key, in input file order and then record order. It may be None."""
+    """The first value in input order, or in a dataset that of `field`, a column name or an expression. It may be None.
+
+    Examples:
+        >>> jr.from_items([{"page": "home"}, {"page": "cart"}]).aggregate(entry=jr.First("page")).collect()
+        [{'entry': 'home'}]
+    """
 
     def merge(self, left: object, right: object) -> object:
         return left
 
 
 class TopK(BuiltinReducer, frozen=True, repr_omit_defaults=True):
-    """A list of the `count` largest values according to `>`, in descending order. Ties keep their original order.
+    """A list of the `count` largest values in descending order. Ties keep their original order.
 
-    Values that are or contain a NaN are skipped. If there are no others, the result is the first `count` of them.
-    In a dataset, `TopK(3, "cents")` gives the largest values of a field or an expression, and skips None.
+    In a dataset, it reads `field`, a column name or an expression, and skips None. Values that are or contain a NaN
+    are skipped, unless there are no others. Raises SpecError unless `count` is an integer of at least 1.
+
+    Examples:
+        >>> jr.from_items([{"cents": 5}, {"cents": 9}, {"cents": 7}]).aggregate(top=jr.TopK(2, "cents")).collect()
+        [{'top': [9, 7]}]
     """
 
     count: int
@@ -511,16 +541,15 @@ class TopK(BuiltinReducer, frozen=True, repr_omit_defaults=True):
 
     def __post_init__(self) -> None:
         if type(self.count) is not int or self.count < 1:
-            allowed = 'a whole number of values, at least 1, as in TopK(3) or TopK(3, "cents")'
-            raise SpecError(f"TopK: found {self.count!r}, allowed: {allowed}")
+            raise SpecError(f'TopK() needs an integer count of at least 1, as in TopK(3, "cents"), not {self.count!r}')
         _check_field(self)
 
     def first(self, value: object) -> list[object]:
         return [value]
 
     def gather(self, values: list[object]) -> list[object]:
-        others, key = _comparable(values)
-        ordered = sorted(others, key=key, reverse=True)  # Stable even in reverse.
+        comparable, key = _comparable(values)
+        ordered = sorted(comparable, key=key, reverse=True)  # Stable even in reverse.
         return (ordered or values)[: self.count]
 
     def fold(self, partials: list[list[object]]) -> list[object]:
@@ -531,17 +560,26 @@ class TopK(BuiltinReducer, frozen=True, repr_omit_defaults=True):
 
 
 class Each(msgspec.Struct, frozen=True):
-    """The identity reducer, which emits every value with its key, for sorting. No Python code runs per value."""
+    """The identity reducer of a job, which emits every value with its key, for sorting. No Python code runs per value.
+
+    Examples:
+        >>> from jobrunner.testing import run_inline
+        >>> run_inline(jr.Job(map=lambda word: [(len(word), word)], reduce=jr.Each()), ["pear", "fig", "plum"])
+        [(3, 'fig'), (4, 'pear'), (4, 'plum')]
+    """
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
         return ((key, value) for value in values)
 
 
 class Collect(msgspec.Struct, frozen=True, repr_omit_defaults=True):
-    """A list of all values for each key, in map output order, or sorted if `sort_values` is set.
+    """A list of all values, or in a dataset of those of `field`, a column name or an expression, including None.
 
-    The list must fit in memory. Map output is not combined, because that would not make it smaller.
-    In a dataset, it can collect a `field`, which is a name or an expression. It keeps None.
+    The list is in input order, or sorted if the job sets `sort_values`. It must fit in memory.
+
+    Examples:
+        >>> jr.from_items([{"page": "home"}, {"page": "cart"}]).aggregate(path=jr.Collect("page")).collect()
+        [{'path': ['home', 'cart']}]
     """
 
     field: str | FieldExpression | None = None
@@ -554,11 +592,15 @@ class Collect(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
 
 class Quantile(msgspec.Struct, frozen=True):
-    """The exact quantile `q`, from 0 to 1, of a field or an expression in a dataset: `Quantile("cents", 0.5)`.
+    """The exact quantile `q`, from 0 to 1, of `field`, a column name or an expression. It works only in datasets.
 
     The values must be numbers, and are taken as floats. In ascending order, the result is at the position
     `q * (n - 1)`, and is interpolated linearly between two values. None is skipped, and so is NaN unless there are no
     other values. With the field None, the records themselves are the values. Memory is bounded even for a huge group.
+
+    Examples:
+        >>> jr.from_items([{"cents": 5}, {"cents": 8}]).aggregate(median=jr.Quantile("cents", 0.5)).collect()
+        [{'median': 6.5}]
     """
 
     field: str | FieldExpression | None
@@ -567,7 +609,7 @@ class Quantile(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         _check_field(self)
         if isinstance(self.q, bool) or not isinstance(self.q, int | float) or not 0 <= self.q <= 1:
-            raise SpecError(f"Quantile: found q={self.q!r:.200}, allowed: a number from 0 to 1, such as 0.5")
+            raise SpecError(f"Quantile() needs q= to be a number from 0 to 1, such as 0.5, not {self.q!r:.200}")
 
 
 Reducer = FieldReducer | TopK | Collect | Quantile  # The reducers of a dataset. Each has a `field`.

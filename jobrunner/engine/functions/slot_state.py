@@ -1,98 +1,27 @@
 """State that outlives a task: the attributes from `setup_slot()`, the event loop, and permits under a rate limit.
 
 It belongs to one job and one process. A slot runs its tasks one at a time, and so do `run_inline` and `replay`.
-The event loop has a thread of its own, so that calls in flight continue while a task runs its other functions.
 """
 
 import hashlib
 import inspect
 import random
-import threading
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from types import MemberDescriptorType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from jobrunner.engine.functions.context import task
-from jobrunner.engine.functions.rate_limit import CONCURRENCY_MAX, CallLimits, CallSchedule, RateLimiter, Reservation
+from jobrunner.engine.functions.rate_limit import CallLimits, CallSchedule, RateLimiter, Reservation
 
 if TYPE_CHECKING:
-    import asyncio
+    from jobrunner.engine.functions.event_loop import LoopThread
 
 Reserve = Callable[[CallLimits, int], Reservation]  # Reserves up to this many calls.
-Result = TypeVar("Result")
 
-_CANCEL_S = 5.0  # The time that cancelled coroutines get to clean up.
 _END = object()
-
-
-class LoopThread:
-    """An event loop, and the thread that runs it. Any thread may call the methods."""
-
-    def __init__(self) -> None:
-        import asyncio  # Slow to import, and most jobs do not need it.
-        from concurrent.futures import ThreadPoolExecutor
-
-        self._loop = asyncio.new_event_loop()
-        # The default size of the pool would cap the concurrency of a function that uses asyncio.to_thread().
-        self._loop.set_default_executor(ThreadPoolExecutor(CONCURRENCY_MAX + 1))
-        self._is_closed = False
-        self._thread = threading.Thread(target=self._serve, name="jobrunner-async", daemon=True)
-        self._thread.start()
-
-    def _serve(self) -> None:
-        while not self._is_closed:
-            with suppress(KeyboardInterrupt, SystemExit):  # A coroutine has raised it, and its waiter gets it too.
-                self._loop.run_forever()
-        self._loop.close()
-
-    def call_soon(self, callback: Callable[[], object]) -> None:
-        """Call a function in the loop, with a copy of the caller's context variables."""
-        self._loop.call_soon_threadsafe(callback)
-
-    def run(self, coroutine: Coroutine[object, object, Result]) -> Result:
-        """Run a coroutine in the loop, and wait for its result."""
-        import asyncio
-
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
-
-    def cancel(self, find_tasks: "Callable[[], Collection[asyncio.Task[Any]]]") -> None:
-        """Cancel the tasks that a function, called in the loop, returns. Wait briefly for them to clean up."""
-        if not self._is_closed:
-            self._run_briefly(_cancel(find_tasks))
-
-    def close(self) -> None:
-        """Cancel all tasks, and end the thread."""
-        import asyncio
-
-        self.cancel(asyncio.all_tasks)
-        self._run_briefly(self._loop.shutdown_asyncgens())
-        self.call_soon(self._stop)
-        self._thread.join(_CANCEL_S)
-
-    def _stop(self) -> None:
-        self._is_closed = True
-        self._loop.stop()
-
-    def _run_briefly(self, coroutine: Coroutine[object, object, None]) -> None:
-        import asyncio
-
-        future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-        if threading.current_thread() is not self._thread:  # The garbage collector may run in any thread.
-            with suppress(TimeoutError):  # User code blocks the loop, or ignores its cancellation.
-                future.result(_CANCEL_S)
-
-
-async def _cancel(find_tasks: "Callable[[], Collection[asyncio.Task[Any]]]") -> None:
-    import asyncio
-
-    tasks = set(find_tasks()) - {asyncio.current_task()}
-    for one in tasks:
-        one.cancel()
-    if tasks:
-        await asyncio.wait(tasks, timeout=_CANCEL_S)
 
 
 class JobSlotState:
@@ -108,7 +37,7 @@ class JobSlotState:
         self._loop: LoopThread | None = None
 
     def set_up(self, function: object, instance: Any, call: Callable[[Callable[[], object]], object]) -> None:
-        """Call `setup_slot()` of the first instance of `function` with `call`, and give later ones its attributes."""
+        """Run `setup_slot()` through `call` for a function's first instance, and copy its attributes to later ones."""
         if id(function) in self._attributes:
             _, attributes = self._attributes[id(function)]
             for name, value in attributes.items():
@@ -135,9 +64,11 @@ class JobSlotState:
         return schedule.reserve(limits.rate, wanted, time.monotonic())
 
     @property
-    def loop(self) -> LoopThread:
+    def loop(self) -> "LoopThread":
         """The event loop. It is the same for all tasks, because connections belong to the loop that opened them."""
         if self._loop is None:
+            from jobrunner.engine.functions.event_loop import LoopThread  # Lazy: asyncio is slow to import.
+
             self._loop = LoopThread()
         return self._loop
 
@@ -188,7 +119,7 @@ def slot_state() -> JobSlotState:
 
 @lru_cache(maxsize=1)
 def stage_cache(job: str, stage: str, broadcast_digests: tuple[int, ...]) -> list[tuple[object, Any]]:
-    """Return the same `Task.cache` for consecutive tasks with the same broadcasts. Any other task needs the memory."""
+    """Return the same `Task.cache` for consecutive tasks with the same broadcasts. Any other task evicts it."""
     return []
 
 
@@ -233,13 +164,13 @@ def random_state_kept() -> Iterator[None]:
 
 def _attributes(instance: object) -> dict[str, object]:
     """Return the attributes of an object, including those in `__slots__`."""
-    found = dict(getattr(instance, "__dict__", {}))
+    attributes = dict(getattr(instance, "__dict__", {}))
     for kind in type(instance).__mro__:
         for name, member in vars(kind).items():
             if type(member) is MemberDescriptorType:
                 with suppress(AttributeError):  # It has no value.
-                    found[name] = member.__get__(instance)
-    return found
+                    attributes[name] = member.__get__(instance)
+    return attributes
 
 
 def _digest(value: object) -> bytes:

@@ -1,7 +1,7 @@
 """The time that an attempt spends in each of the user's functions.
 
     calls   ####..............................####..............................####
-            a timed sample, then untimed calls  the next sample, which also stands for those
+            a timed sample, then untimed calls  the next sample, which estimates the gap
 
 Reading the clock costs more than many functions do. A timer therefore has a budget of measurements, which grows with
 the elapsed time. Slow calls stay within it, so all of them are timed. Fast calls are sampled.
@@ -25,7 +25,7 @@ Result = TypeVar("Result")
 
 _SAMPLE_SIZE = 4
 _FREE_MEASUREMENTS = 256  # The initial budget, so that a small task is timed completely.
-_NS_PER_MEASUREMENT = 2_000_000  # The budget grows by one in this time. With cold caches, one takes microseconds.
+_NS_PER_MEASUREMENT = 2_000_000  # The budget grows by one measurement in this time.
 
 
 class _Total(msgspec.Struct):
@@ -54,14 +54,16 @@ class FunctionTimes:
 
     def notes(self) -> tuple[FunctionTime, ...]:
         totals = self._totals.values()
-        return tuple(FunctionTime(one.label, us=one.ns // 1000, setup_us=one.setup_ns // 1000) for one in totals)
+        return tuple(
+            FunctionTime(total.label, us=total.ns // 1000, setup_us=total.setup_ns // 1000) for total in totals
+        )
 
 
 function_times = FunctionTimes()
 
 
 def as_input(parts: Iterable[Item]) -> Iterator[Item]:
-    """Forward the parts of an iterator that a function receives. Producing them does not count as its time."""
+    """Forward a function's input, and exclude the time that it takes to produce from the function's time."""
     source = iter(parts)
     while True:
         began = function_times.clock() - function_times.input_ns
@@ -84,7 +86,7 @@ class FunctionTimer:
         self._began = self._clock()
         self._ns = 0
         self._measurements = 0
-        self._schedule: Iterator[tuple[bool, int]] | None = None  # That of `runs`.
+        self._schedule: Iterator[tuple[bool, int]] | None = None  # Shared by all calls of `runs`.
         self._is_sampling = False
         self._left = 0  # Items until the next entry of the schedule.
 
@@ -112,7 +114,7 @@ class FunctionTimer:
             self._total.ns += ns
 
     def runs(self, items: Iterable[Item]) -> Iterator[tuple[bool, Iterator[Item]]]:
-        """Divide the arguments of calls into runs, and tell for each whether its calls must be measured.
+        """Divide the arguments of calls into runs, and yield each with whether its calls must be measured.
 
         Exhaust each run before taking the next. A stream may come in several parts, if they know their length.
         """
@@ -170,7 +172,7 @@ class FunctionTimer:
             now = self._clock()
             debt_ns = (self._measurements - _FREE_MEASUREMENTS) * _NS_PER_MEASUREMENT - (now - self._began)
             affordable = max(0, debt_ns) * count // max(1, now - began)
-            skipped = min(affordable, count // 2)  # No sample follows the last run, so that must be a minority.
+            skipped = min(affordable, count // 2)  # The last run is never estimated, so keep it short.
             if skipped:
                 yield False, skipped
                 unexplained_ns += self._clock() - now

@@ -13,9 +13,9 @@ from collections.abc import Iterable
 import msgspec
 
 CUT_BYTES_MAX = 1_024  # Longer keys are truncated, since a prefix is an equally valid cut point.
-# Sampled keys for each part, at least. The largest of thousands of parts then has about 1.5 times the mean.
+# The minimum sample for each part. The largest of thousands of parts then has about 1.5 times the mean size.
 PART_KEYS = 64
-CUT_KEYS = 4  # For each part, in a sample that is sorted and then thinned evenly.
+CUT_KEYS = 4  # Keys for each part in a sample that has been sorted and then thinned evenly.
 
 _TASK_KEYS_MIN = 16
 _TASK_KEYS_MAX = 65_536
@@ -31,16 +31,16 @@ class TotalOrder(msgspec.Struct, frozen=True):
 
 
 def task_keys(*, tasks: int, reducers: int, stage_keys: int, usual_keys: int) -> int:
-    """Return how many keys each of `tasks` samples: `usual_keys` up to `stage_keys` in all, or what `reducers` need."""
+    """Return each task's sample size: `usual_keys`, fewer if all would exceed `stage_keys`, more for many reducers."""
     for_stage = min(usual_keys, stage_keys // tasks)
     for_reducers = min(-(-PART_KEYS * reducers // tasks), _TASK_KEYS_MAX)
     return max(for_stage, for_reducers, _TASK_KEYS_MIN)
 
 
 class StrideSampler:
-    """Chooses every `stride`-th row of a stream of unknown length: `wanted` to twice as many, unless there are fewer.
+    """Samples every `stride`-th row of a stream of unknown length, keeping between `wanted` and twice as many rows.
 
-    Each `task_number` starts at another row. Otherwise tasks with sorted rows would all sample the same few quantiles.
+    Each `task_number` starts at a different row. Otherwise tasks with sorted rows would sample the same few quantiles.
     """
 
     def __init__(self, wanted: int, task_number: int = 0) -> None:
@@ -50,7 +50,7 @@ class StrideSampler:
         self._seen = 0
 
     def advance(self, rows: int) -> tuple[slice, range]:
-        """Pass further rows. Return which of those chosen so far remain, and which of the new ones are chosen."""
+        """Advance by `rows`. Return the slice of the sample to keep, and the indices of the new rows to add to it."""
         before = self.stride
         while (self._seen + rows) // self.stride > 2 * self._wanted:
             self.stride *= 2

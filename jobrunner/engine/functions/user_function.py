@@ -3,7 +3,6 @@
     map, combine, reduce, setup(), close()   an iterable of (key, value) pairs; with Count(), also of keys
     the same for a @batch function           a table
     the last function of a job               or rows, or a table with any columns
-    partition                                a reducer index
 
 A generator may also return pairs, which follow those that it yielded.
 
@@ -19,26 +18,17 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from functools import lru_cache, partial
 from itertools import accumulate, chain, dropwhile, filterfalse, groupby, pairwise, starmap, takewhile
-from operator import index
 from types import CodeType, GeneratorType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
 from jobrunner.engine.functions.context import PROGRESS_S, task
-from jobrunner.engine.functions.decorators import (
-    Gives,
-    Takes,
-    has_slot_setup,
-    is_async,
-    takes_of,
-    takes_split,
-    traits_of,
-)
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Count
 from jobrunner.engine.functions.slot_state import slot_state
 from jobrunner.engine.functions.timing import FunctionTimer
+from jobrunner.engine.functions.traits import FunctionTraits, has_slot_setup, is_async, is_stage_function, traits_of
 from jobrunner.support.errors import TaskError
 from jobrunner.support.spec.notes import FUNCTION_CHARS_MAX, FunctionLabel
 
@@ -52,7 +42,6 @@ _TEXTS = (str, bytes, bytearray, memoryview)
 _CALLING = (map, filter, starmap, filterfalse, takewhile, dropwhile, accumulate, groupby)
 _ONE_ROW = "for one row write `yield row`, or return [row]"
 AWAIT_IT = "define the function itself with `async def`, and await this; functools.partial() binds arguments"
-_TABLE = "a pa.RecordBatch or pa.Table"
 
 
 class BadPair(TaskError):
@@ -64,20 +53,15 @@ class BadResult(BadPair):
 
 
 class UserFunction(msgspec.Struct, frozen=True):
-    """A user function prepared for one attempt, with no state from earlier attempts.
-
-    If `counted`, it may emit bare keys.
-    """
+    """A user function prepared for one attempt, with no state from earlier attempts."""
 
     name: str
     call: Callable[..., Any]
     setup: Callable[[], Any] | None = None
     close: Callable[[], Any] | None = None
     always_iterable: bool = False  # True for generator functions without a return value, which need no validation.
-    takes: Takes = "records"
-    gives: Gives = "records"
-    whole: bool = False  # A stage function. Any other is called for each item of its input.
-    counted: bool = False
+    traits: FunctionTraits = FunctionTraits()
+    counted: bool = False  # It feeds Count(), so it may emit bare keys.
     is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
     limits: CallLimits = CallLimits()  # Unless it `is_concurrent`, `call` waits for the rate limit itself.
     label: FunctionLabel | None = None  # The name under which its time is reported. None for jobrunner's own functions.
@@ -89,16 +73,16 @@ class UserFunction(msgspec.Struct, frozen=True):
 
     def opening(self) -> Iterable[Any]:
         """Run setup() and return its pairs or tables. Raises BadResult."""
-        return self._results_of("setup()", self.setup)
+        return self.items(self.setup(), "setup()") if self.setup else ()
 
     def closing(self) -> Iterable[Any]:
         """Run close() and return its pairs or tables. Raises BadResult."""
-        return self._results_of("close()", self.close)
+        return self.items(self.close(), "close()") if self.close else ()
 
     def around(self, body: Iterable[Any]) -> Iterator[Any]:
         """Yield the pairs of setup(), then `body`, then the pairs of close().
 
-        Each stage starts only after the previous one is exhausted.
+        Each part starts only after the previous one is exhausted.
         """
         return chain.from_iterable(self._around(body))
 
@@ -121,14 +105,9 @@ class UserFunction(msgspec.Struct, frozen=True):
             elif result is not None:
                 yield items_of(result, counted=self.counted)
 
-    def _results_of(self, part: str, function: Callable[[], Any] | None) -> Iterable[Any]:
-        if function is None:
-            return ()
-        return self.items(function(), part)
-
     def items(self, result: object, part: str = "") -> Iterable[Any]:
         """Return the pairs or tables in the result of a call. Raises BadResult."""
-        if self.gives == "tables":
+        if self.traits.gives == "tables":
             return _tables(result, part)
         return items_of(result, part, counted=self.counted)
 
@@ -218,12 +197,12 @@ def _only_yields(code: CodeType) -> bool:
     Capturing a return value requires a wrapper frame that every pair passes through, and this check avoids that cost
     for most generators. Unknown bytecode results in False, which is slower but always correct.
     """
-    for before, one in pairwise(dis.get_instructions(code)):
-        if one.opname.startswith("RETURN_") and one.opname != "RETURN_GENERATOR":
-            if one.opname == "RETURN_VALUE" and not one.is_jump_target:
+    for before, instruction in pairwise(dis.get_instructions(code)):
+        if instruction.opname.startswith("RETURN_") and instruction.opname != "RETURN_GENERATOR":
+            if instruction.opname == "RETURN_VALUE" and not instruction.is_jump_target:
                 source = before
             else:
-                source = one
+                source = instruction
             if source.opname not in ("LOAD_CONST", "RETURN_CONST", "LOAD_COMMON_CONSTANT") or source.argrepr != "None":
                 return False
     return True
@@ -236,9 +215,9 @@ def _is_plain_generator(function: object) -> bool:
 
 def _remedy(result: object, *, counted: bool) -> str | None:
     """Return a suggested fix, or None if the result is valid."""
-    one = "`yield key, value`, or return [(key, value)]"
+    single = "`yield key, value`, or return [(key, value)]"
     if counted:
-        one = "`yield key`, or return [key]"
+        single = "`yield key`, or return [key]"
     if inspect.iscoroutine(result) or inspect.isasyncgen(result):
         return AWAIT_IT
     if hasattr(result, "columns"):  # Iterating over a DataFrame would yield its column names.
@@ -248,13 +227,13 @@ def _remedy(result: object, *, counted: bool) -> str | None:
     if hasattr(type(result), "__dataclass_fields__") and not isinstance(result, Iterable):
         return _ONE_ROW
     if isinstance(result, _TEXTS) or not isinstance(result, Iterable):
-        return f"for one write {one}"
+        return f"for a single result, write {single}"
     if isinstance(result, Mapping):
         if counted:
             return "return list(it) for its keys"
         return f"return its .items(); {_ONE_ROW}"
     if isinstance(result, tuple) and (len(result) == 2 or (counted and result)):  # One pair, or two items?
-        return f"for one write {one}; for several return a list of them"
+        return f"for a single result, write {single}; for several, return a list of them"
     return None
 
 
@@ -285,7 +264,7 @@ def _tables(result: object, part: str = "") -> Iterable[Any]:
     if isinstance(result, pa.RecordBatch | pa.Table):
         return (result,)
     remedy = "return a single table; pa.concat_tables() combines several"
-    raise BadResult(f"expected {_TABLE}, or None; {_got(result, part)}: {remedy}")
+    raise BadResult(f"expected a pa.RecordBatch or pa.Table, or None; {_got(result, part)}: {remedy}")
 
 
 def _got(result: object, part: str) -> str:
@@ -293,20 +272,6 @@ def _got(result: object, part: str) -> str:
     if part:
         return f"{got} from {part}"
     return got
-
-
-def reducer_number(result: Any, key: object, reducers: int) -> int:
-    """Return the result of a partition function as a plain int. Raises BadResult."""
-    try:
-        number = index(result)  # Also accepts numpy ints.
-    except TypeError:
-        number = -1
-    if 0 <= number < reducers:
-        return number
-    allowed = f"an int from 0 to {reducers - 1}: the second argument is the number of reducers"
-    raise BadResult(
-        f"it returned {result!r:.100} of type {type(result).__name__} for key {key!r:.200}, expected {allowed}"
-    )
 
 
 def prepare_function(function: Any, role: str, *, counted: bool = False) -> UserFunction:
@@ -329,11 +294,11 @@ def prepare_function(function: Any, role: str, *, counted: bool = False) -> User
         slot_state().set_up(function, instance, lambda method: _check_slot_setup(set_up(method), function))
 
     def hook(name: str) -> Callable[[], Any] | None:
-        found = getattr(instance, name, None)
-        if found is None:
+        method = getattr(instance, name, None)
+        if method is None:
             return None
         gives_many = traits_of(instance).gives != "tables"
-        return TimedCalls(partial(call, found), label, gives_many=gives_many, is_setup=name == "setup").call
+        return TimedCalls(partial(call, method), label, gives_many=gives_many, is_setup=name == "setup").call
 
     method = getattr(type(instance), "__call__", None)  # noqa: B004 - inspected, not called
     per_record = instance
@@ -345,11 +310,9 @@ def prepare_function(function: Any, role: str, *, counted: bool = False) -> User
         setup=hook("setup"),
         close=hook("close"),
         always_iterable=_is_plain_generator(method),
-        whole=takes_split(instance),
+        traits=traits_of(instance),
         counted=counted,
         is_async=is_async(instance),
-        takes=takes_of(instance),
-        gives=traits_of(instance).gives,
         label=label,
     )
 
@@ -430,11 +393,9 @@ def _prepare_routine(function: Any, role: str, counted: bool) -> UserFunction:
         name=function_name(function),
         call=function,
         always_iterable=_is_plain_generator(function),
-        whole=takes_split(function),
+        traits=traits_of(function),
         counted=counted,
         is_async=is_async(function),
-        takes=takes_of(function),
-        gives=traits_of(function).gives,
         label=function_label(function, role),
     )
 
@@ -464,8 +425,8 @@ def isolate_with(isolation: Isolation) -> None:
 def prepare_protected(
     function: object, role: str, prepare: Callable[[Any], UserFunction], timeout_s: float
 ) -> UserFunction:
-    """Return `prepare(function)`, isolated if its `timeout_s` or an earlier crash needs that."""
-    if _isolation is None or function is forward or takes_split(function):
+    """Return `prepare(function)`. It runs in a child process if it has a timeout, or if its task has crashed."""
+    if _isolation is None or function is forward or is_stage_function(function):
         return prepare(function)
     return _isolation(function, role, prepare, timeout_s)
 
@@ -473,7 +434,7 @@ def prepare_protected(
 def prepare_map(stage: "StageFunctions", timeout_s: float = 0.0) -> UserFunction:
     """Prepare a stage's map function. It may emit bare keys if they are only counted."""
     prepare = partial(prepare_function, role="map", counted=isinstance(combiner_of(stage), Count))
-    if takes_of(stage.map) == "records":
+    if traits_of(stage.map).takes == "records":
         function = prepare_protected(stage.map, "map", prepare, timeout_s)
     else:
         function = prepare(stage.map)

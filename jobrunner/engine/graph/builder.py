@@ -22,12 +22,13 @@ from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.lazy_imports import pa, row_values
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
-from jobrunner.engine.functions.decorators import takes_of, traits_of
 from jobrunner.engine.functions.reducers import BuiltinReducer, Distinct
 from jobrunner.engine.functions.total_order import TotalOrder
+from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.functions.user_function import combiner_of, forward, function_name
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
+from jobrunner.engine.shuffle.repartition import KeySampler, RowForwarder, merge_samples
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import BadRecordPolicy
@@ -35,7 +36,7 @@ from jobrunner.support.spec.plan_values import BadRecordPolicy
 if TYPE_CHECKING:
     from jobrunner.protocol.run_options import Urls
 
-# An inserted stage is named after another one, whose name is cut to leave room for a suffix.
+# An inserted stage is named after the stage that it serves. That name is shortened to leave room for a suffix.
 _COPIED_CHARS_MAX = 27
 _SAMPLED_CHARS_MAX = 22
 
@@ -46,7 +47,7 @@ class GraphBuilder:
     """A stage graph under construction. Methods that add a stage return its name, by which later stages refer to it.
 
     Stages exchange (key, value) pairs, or record batches if the parent gives "partitioned" and its consumer takes
-    "stored" (see functions/decorators.py). A function finds the stages of its `broadcasts` in `Task.broadcasts`.
+    "stored" (see functions/traits.py). A function finds the stages of its `broadcasts` in `Task.broadcasts`.
     `status` shows a stage's `label`, which defaults to the name of its function. All methods raise SpecError for
     invalid arguments.
     """
@@ -60,9 +61,9 @@ class GraphBuilder:
     def add(self, stage: Stage) -> str:
         """Add any stage. `read`, `map` and `reduce` are shorter for the usual ones."""
         if stage.name in self._stages or stage.is_inserted:
-            raise SpecError(f"stage: found {stage.name!r}, allowed: a new name without a dot")
+            raise SpecError(f"a stage needs a new name without a dot, not {stage.name!r}")
         if not stage.sources and not stage.parents:
-            raise SpecError(f"stage {stage.name}: found no parent, allowed: at least one")
+            raise SpecError(f"stage {stage.name} needs a source or at least one parent")
         self._check_known(f"stage {stage.name}", [*stage.parents, *stage.broadcasts])
         self._check_kinds(stage)
         assert not (stage.functions.maps and self._stages), "`maps` is indexed like the sources of the whole job"
@@ -119,17 +120,14 @@ class GraphBuilder:
         """Add a stage that shuffles the pairs of all parents with one partitioner and reduces each key.
 
         A key's values are ordered by parent, then by the task that emitted them. `combine`, `partition` and
-        `sort_values` are as in Step. `tasks` defaults to the run's number of reducers. `samples_input` says that the
-        only parent reads all of the job's input in one way, so that the submitter can sample it for TotalOrder().
-        `keeps_order` says that the parents partition their batches by range, so the output must not be regrouped.
-        With `input_bytes`, a run that gives no number of reducers has so many tasks that each input fits in a buffer.
-        With `may_coalesce`, such a run has fewer tasks if the partitions turn out small. Each of `sides` has positions
-        in `parents` whose rows for a hot key may be divided among tasks, which all read the other parents' rows.
+        `sort_values` are as in Step, and the other options are fields of `Stage`. `samples_input` requires a single
+        parent that reads all of the job's input with one format and function.
         """
         is_sorted = isinstance(partition, TotalOrder)
-        if reduce is None or tasks < 0 or (tasks and is_sorted):
-            allowed = "a reduce function, and a positive number of tasks only without TotalOrder()"
-            raise SpecError(f"stage {name}: found reduce={reduce!r} and tasks={tasks}, allowed: {allowed}")
+        if reduce is None:
+            raise SpecError(f"stage {name} needs a reduce function")
+        if tasks < 0 or (tasks and is_sorted):
+            raise SpecError(f"stage {name} cannot have tasks={tasks}: it must be positive, and unset with TotalOrder()")
         if isinstance(partition, TotalOrder):
             partition = None
         stage = Stage(
@@ -168,13 +166,11 @@ class GraphBuilder:
         """
         self._check_known(f"output {output}", [stage])
         if self._stages[stage].stores_batches:
-            raise SpecError(
-                f"output {output!r}: found stage {stage}, which gives partitions, allowed: records or batches"
-            )
+            raise SpecError(f"stage {stage} cannot write the output {output!r}, because it gives partitions")
         resolved = output_format(format)
         earlier = self._formats.setdefault(output, resolved)
         if not output or (earlier is not resolved and earlier != resolved):
-            raise SpecError(f"output {output!r}: found format {resolved}, allowed: a name, and one format for each")
+            raise SpecError(f"cannot write {resolved} to the output {output!r}: each needs a name and a single format")
         self._writes.append((stage, output))
         encoded = ""
         if schema is not None:
@@ -185,7 +181,7 @@ class GraphBuilder:
     def build(self, *, settings: Mapping[str, object] | None = None, expects_pairs: bool = False) -> JobGraph:
         """Return the graph, with the stages that its shuffles need. For the arguments, see JobGraph."""
         if MAIN_OUTPUT not in self._formats:
-            raise SpecError(f"stages: found none that writes the output {MAIN_OUTPUT!r}, allowed: at least one")
+            raise SpecError(f"no stage writes the output {MAIN_OUTPUT!r}")
         stages = _with_sampling(self._connected())
         outputs = {stage.output: self._formats[stage.output] for stage in stages if stage.output}
         schemas = {output: schema for output, schema in self._schemas.items() if schema}
@@ -201,8 +197,8 @@ class GraphBuilder:
         stages: _Stages = {}
         for stage in self._stages.values():
             if traits_of(stage.function).gives == "batches" and uses[stage.name] > 1:
-                raise SpecError(f"stage {stage.name}: found several uses of its batches, allowed: one output")
-            if stage.is_reduce and takes_of(stage.function) != "stored":
+                raise SpecError(f"stage {stage.name} gives batches for one output, so it cannot have several uses")
+            if stage.is_reduce and traits_of(stage.function).takes != "stored":
                 parents = tuple(_feed(stages, parent, stage, is_shared=uses[parent] > 1) for parent in stage.parents)
                 stage = replace(stage, parents=parents)
             stages[stage.name] = stage
@@ -214,22 +210,21 @@ class GraphBuilder:
 
     def _check_kinds(self, stage: Stage) -> None:
         """Raise SpecError unless a stage takes what its parents give."""
-        takes = takes_of(stage.function)
+        takes = traits_of(stage.function).takes
         if takes == "stored":
             functions = stage.functions
             if stage.sources or stage.is_sorted or stage.sort_values or functions.combine or functions.partition:
-                raise SpecError(f"stage {stage.name}: found a source or an option for pairs, allowed: stored batches")
+                raise SpecError(f"stage {stage.name} takes stored batches, so it cannot have sources or pair options")
         for name in (*stage.parents, *stage.broadcasts):
             parent = self._stages[name]
             gives = traits_of(parent.function).gives
             if gives == "batches" or (name in stage.parents and parent.stores_batches != (takes == "stored")):
-                found = f"a function that takes {takes!r} after {name}, which gives {gives!r}"
-                raise SpecError(f"stage {stage.name}: found {found}, allowed: 'stored' after 'partitioned', or pairs")
+                raise SpecError(f"stage {stage.name} takes {takes!r}, so it cannot read {name}, which gives {gives!r}")
 
     def _check_known(self, reader: str, names: Sequence[str]) -> None:
         for name in names:
             if name not in self._stages:
-                raise SpecError(f"{reader}: found source {name!r}, allowed: {', '.join(self._stages) or 'none yet'}")
+                raise SpecError(f"{reader} reads the unknown stage {name!r}; the stages are {list(self._stages)}")
 
 
 def label_of(*functions: object) -> str:
@@ -255,8 +250,6 @@ def _feed(stages: _Stages, parent: str, reduce: Stage, *, is_shared: bool) -> st
     if stages[parent].is_reduce and reduce.is_sorted and not combines and not is_shared:
         return parent  # The stages that `_add_sampling` inserts do the partitioning.
     if stages[parent].is_reduce or is_shared:
-        from jobrunner.engine.shuffle.repartition import RowForwarder  # Lazy: most jobs copy nothing.
-
         # A combiner needs pairs. Without one, the rows need not be decoded.
         parent = _add_copy(stages, parent, forward if combines else RowForwarder())
     mapping = stages[parent]
@@ -273,7 +266,7 @@ def _add_copy(stages: _Stages, parent: str, function: Callable[..., Any]) -> str
 
 
 def _with_sampling(stages: Iterable[Stage]) -> tuple[Stage, ...]:
-    """Insert the stages that choose key ranges before each sorted stage that the submitter does not sample for."""
+    """Insert the stages that choose key ranges before each sorted stage, unless the submitter chooses them."""
     result: list[Stage] = []
     for stage in stages:
         if stage.is_sorted and not stage.samples_input:
@@ -285,8 +278,6 @@ def _with_sampling(stages: Iterable[Stage]) -> tuple[Stage, ...]:
 
 def _add_sampling(stages: list[Stage], reduce: Stage) -> None:
     """Append the stages that partition the input of `reduce` by range, then `reduce`. See shuffle/repartition.py."""
-    from jobrunner.engine.shuffle.repartition import KeySampler, RowForwarder, merge_samples
-
     reducer = reduce.functions.reduce
     prefix = reduce.name[:_SAMPLED_CHARS_MAX]
     suffixes = [""]

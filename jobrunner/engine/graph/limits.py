@@ -6,10 +6,11 @@ from decimal import Decimal
 
 import msgspec
 
-from jobrunner.engine.functions.decorators import is_async, takes_split
 from jobrunner.engine.functions.rate_limit import CONCURRENCY_MAX, RATE_MAX, RATE_MIN, RETRY_DELAY_MAX_S, RETRY_DELAY_S
+from jobrunner.engine.functions.traits import is_async, is_stage_function
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.errors import SpecError
+from jobrunner.support.spelling import option
 
 CPUS_MAX = 10_000
 GPUS_MAX = 1_000
@@ -30,7 +31,7 @@ def read_resource_request(
 
 
 class StepResources(msgspec.Struct, frozen=True):
-    """The ResourceRequest of one step of a dataset. None stands for the value of the run."""
+    """The ResourceRequest of one step of a dataset. A field that is None takes the run's value."""
 
     milli_cpus: int | None = None
     memory_bytes: int | None = None
@@ -47,7 +48,7 @@ class StepResources(msgspec.Struct, frozen=True):
         if other is None or other == self:
             return self
         pairs = zip(msgspec.structs.astuple(self), msgspec.structs.astuple(other), strict=True)
-        return StepResources(*(max(own or 0, theirs or 0) or None for own, theirs in pairs))
+        return StepResources(*(max(left or 0, right or 0) or None for left, right in pairs))
 
     def with_defaults(self, defaults: ResourceRequest) -> ResourceRequest:
         given = {name: amount for name, amount in msgspec.structs.asdict(self).items() if amount is not None}
@@ -58,7 +59,7 @@ def _milli_cpus(cpus: object) -> int:
     if cpus is None:
         return 0
     if isinstance(cpus, bool) or not isinstance(cpus, int | float) or not 0.001 <= cpus <= CPUS_MAX:
-        raise SpecError(f"cpus: found {cpus!r}, allowed: a number of CPUs from 0.001 to {CPUS_MAX}")
+        raise SpecError(f"{option('cpus')} must be a number from 0.001 to {CPUS_MAX}, not {cpus!r}")
     return round(cpus * 1000)
 
 
@@ -69,7 +70,7 @@ def _milli_gpus(gpus: object) -> int:
         is_whole = 0 <= gpus <= GPUS_MAX and gpus == int(gpus)
         if is_whole or 0.001 <= gpus < 1:
             return int(round(gpus * 1000, 6))  # Rounded down, so that six tasks with 1/6 fit on one device.
-    raise SpecError(f"gpus must be a whole number up to {GPUS_MAX} or a fraction of one, such as 0.5, not {gpus!r}")
+    raise SpecError(f"{option('gpus')} must be a whole number up to {GPUS_MAX} or a fraction below 1, not {gpus!r}")
 
 
 def _memory_bytes(memory: object) -> int:
@@ -77,7 +78,7 @@ def _memory_bytes(memory: object) -> int:
         return 0
     size = _parse_size(memory)
     if not 1 << 20 <= size <= MEMORY_MAX:
-        raise SpecError(f"memory: found {memory!r}, allowed: at least 1 MiB, as 4GiB, 500MB or a number of bytes")
+        raise SpecError(f"{option('memory')} must be at least 1 MiB, in bytes or like 4GiB or 500MB, not {memory!r}")
     return size
 
 
@@ -114,30 +115,30 @@ def read_retry_delay(delay: object, *, retries: int) -> float:
     if delay is None:
         return RETRY_DELAY_S
     if isinstance(delay, bool) or not isinstance(delay, int | float) or not 0 <= delay <= RETRY_DELAY_MAX_S:
-        raise SpecError(f"retry_delay: found {delay!r}, allowed: seconds, from 0 to {RETRY_DELAY_MAX_S:g}")
+        raise SpecError(f"retry_delay= must be a number of seconds from 0 to {RETRY_DELAY_MAX_S:g}, not {delay!r}")
     if not retries:
-        raise SpecError(f"retry_delay: found {delay!r}, allowed: only with retries=")
+        raise SpecError(f"retry_delay={delay!r} has no effect without retries=")
     return float(delay)
 
 
 def _check_concurrency(concurrency: object, functions: Sequence[object]) -> None:
     if isinstance(concurrency, bool) or not isinstance(concurrency, int) or not 1 <= concurrency <= CONCURRENCY_MAX:
-        raise SpecError(f"concurrency: found {concurrency!r}, allowed: an integer from 1 to {CONCURRENCY_MAX}")
-    if any(is_async(function) and not takes_split(function) for function in functions):
+        raise SpecError(f"concurrency= must be an integer from 1 to {CONCURRENCY_MAX}, not {concurrency!r}")
+    if any(is_async(function) and not is_stage_function(function) for function in functions):
         return
-    if not functions or any(map(takes_split, functions)):
-        raise SpecError(f"concurrency: found {concurrency}, allowed: only with a function of a record or a batch")
+    if not functions or any(map(is_stage_function, functions)):
+        raise SpecError(f"concurrency={concurrency} works only with a function of a record or a batch")
     if any(function is not functions[0] for function in functions):  # Not all of them may be thread-safe.
         raise SpecError(
-            f"concurrency: found {concurrency} for several functions that are not async, allowed: for one, "
+            f"concurrency={concurrency} cannot apply to several functions that are not async; set it for each, "
             "as in Step(map=function, concurrency=8)"
         )
 
 
 def _check_rate_limit(rate: object, functions: Sequence[object]) -> None:
     if isinstance(rate, bool) or not isinstance(rate, int | float) or not RATE_MIN <= rate <= RATE_MAX:
-        raise SpecError(f"rate_limit: found {rate!r}, allowed: calls per second, from {RATE_MIN:g} to {RATE_MAX:g}")
+        raise SpecError(f"rate_limit= must be from {RATE_MIN:g} to {RATE_MAX:g} calls per second, not {rate!r}")
     # If any function is async, the limit applies only to the async ones.
     limited = [function for function in functions if is_async(function)] or functions
-    if any(map(takes_split, limited)):
-        raise SpecError("rate_limit: found a @whole_split function, allowed: a function of a record or a batch")
+    if any(map(is_stage_function, limited)):
+        raise SpecError("rate_limit= needs a function of a record or a batch, not a @whole_split function")

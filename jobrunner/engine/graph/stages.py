@@ -1,4 +1,4 @@
-"""The values of a stage graph. They are immutable, and `builder.py` creates them."""
+"""The immutable classes that describe a stage graph. `builder.py` creates their instances."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from os import PathLike
@@ -9,15 +9,9 @@ from msgspec.structs import replace
 
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat
-from jobrunner.engine.functions.decorators import (
-    has_slot_setup,
-    is_batch,
-    takes_split,
-    traits_of,
-    user_functions,
-)
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer
+from jobrunner.engine.functions.traits import has_slot_setup, is_batch, is_stage_function, traits_of, user_functions
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
 from jobrunner.support.errors import SpecError
@@ -35,13 +29,12 @@ class IncrementalOptions(msgspec.Struct, frozen=True):
     """The options of a source that reads only the files which its table has not loaded."""
 
     on_changed: OnChanged = "fail"
-    files: Sequence[InputFile] = ()  # Those files, once the submission has found them.
+    files: Sequence[InputFile] = ()  # The new files, once the submitter has listed them.
     tables: "Sequence[TableIncrement]" = ()  # Instead of `files`, for Delta and Iceberg.
+    read_files: Sequence[InputFile] = ()  # If the dataset has checks: `files`, and the files that only the checks need.
 
     def table_scans(self) -> dict[str, object]:
         return {table.location: table.scan for table in self.tables}
-
-    read_files: Sequence[InputFile] = ()  # With checks: `files`, and those that only the checks need.
 
 
 class Source(msgspec.Struct, frozen=True):
@@ -57,7 +50,7 @@ class Source(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if is_batch(self.map) and self.format._one_record_per_file:
-            raise SpecError("map: found @batch with Files(), allowed: a function of one file, or @whole_split")
+            raise SpecError("a @batch function cannot read Files(); use a function of one file, or @whole_split")
 
     def is_like(self, other: "Source") -> bool:
         """Return whether two sources have the same format, map function and options."""
@@ -80,7 +73,7 @@ class StageFunctions(msgspec.Struct, frozen=True):
     combine: Any = None
     partition: Callable[..., int] | None = None  # None: by hash, or by range if the reduce stage is sorted.
     maps: tuple[Any, ...] = ()  # One for each source of the job, if their map functions differ. Overrides `map`.
-    limits: CallLimits | None = None  # Of the map function.
+    limits: CallLimits | None = None  # Limits on the calls of the map function.
 
     def for_source(self, source: int) -> "StageFunctions":
         """Return the functions for the splits of one source."""
@@ -107,13 +100,14 @@ class Stage(msgspec.Struct, frozen=True):
     parents: tuple[str, ...] = ()  # Shuffle edges for a reduce stage, and one-to-one edges for a map stage.
     broadcasts: tuple[str, ...] = ()
     sort_values: bool = False  # Set on both sides of a shuffle.
-    tasks: int = 0  # Of a reduce stage. 0 means the run's number of reducers.
-    is_sorted: bool = False  # Of a reduce stage: its keys are in order across all tasks, as with TotalOrder().
-    samples_input: bool = False  # Of a sorted stage: the submitter chooses its key ranges, which saves three stages.
-    keeps_order: bool = False  # Of a reduce stage: its parents have partitioned their batches by range.
-    input_bytes: int = 0  # Of a reduce stage that holds its input in memory: the size of that input, if it is known.
-    may_coalesce: bool = False  # Of a reduce stage: one task may read several consecutive partitions.
-    # Of a join: the sides whose rows for one key may be divided among tasks, each as positions in `parents`.
+    # The fields from here to `sides` apply only to reduce stages.
+    tasks: int = 0  # 0 means the run's number of reducers.
+    is_sorted: bool = False  # Its keys are in order across all tasks, as with TotalOrder().
+    samples_input: bool = False  # The submitter chooses its key ranges, which saves three sampling stages.
+    keeps_order: bool = False  # Its parents have partitioned their batches by range, so it must not be regrouped.
+    input_bytes: int = 0  # The size of its input, if known. By default, it then gets enough tasks to avoid spilling.
+    may_coalesce: bool = False  # One task may read several consecutive partitions if they turn out to be small.
+    # The sides of a join whose rows for a hot key may be divided among tasks, each as positions in `parents`.
     sides: tuple[tuple[int, ...], ...] = ()
     output: str = ""  # The output that it writes, or "" if other stages read it.
     label: str = ""  # The user's functions that it runs, for display.
@@ -169,16 +163,16 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     """The stages of a job, and the options that apply to all of them. `Job` documents the options."""
 
     stages: tuple[Stage, ...]  # In topological order, so the first one has sources.
-    outputs: Mapping[str, OutputFormat]  # Those that stages write, including MAIN_OUTPUT.
-    named_outputs: Mapping[str, OutputFormat] = {}  # Those that functions write with `named_output`.
+    outputs: Mapping[str, OutputFormat]  # The outputs that stages write, including MAIN_OUTPUT.
+    named_outputs: Mapping[str, OutputFormat] = {}  # The outputs that functions write with `named_output`.
     schemas: Mapping[str, str] = {}  # The serialized Arrow schemas of the outputs whose stages give a known one.
     expects_pairs: bool = False  # Outputs without any records are written as outputs of pairs.
     name: str = ""
     on_error: BadRecordPolicy = "fail"
     retries: int = 0
     timeout_s: float = 0.0
-    max_error_rate: float | None = None  # The option of a run.
-    min_rows: int = 0  # The option of a dataset.
+    max_error_rate: float | None = None  # A run option.
+    min_rows: int = 0  # An option of a dataset's writers.
     resources: ResourceRequest = ResourceRequest()
     reuse_processes: bool = False
     files: Sequence[str | PathLike[str]] = ()
@@ -191,7 +185,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     operations: Mapping[str, str] = {}  # For display, the dataset's operations that each stage serves.
     # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
-    logical_plan: LogicalPlan | None = None  # Set until a dataset is compiled. Its stages then only hold its sources.
+    logical_plan: LogicalPlan | None = None  # Set until a dataset is compiled. Meanwhile, stages only hold sources.
 
     def compiled(
         self, *, output: str | None = None, settings: Settings | None = None, reducers: int | None = None
@@ -245,7 +239,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
 
     def keeps_failed_records(self, stage: Stage) -> bool:
         """Return whether a function of a stage has `on_error="keep"`."""
-        if self.on_error == "keep" and not stage.is_reduce and not takes_split(stage.function):
+        if self.on_error == "keep" and not stage.is_reduce and not is_stage_function(stage.function):
             return True
         return any(policy.on_error == "keep" for policy in traits_of(stage.function).policies)
 
@@ -284,7 +278,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, stages=stages)
 
     def with_source(self, source: Source) -> "JobGraph":
-        """Return the graph with one source in place of its uniform ones."""
+        """Return the graph with all sources replaced by `source`. Requires `has_uniform_inputs`."""
         assert self.has_uniform_inputs and source.map is self.first_map
         first, *others = self.stages
         return replace(self, stages=(replace(first, sources=(source,)), *others))

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from jobrunner.engine.functions.decorators import traits_of, user_functions
+from jobrunner.engine.functions.traits import traits_of, user_functions
 from jobrunner.engine.graph.builder import is_built_in_reducer
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.protocol.client import EDGES_MAX, StageSpec, may_have_fewer_tasks, with_followers
@@ -51,7 +51,7 @@ def _with_sides(rule: BalancingRule, stage: Stage, *, edges: int) -> BalancingRu
 
 
 def stages_with_headers(specs: Sequence[StageSpec], rules: Mapping[str, BalancingRule]) -> set[str]:
-    """Return the stages that a join with headers may divide. They store those headers once more, without other rows."""
+    """Return the parents of joins that may be split. They also store their header rows in a separate partition."""
     divided = set[str]()
     for spec in specs:
         rule = rules.get(spec.name)

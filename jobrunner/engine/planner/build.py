@@ -16,7 +16,7 @@ from jobrunner.data.formats.registry import manifest_entry, with_schema
 from jobrunner.data.formats.textual.text import HadoopText, Lines, Text
 from jobrunner.data.storage.mounts import is_on_overlay
 from jobrunner.data.storage.urls import is_local
-from jobrunner.engine.functions.decorators import user_functions
+from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.engine.planner.balancing import balancing_rules, stages_with_headers
 from jobrunner.engine.planner.counts import STAGE_TASKS
@@ -51,6 +51,7 @@ from jobrunner.support.spec.plan_values import (
     PlannedInput,
     ShufflePlan,
 )
+from jobrunner.support.spelling import option
 
 if TYPE_CHECKING:
     from jobrunner.data.storage.blobs import BlobSpools
@@ -63,8 +64,8 @@ _SPARE_BYTES_MAX = 2 << 30  # A third of it may become one column, which has 32-
 _BUFFER_BYTES_MIN = 65_536
 _SPECULATIVE_MIN = 10
 _WAVES_MAX = 64  # Beyond this many tasks for each slot, small blocks cost more than spilling.
-_LOGGED_SHARE = 16
-_NAME_CHARS_MAX = 26  # Of a stage whose name is part of the name of its side stage.
+_LOGGED_SHARE = 16  # A plan in the log may take 1/16 of limits.job_bytes_max.
+_NAME_CHARS_MAX = 26  # A longer stage name is not used in the name of its side stage.
 _LABEL_CHARS_MAX = 500
 _COMPRESSED = {"none": "", "gzip": ".gz", "zstd": ".zst", "bz2": ".bz2", "deflate": ".deflate", "snappy": ".snappy"}
 _HADOOP_CODECS = ("bz2", "deflate", "snappy")
@@ -81,7 +82,7 @@ class ShippedCode(msgspec.Struct, frozen=True):
 class ShuffleParameters(msgspec.Struct, frozen=True):
     """The properties of a run's shuffles that depend on its cluster and its input."""
 
-    reducers: int  # Of each reduce stage that has no number of its own.
+    reducers: int  # The default number of tasks of a reduce stage.
     cuts: list[bytes] | None = None  # The encoded key ranges of the stage for which the submitter samples the input.
     host_bytes: int = 0  # The machine's memory if all workers run on one, and otherwise 0.
     slots: int = 0  # The slots that coalesced stages should fill, or 0 if that is unknown.
@@ -97,7 +98,7 @@ class BuiltJob(msgspec.Struct, frozen=True):
     plan: JobPlan
     blobs: dict[Hash, bytes]
     submit: SubmitJob
-    graph: JobGraph  # That of the request, unless a dataset was compiled again for its new files.
+    graph: JobGraph  # The request's graph, unless a dataset was compiled again for its new files.
     spools: "BlobSpools | None" = None
 
 
@@ -190,15 +191,13 @@ def _stage_splits(graph: JobGraph, division: InputDivision) -> tuple[Splits, dic
 
 def _check_task_counts(maps: int, division: InputDivision, reducers: int, tasks_max: int) -> None:
     """Raise SpecError if a number of tasks exceeds the limit, and name the option or setting that caused it."""
+    excess = f"but limits.tasks_max allows at most {tasks_max}"
     if maps > tasks_max and division.wanted_tasks > tasks_max:
-        raise SpecError(f"mappers: found {maps} map tasks, allowed: at most {tasks_max} (limits.tasks_max)")
+        raise SpecError(f"{option('mappers')} asks for {maps} map tasks, {excess}")
     if maps > tasks_max:
-        raise SpecError(
-            f"input.split_bytes: found {division.section.split_bytes}, which makes {maps} map tasks, "
-            f"allowed: at most {tasks_max} tasks (limits.tasks_max)"
-        )
+        raise SpecError(f"input.split_bytes = {division.section.split_bytes} makes {maps} map tasks, {excess}")
     if reducers > tasks_max:
-        raise SpecError(f"reducers: found {reducers}, allowed: at most {tasks_max} (limits.tasks_max)")
+        raise SpecError(f"{option('reducers')} asks for {reducers} reduce tasks, {excess}")
 
 
 def _output_plans(
@@ -206,8 +205,8 @@ def _output_plans(
 ) -> dict[str, OutputPlan]:
     """Return the plan of each output. `compression` applies only to line-based formats."""
     if compression != "none" and not any(format.is_text for format in formats.values()):
-        found = f"{compression} with {type(formats[MAIN_OUTPUT]).__name__}"
-        raise SpecError(f"output.compression: found {found}, allowed: only with line-based formats")
+        kind = type(formats[MAIN_OUTPUT]).__name__
+        raise SpecError(f"output.compression = {compression} works only with line-based formats, not with {kind}")
     plans = {name: _output_plan(request, format, target, compression) for name, format in formats.items()}
     for name, schema in request.graph.schemas.items():
         plans[name] = with_schema(plans[name], schema)
@@ -221,8 +220,8 @@ def _format_entry(graph: JobGraph, name: str, output: OutputPlan) -> FormatEntry
 
 def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget, compression: str) -> OutputPlan:
     if format.is_text and compression in _HADOOP_CODECS and not isinstance(format, Text | Lines | HadoopText):
-        allowed = "gzip or zstd, which programs that read tables understand"
-        raise SpecError(f"output.compression: found {compression} with {type(format).__name__}, allowed: {allowed}")
+        fix = "use gzip or zstd, which programs that read tables understand"
+        raise SpecError(f"output.compression = {compression} does not work with {type(format).__name__}; {fix}")
     extension = format.extension
     if format.is_text:
         extension += _COMPRESSED[compression]
@@ -268,9 +267,9 @@ class _StagePlanner:
         self._resources = _default_resources(request.graph, settings)
         limits = [stage.resources.with_defaults(self._resources).memory_bytes for stage in self._graph.stages]
         self._memory_bytes = min(filter(None, limits), default=0)
-        self._buffer_bytes = _fitting(settings.shuffle.buffer_bytes_max, self._memory_bytes)
+        self._buffer_bytes = _capped_buffer(settings.shuffle.buffer_bytes_max, self._memory_bytes)
         self._spare_bytes = 0
-        if settings.shuffle.buffer_bytes_max >= ShuffleSection().buffer_bytes_max:  # A lower one is a wish to spill.
+        if settings.shuffle.buffer_bytes_max >= ShuffleSection().buffer_bytes_max:  # A lower setting asks for spills.
             least_bytes = min(limit or shuffling.slot_bytes for limit in limits)
             self._spare_bytes = min(_SPARE_BYTES_MAX, max(0, least_bytes - _BUSY_BYTES) // 2)
         reducers = [stage for stage in self._graph.stages if stage.is_reduce]
@@ -282,7 +281,7 @@ class _StagePlanner:
             self._model_tasks = dict.fromkeys(shuffles_before_models(self._graph), tasks)
         self._tasks = self._count_tasks(split_counts)
         is_small = 0 <= division.data_bytes <= settings.output.regroup_bytes
-        self._files_cost_most = is_small and not is_local(request.output) and not request.options["mappers"]
+        self._is_small_and_remote = is_small and not is_local(request.output) and not request.options["mappers"]
         self._regrouped = self._find_regrouped(formats)
 
     def plan(self) -> list[StagePlan]:
@@ -332,13 +331,12 @@ class _StagePlanner:
             else:
                 tasks = split_counts[stage.name]
             if tasks > tasks_max:
-                allowed = f"at most {tasks_max} (limits.tasks_max)"
-                raise SpecError(f"stage {stage.name}: found {tasks} tasks, allowed: {allowed}")
+                raise SpecError(f"stage {stage.name} has {tasks} tasks, but limits.tasks_max is {tasks_max}")
             counts[stage.name] = tasks
         return counts
 
     def _reduce_tasks(self, stage: Stage) -> int:
-        """A stage with `input_bytes` gets so many waves of tasks that they need not spill, within a limit."""
+        """Return the number of tasks. If the input's size is known, add waves of tasks until none needs to spill."""
         reducers = self._shuffling.reducers
         if self._has_given_reducers or not stage.input_bytes:
             return stage.tasks or reducers
@@ -367,8 +365,8 @@ class _StagePlanner:
         return regrouped
 
     def _is_small_copy(self, stage: Stage) -> bool:
-        """Regrouping needs deterministic tasks, which only files and expressions guarantee."""
-        if not self._files_cost_most or len(self._graph.stages) > 1 or self._tasks[stage.name] < 2:
+        """Return whether the job only copies files through expressions. Regrouping needs such deterministic tasks."""
+        if not self._is_small_and_remote or len(self._graph.stages) > 1 or self._tasks[stage.name] < 2:
             return False
         has_only_files = all(isinstance(source.format._underlying, FileInputFormat) for source in stage.sources)
         return has_only_files and not any(user_functions(source.map) for source in stage.sources)
@@ -435,11 +433,11 @@ class _StagePlanner:
     def _shuffle(self, reducers: int, *, sort_values: bool = False, cuts: list[bytes] | None = None) -> ShufflePlan:
         section = self._settings.shuffle
         compression = section.compression
-        if compression == "auto":  # It does not pay off for rows that reach neither a disk nor a network.
+        if compression == "auto":  # Compression does not pay off for rows that reach neither a disk nor a network.
             compression = "none" if self._is_in_memory else "lz4"
         resolved: dict[str, Any] = asdict(section) | {
             "buffer_bytes_max": self._buffer_bytes,
-            "fetch_bytes_max": _fitting(FETCH_BYTES_MAX, self._memory_bytes),
+            "fetch_bytes_max": _capped_buffer(FETCH_BYTES_MAX, self._memory_bytes),
             "spare_bytes": self._spare_bytes,
             "compression": compression,
         }
@@ -481,7 +479,7 @@ class _PartNumbering:
         return first_partition, first_part
 
 
-def _fitting(buffer_bytes: int, attempt_bytes: int) -> int:
+def _capped_buffer(buffer_bytes: int, attempt_bytes: int) -> int:
     """Cap a buffer size to fit in an attempt's memory. `attempt_bytes` is 0 if the job sets no limit.
 
     The planner fixes this for all attempts, because the buffer size determines which rows are combined and every
@@ -558,7 +556,7 @@ def build_job(
         lock_service=settings.output.external_lock,
         rules=_host_rules(plan, settings),
         large_blobs=_large_blobs(plan_blob, code.bundle, code.spools, settings.limits),
-        keeps=_keeps(plan),
+        keeps=_retention(plan),
         key=request.key,
         operations={StageName(stage): name for stage, name in request.graph.operations.items()},
         labels={StageName(stage.name): _shortened(stage.label) for stage in request.graph.stages},
@@ -577,7 +575,7 @@ def build_job(
     )
 
 
-def _keeps(plan: JobPlan) -> WorkRetention | None:
+def _retention(plan: JobPlan) -> WorkRetention | None:
     if plan.resume is not None and plan.resume.checkpoint:
         return WorkRetention.CHECKPOINT
     if plan.resume is not None and plan.resume.bytes_max:
@@ -614,9 +612,9 @@ def _large_blobs(plan: bytes, code: bytes, spools: "BlobSpools | None", limits: 
     """Return the blobs that bypass the log. Raise SpecError if the job is too large."""
     if len(code) > limits.job_bytes_max:
         raise SpecError(
-            f"limits.job_bytes_max: found code of {len(code)} bytes, allowed: at most {limits.job_bytes_max}; check "
-            "for large values in the functions' globals or closures, and ship them with files= instead; or raise the "
-            "limit (--set limits.job_bytes_max=N; a running cluster's is in its cluster.toml)"
+            f"the job's code has {len(code)} bytes, but limits.job_bytes_max is {limits.job_bytes_max}; check "
+            "for large values in the functions' globals or closures, and ship them with files= instead; or raise that "
+            "setting (for a running cluster, in its cluster.toml)"
         )
     sizes = {}
     if spools:

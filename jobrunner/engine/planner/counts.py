@@ -16,7 +16,7 @@ from collections.abc import Callable
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.settings.structs import InputSection
 
-SPLITS_PER_SLOT = 4  # Minimum for larger splits, so that the last one is a small fraction of the job's run time.
+SPLITS_PER_SLOT = 4  # Splits grow only while each slot gets this many, so that the last task is short.
 STAGE_TASKS = 4_096  # Beyond this many tasks in a stage, larger tasks are preferred to more of them.
 
 _SPLIT_BYTES = InputSection().split_bytes
@@ -41,7 +41,7 @@ def split_bytes_for(input_bytes: int, *, slots: Callable[[], int], tasks_max: in
 
 
 def small_split_bytes(input_bytes: int) -> int:
-    """Return the split size for a small input whose maps are slow, and lose nothing by being small.
+    """Return the split size for a small input whose maps are slow, and have no combiner that larger splits would help.
 
     It ignores the slots, so that a resumed run has the same splits on any cluster.
     """
@@ -54,9 +54,9 @@ def small_split_bytes(input_bytes: int) -> int:
 
 
 def default_reducers(input_bytes: int, *, slots: int, tasks_max: int, earlier: int = 0) -> int:
-    """Return the number of reducers of a run that gives none: one for each slot, in as many waves as the input needs.
+    """Return the default number of reducers: one for each slot, in as many waves as the input needs.
 
-    `earlier` is the number that this function gave the run which is resumed, or 0. It is kept unless the input has more
+    `earlier` is this function's result in the run that is being resumed, or 0. It is kept unless the input has more
     than doubled, because any other number would discard all map output.
     """
     split_bytes = split_bytes_for(input_bytes, slots=lambda: 0, tasks_max=tasks_max)

@@ -21,21 +21,21 @@ def hosts_of_split(ranges: Sequence[FileRange], extents: Extents) -> list[DataHo
 
     A private host is returned alone, however little it stores, because it may be the only one that can run the task.
     """
-    held: dict[DataHost, int] = {}
+    host_bytes: dict[DataHost, int] = {}
     for file_range in ranges:
-        of_file = extents.get(file_range.file, ())
+        file_extents = extents.get(file_range.file, ())
         end = file_range.start + file_range.length
-        for position in range(bisect_right(of_file, file_range.start, key=_END), len(of_file)):
-            extent = of_file[position]
+        for position in range(bisect_right(file_extents, file_range.start, key=_END), len(file_extents)):
+            extent = file_extents[position]
             if extent.start >= end:
                 break
             size = min(end, extent.end) - max(file_range.start, extent.start)
             for host in extent.hosts:
                 if host.is_private:
                     return [host]
-                held[host] = held.get(host, 0) + size
-    best = sorted(held, key=held.__getitem__, reverse=True)
-    return [host for host in best if 2 * held[host] > held[best[0]]]
+                host_bytes[host] = host_bytes.get(host, 0) + size
+    best = sorted(host_bytes, key=host_bytes.__getitem__, reverse=True)
+    return [host for host in best if 2 * host_bytes[host] > host_bytes[best[0]]]
 
 
 def with_locations(built: BuiltJob, extents: Extents, *, bytes_max: int) -> BuiltJob:

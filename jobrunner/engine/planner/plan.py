@@ -162,12 +162,12 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     """A stage as workers see it: its place in the graph, and how to run its tasks."""
 
     shuffle: ShufflePlan  # How a map stage partitions its output, or how the input of a reduce stage is partitioned.
-    first_partition: int = 0  # Of a final stage: the number of tasks in all earlier final stages.
-    first_part: int = 0  # Of a final stage: the number of tasks in earlier stages that write the same output.
+    first_partition: int = 0  # In a final stage, the number of tasks in all earlier final stages.
+    first_part: int = 0  # In a final stage, the number of tasks in earlier stages that write the same output.
     header_partitions: int = 0  # 1 if the reducers' partitions in a block file are followed by one with only headers.
     # In a job with named outputs, a block file has this many more partitions for their rows. A side stage reads those.
     side_partitions: int = 0
-    # If nonzero, the stage stores the rows of all outputs for a side stage, by partition directory. See the setting.
+    # `output.regroup_bytes` if the stage stores its rows by partition directory for a side stage to write, or else 0.
     regroup_bytes: int = 0
     # If nonzero, its block files hold record batches instead of pairs, in this many partitions.
     batch_partitions: int = 0
@@ -207,7 +207,7 @@ class Fingerprint(PlanValue, frozen=True):
     parts: dict[str, str]  # Hashes, by the name that messages use.
     variables: tuple[str, ...] = ()  # The environment variables that the stage or its ancestors may read.
     uses_position: bool = False  # Its output may depend on a task's number.
-    frame: str = ""  # A hash of what must be unchanged even with `ignore_code_changes`.
+    invariants: str = ""  # A hash of what must be unchanged even with `ignore_code_changes`.
     files: tuple[str, ...] = ()  # The data files that the code names, which a native library may read.
 
 
@@ -216,7 +216,7 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
 
     lineage: str
     run: str
-    bytes_max: int  # Of the local store. 0: keep nothing there.
+    bytes_max: int  # The size limit of the local store. 0 means that nothing is kept there.
     checkpoint: str = ""  # A canonical URL.
     slots: int = 0  # The slot count that the plan is sized for, or 0 if it does not depend on that.
     reducers: int = 0  # The default number of reducers, or 0 if the run uses none.
@@ -227,7 +227,7 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     journals: tuple[tuple[str, str], ...] = ()  # Pairs of a store's URL and a file in the lineage's directory.
     # By stage and partition: an index into `journals`, and the offset and length of the task's record.
     reusable: dict[str, list[tuple[int, int, int] | None]] = msgspec.field(default_factory=dict)
-    environments: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)  # Of those tasks, by id.
+    environments: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)  # Where those tasks ran, by id.
     # By stage: the `FinishedTask.opened` of its ancestors. A change can reorder their rows, which digests ignore.
     opened: dict[str, list[tuple[str, str]]] = msgspec.field(default_factory=dict)
     checkpoint_key: str = ""  # Signs the files in the checkpoint, unless that is a private directory.
@@ -241,7 +241,7 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     @property
     def variables(self) -> tuple[str, ...]:
         """The environment variables that any stage may read."""
-        return tuple(dict.fromkeys(name for one in self.fingerprints for name in one.variables))
+        return tuple(dict.fromkeys(name for fingerprint in self.fingerprints for name in fingerprint.variables))
 
 
 class JobPlan(CommitPlan, frozen=True):
@@ -264,7 +264,7 @@ class JobPlan(CommitPlan, frozen=True):
     # The large blobs that tasks read, by name. A worker stores them next to the plan.
     large_blobs: dict[str, Hash] = msgspec.field(default_factory=dict)
     split_limits: tuple[tuple[int, int], ...] = ()  # (split, how many of its records are read), for a trial run.
-    given_reducers: int | None = None  # The option of the run, on which the stages of a dataset depend.
+    given_reducers: int | None = None  # The run's `reducers` option, on which the stages of a dataset depend.
     seeds: tuple[int, ...] = ()  # Seeds for the global random number generators.
     is_small_query: bool = False  # It runs in the submitter, and has no user's code to seed or isolate.
     # The outputs by name, each a subdirectory of `output` with its own format. Empty if the job has only one.
@@ -322,9 +322,13 @@ class JobPlan(CommitPlan, frozen=True):
         replace = msgspec.structs.replace
         return replace(
             self,
-            sources=tuple(replace(one, format=convert(index, one.format)) for index, one in enumerate(self.sources)),
+            sources=tuple(
+                replace(source, format=convert(index, source.format)) for index, source in enumerate(self.sources)
+            ),
             output=replace(self.output, format=convert(MAIN_OUTPUT, self.output.format)),
-            outputs={name: replace(one, format=convert(name, one.format)) for name, one in self.outputs.items()},
+            outputs={
+                name: replace(output, format=convert(name, output.format)) for name, output in self.outputs.items()
+            },
         )
 
     def find_stage(self, name: StageName) -> StagePlan | None:
@@ -357,7 +361,7 @@ class JobPlan(CommitPlan, frozen=True):
 
 
 def _for_task(file: PlannedInput) -> PlannedInput:
-    """Drop the starts of all the file's splits, which each of them would otherwise repeat."""
+    """Drop the file's list of split offsets, which would otherwise be repeated in each of its splits."""
     if isinstance(file, InputFile) and isinstance(file.cut, SplitStarts):
         return msgspec.structs.replace(file, cut=None)
     return file
@@ -373,8 +377,8 @@ def encode_plan(plan: JobPlan) -> bytes:
         plan = _with_lists(plan, _ListingBlob(inputs=[], splits=Splits.pack([]), new_files=None))
     encoded = _encoder.encode(plan.with_formats(lambda _, format: describe_format(format)))
     if len(encoded) >= _PLAN_BYTES_MAX:
-        found = f"a plan of {len(encoded) >> 20} MiB with {len(plan.inputs)} files"
-        raise SpecError(f"limits.plan_entries_max: found {found}, allowed: {_PLAN_BYTES_MAX >> 20} MiB")
+        size = f"{len(encoded) >> 20} MiB for {len(plan.inputs)} files"
+        raise SpecError(f"the plan takes {size}, more than {_PLAN_BYTES_MAX >> 20} MiB; lower limits.plan_entries_max")
     return zlib.compress(encoded, 1)
 
 
@@ -436,8 +440,8 @@ def group_inputs(files: Sequence[PlannedInput], splits: Splits) -> tuple[InputPa
     firsts = [first for _, first in runs[::stride]]
     paths = []
     for first, end in pairwise([*firsts, len(files)]):
-        own = numbers[bisect_left(numbers, first) : bisect_left(numbers, end)]
-        url = _common_path([files[number].url for number in own])
+        members = numbers[bisect_left(numbers, first) : bisect_left(numbers, end)]
+        url = _common_path([files[number].url for number in members])
         if len(firsts) > 1:
             partitions = splits.reading(first, end)
         else:

@@ -31,7 +31,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     output: str
     user: str
     command: str  # Displayed by `status`, so it has no secrets.
-    new_files: NewFiles | None = None  # Those of incremental sources, once `prepare` has found them.
+    new_files: NewFiles | None = None  # The files that incremental sources will read, once `prepare` has listed them.
     is_printed: bool = False  # The output is temporary: the caller prints or returns its records.
     # Set for a query that calls none of the user's functions. It runs in the submitter if this holds for its input.
     is_small: Callable[[Sequence[PlannedInput]], bool] | None = None

@@ -64,8 +64,8 @@ _SPLIT_FACTOR_MAX = 4  # For work that is cheap for each byte, splits are up to 
 _SMALL_SPLITS_PER_SLOT = 10  # A kill loses the running task of each slot, which is this fraction of its work.
 _SMALL_SPLITS_MAX = 1_000  # Each may write a file, so a large cluster gets fewer for each slot.
 _SMALL_SPLIT_BYTES_MIN = 32  # Smaller ones would often have no record.
-_SCAN_BYTES_MIN = 4 << 20  # A scan is not spread over the slots in smaller splits than this.
-_PYTHON_ROWS_MIN = 1 << 15  # Nor are the rows for a Python function.
+_SCAN_BYTES_MIN = 4 << 20  # The minimum size of a split when a scan is spread over the slots.
+_PYTHON_ROWS_MIN = 1 << 15  # The minimum number of rows in such a split if a Python function processes them.
 _ROW_BYTES = 8  # The stored size that is assumed for a row of Parquet whose footer has not been read.
 _RATIO = 4  # The compression ratio that is assumed for text that has not been examined.
 _FILES_UNLIMITED = 1 << 30
@@ -81,11 +81,11 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     """The format of one input, and the needs of the functions that process it."""
 
     format: InputFormat
-    fills_slots: bool = False  # The size of the input says little about the work.
+    fills_slots: bool = False  # Use all slots, because even a small input may take long.
     prefers_small_splits: bool = False  # Repeating a task costs much more than starting one.
     prefers_large_splits: bool = False
     shuffles_every_pair: bool = False  # A function of one record makes pairs, which nothing combines.
-    takes_split: bool = False  # The function may rely on seeing a compressed or small file whole.
+    needs_whole_files: bool = False  # The function may rely on seeing a compressed or small file whole.
     calls_python: bool = False  # Processing a record takes much longer than decoding it.
     may_share_records: bool = True  # Several tasks may divide the records of a small file.
     scan: ScanWork | None = None
@@ -102,7 +102,7 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
     tasks_max: int = LimitsSection().tasks_max
 
     def split_bytes(self, size: int) -> int:
-        """Return the split size for an input of `size` bytes. One that the user has set stays as it is."""
+        """Return the split size for an input of `size` bytes. A size that the user has set is kept."""
         if self.section.split_bytes != InputSection().split_bytes:
             return self.section.split_bytes
         return split_bytes_for(size, slots=self.usable_slots, tasks_max=self.tasks_max)
@@ -139,7 +139,7 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         size = _stored_bytes(files)
         if workload.scan:
             return self.scan_tasks(size, workload.scan, calls_python=workload.calls_python)
-        if workload.takes_split or self.section.split_bytes != InputSection().split_bytes:
+        if workload.needs_whole_files or self.section.split_bytes != InputSection().split_bytes:
             return 0
         work_bytes = opening_bytes(file.url for file in files if file.bytes)
         work_bytes += sum(file.bytes * (_RATIO if compression_of(file.url) else 1) for file in files)
@@ -165,7 +165,7 @@ class InputDivision(msgspec.Struct, frozen=True, kw_only=True):
     files: Sequence[PlannedInput]  # The listing, with the cut of each file.
     splits: Sequence[Sequence[Split]]  # For each input. No split is empty, so an empty input has none.
     section: InputSection  # With the limits that were applied.
-    wanted_tasks: int = 0  # The sum over the inputs of files.
+    wanted_tasks: int = 0  # The total requested for all sources that read files.
     has_whole_files: bool = False  # Some file cannot be cut.
     last_records: Sequence[int] = ()  # In a trial, the records to read from the last split of each input.
 
@@ -181,7 +181,7 @@ class InputDivision(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FileProbe(Protocol):
-    """The questions that only a file's content can answer."""
+    """The planner's only access to the content of files."""
 
     def whole_files(self, files: Sequence[InputFile], format: FileInputFormat, context: ReadContext) -> set[int]:
         """Return the positions of the files that cannot be cut. Raises SpecError if one does not match the format."""
@@ -214,14 +214,14 @@ def plan_splits(listed: Sequence[PlannedInput], request: SplitRequest, probe: Fi
     files = list[PlannedInput]()
     splits = list[list[Split]]()
     has_whole_files = False
-    for workload, own, tasks in zip(request.workloads, by_source, task_counts, strict=True):
+    for workload, inputs, tasks in zip(request.workloads, by_source, task_counts, strict=True):
         if not isinstance(workload.format, FileInputFormat):
-            numbers = range(len(files), len(files) + len(own))
+            numbers = range(len(files), len(files) + len(inputs))
             splits.append([[FileRange(number, 0, 1)] for number in numbers])
-            files += own
-            has_whole_files |= bool(own)
+            files += inputs
+            has_whole_files |= bool(inputs)
             continue
-        own_files = files_among(own)
+        own_files = files_among(inputs)
         spread = 0
         if not (tasks or workload.format._chooses_splits):
             spread = request.spread_tasks(own_files, workload, section.split_bytes)
@@ -231,7 +231,9 @@ def plan_splits(listed: Sequence[PlannedInput], request: SplitRequest, probe: Fi
         else:
             marked, whole = cutter.mark(own_files, workload, workload.format, tasks)
         if _shares_groups(workload, request, tasks):
-            marked = [file if at in whole else replace(file, cut=RecordShares()) for at, file in enumerate(marked)]
+            marked = [
+                file if index in whole else replace(file, cut=RecordShares()) for index, file in enumerate(marked)
+            ]
         numbered = dict(enumerate(marked, start=len(files)))
         whole_numbers = {len(files) + position for position in whole}
         per_file = opening_bytes([marked[0].url]) if 0 < spread < len(marked) else 0
@@ -281,7 +283,7 @@ def _large_split_bytes(split_bytes: int, input_bytes: int, slots: Callable[[], i
     size = split_bytes
     while size < split_bytes * _SPLIT_FACTOR_MAX:
         splits = divide_up(input_bytes, 2 * size)
-        # The first test spares small inputs the request to the masters.
+        # The first condition avoids a request to the masters for a small input.
         if splits < SPLITS_PER_SLOT or splits < SPLITS_PER_SLOT * slots():
             break
         size *= 2
@@ -289,7 +291,7 @@ def _large_split_bytes(split_bytes: int, input_bytes: int, slots: Callable[[], i
 
 
 def _task_counts(by_source: Sequence[Sequence[PlannedInput]], request: SplitRequest, split_bytes: int) -> list[int]:
-    """Return the number of tasks for each input. It is 0 if `split_bytes` decides, or the format already has."""
+    """Return the number of tasks for each input, or 0 if `split_bytes` or the input's format decides it."""
     sizes = dict[int, int]()
     other_tasks = 0
     for source, files in enumerate(by_source):
@@ -342,7 +344,7 @@ class _FileCutter:
     def mark_spread(
         self, files: list[InputFile], workload: Workload, format: FileInputFormat, tasks: int
     ) -> tuple[list[InputFile], set[int]]:
-        """Like `mark`, for a number of tasks that only the slots suggest. No job may fail because of such a cut."""
+        """Like `mark`, if `tasks` only serves to fill the slots. It makes no cut that could cause a job to fail."""
         if workload.scan:
             return self.mark(files, workload, format, 0)
         task_bytes = _task_bytes(files, tasks)
@@ -421,7 +423,7 @@ class _FileCutter:
         """
         format = workload.format
         is_plain_lines = isinstance(format, LineFormat) and is_built_in(format) and format._allows_splits
-        if workload.takes_split or not is_plain_lines:
+        if workload.needs_whole_files or not is_plain_lines:
             return files
         marked = list(files)
         for position, file in enumerate(files):
@@ -433,10 +435,10 @@ class _FileCutter:
             share = int(slots() * file.bytes / total_bytes + 0.25)
             if share < 2:
                 continue
-            found = self._probe.compressed_text(file, _RANGES_MAX)
-            if found is None:
+            compressed = self._probe.compressed_text(file, _RANGES_MAX)
+            if compressed is None:
                 continue
-            codec, text_bytes = found
+            codec, text_bytes = compressed
             ranges = min(share, round(text_bytes / split_bytes), _RANGES_MAX[codec])
             if ranges > 1:
                 marked[position] = replace(file, cut=TextRanges(ranges, text_bytes))
@@ -450,7 +452,7 @@ def _shares_groups(workload: Workload, request: SplitRequest, tasks: int) -> boo
     if workload.scan is None:
         return tasks > 0
     slots = request.usable_slots()
-    if 0 < tasks <= slots:  # No later task makes up for uneven ones.
+    if 0 < tasks <= slots:  # With a single wave of tasks, the slowest task decides the job's duration.
         return workload.scan.groups < SPLITS_PER_SLOT * tasks
     return workload.scan.groups < max(tasks, slots)
 
@@ -531,8 +533,8 @@ def _even_splits(
 ) -> Iterator[Split]:
     """Yield about `tasks` splits of similar size, or fewer if the files cannot be cut.
 
-    Each file weighs `per_file` bytes more.
-    If the files `are_records`, none is cut, empty ones count, and their number weighs as much as their size.
+    Each file adds `per_file` bytes to a split's size, for the cost of opening it. If the files `are_records`, none is
+    cut, empty files are included, and splits are balanced equally by the number and by the size of their files.
     """
     if are_records:
         per_file = _stored_bytes(files.values()) // max(1, len(files)) + 1

@@ -2,17 +2,16 @@
 
 from collections.abc import Callable
 
-from jobrunner.engine.functions.decorators import (
+from jobrunner.engine.functions.reducers import BuiltinReducer
+from jobrunner.engine.functions.traits import (
     has_slot_setup,
     is_async,
     is_batch,
     is_fused,
-    takes_of,
-    takes_split,
+    is_stage_function,
     traits_of,
     user_functions,
 )
-from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.graph.stages import JobGraph, StageFunctions
 from jobrunner.engine.planner.splits import Workload
 
@@ -32,19 +31,19 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
             # Such a task reads quickly, and a larger split combines more rows, so less data is written and merged.
             combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
             # The programs of Streaming and mrjob expect any split that Hadoop could give them.
-            needs_whole_files = takes_split(source.map) and takes_of(source.map) != "columns"
+            needs_whole_files = is_stage_function(source.map) and not traits_of(source.map).runs_program
             # A dataset's chain takes a whole split too, but the user's functions in it see only records or batches.
             calls_per_record = is_fused(source.map) and bool(
                 user_functions(source.map) or stage.name in feeding | feeding_python
             )
-            is_per_record = not (is_batch(source.map) or takes_split(source.map))
+            is_per_record = not (is_batch(source.map) or is_stage_function(source.map))
             workload = Workload(
                 format=format,
                 fills_slots=has_unsized_work or stage.name in feeding or _is_expensive(source.map),
                 prefers_small_splits=stage.name in feeding_models or _keeps_model(source.map),
                 prefers_large_splits=combines_batches or writes_partitions,
                 shuffles_every_pair=is_per_record and _reduces_uncombined(stage.functions),
-                takes_split=needs_whole_files and not is_fused(source.map),
+                needs_whole_files=needs_whole_files and not is_fused(source.map),
                 calls_python=stage.name in feeding_python or _calls_python(source.map),
                 may_share_records=calls_per_record or not needs_whole_files,
                 scan=source.format._scan_work,
@@ -56,8 +55,8 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
 def shuffles_before_models(graph: JobGraph) -> set[str]:
     """Return the reduce stages that decide how many tasks a class with `setup_slot()` gets."""
     feeding = _feeding(graph, _keeps_model)
-    free = [stage for stage in graph.stages if stage.is_reduce and not stage.tasks and not stage.samples_input]
-    return {stage.name for stage in free if stage.name in feeding or _keeps_model(stage.function)}
+    resizable = [stage for stage in graph.stages if stage.is_reduce and not stage.tasks and not stage.samples_input]
+    return {stage.name for stage in resizable if stage.name in feeding or _keeps_model(stage.function)}
 
 
 def _reduces_uncombined(functions: StageFunctions) -> bool:
@@ -67,7 +66,7 @@ def _reduces_uncombined(functions: StageFunctions) -> bool:
 
 
 def _feeding(graph: JobGraph, is_wanted: Callable[[object], bool]) -> set[str]:
-    """Return the stages that feed a map stage with a wanted function, which has only as many tasks as its parents."""
+    """Return the stages that decide the task count of a later map stage whose function `is_wanted`."""
     feeding = set[str]()
     for stage in reversed(graph.stages):
         if not stage.is_reduce and (stage.name in feeding or is_wanted(stage.functions.map)):
@@ -77,16 +76,16 @@ def _feeding(graph: JobGraph, is_wanted: Callable[[object], bool]) -> set[str]:
 
 def _calls_python(function: object) -> bool:
     """Return True if a user's function processes all of the input, which a limit would prevent."""
-    return any(one is not None for one in user_functions(function)) and not traits_of(function).stops_early
+    return any(called is not None for called in user_functions(function)) and not traits_of(function).stops_early
 
 
 def _is_expensive(function: object) -> bool:
     """Return True for an async map function, and for a class with `setup_slot()`."""
-    return any(is_async(one) or has_slot_setup(one) for one in user_functions(function))
+    return any(is_async(called) or has_slot_setup(called) for called in user_functions(function))
 
 
 def _keeps_model(function: object) -> bool:
-    """Return True for a class with `setup_slot()`, whose calls are slow while a further task costs it little.
+    """Return True for a class with `setup_slot()`, whose calls are slow but whose extra tasks are cheap.
 
     That does not hold before a limit, because each task computes as many records as the limit allows.
     """

@@ -1,4 +1,4 @@
-"""The decision which finished tasks a run may reuse, and why the others run.
+"""Matching of finished tasks to a new run: which tasks it may reuse, and why the others must run.
 
 A task is identified by its key, never by its number:
 
@@ -8,7 +8,7 @@ A record with the same key is reusable if its files exist, and if the values tha
 unchanged. The attempt checks the rest: its input digests, its environment, the files that it or its ancestors
 opened, and the checksums.
 
-With `ignores_code`, keys contain only the frame of each fingerprint. Such a run records which tasks it took from
+With `ignores_code`, keys contain only `Fingerprint.invariants`. Such a run records which tasks it took from
 earlier code, so that no later run mistakes them, or what was computed from them, for the output of its own code.
 """
 
@@ -56,7 +56,7 @@ from jobrunner.support.spec.plan_values import (
 UNFINISHED = "they did not finish"
 _READS_MAX = 16  # Concurrent requests to a remote store.
 _NAMED_MAX = 3
-_OPENED_MAX = 1_000  # Files that the ancestors of a stage have opened. The plan lists them.
+_OPENED_MAX = 1_000  # The limit on files opened by a stage's ancestors, because the plan lists them.
 _START = attrgetter("start")
 
 
@@ -145,9 +145,11 @@ def _source_of(run: RunRecord, stage: StagePlan, partition: int) -> int | None:
 
 
 def _fingerprints(run: RunRecord) -> Callable[[str, int | None], Fingerprint | None]:
-    """Return a lookup by stage and input. A task without a file has the stage's first fingerprint."""
-    by_source: dict[tuple[str, int | None], Fingerprint] = {(one.stage, one.source): one for one in run.fingerprints}
-    by_source |= {(one.stage, None): one for one in reversed(run.fingerprints)}
+    """Return a lookup by stage and input. A task that reads no file gets the stage's first fingerprint."""
+    by_source: dict[tuple[str, int | None], Fingerprint] = {
+        (fingerprint.stage, fingerprint.source): fingerprint for fingerprint in run.fingerprints
+    }
+    by_source |= {(fingerprint.stage, None): fingerprint for fingerprint in reversed(run.fingerprints)}
     return lambda stage, source: by_source.get((stage, source))
 
 
@@ -162,7 +164,7 @@ def _has_version(file: PlannedInput) -> bool:
 
 def _code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
     if ignores_code:
-        return fingerprint.frame
+        return fingerprint.invariants
     return fingerprint.parts
 
 
@@ -180,17 +182,17 @@ def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[s
         return digest(name, _code(fingerprint, ignores_code=ignores_code)), fingerprint.uses_position
 
     for stage in run.stages:
-        single = [keys[parent] for parent in stage.one_to_one]
-        whole = digest([keys[edge.source] for edge in stage.edges if edge.kind is not EdgeKind.ONE_TO_ONE])
+        paired_keys = [keys[parent] for parent in stage.one_to_one]
+        shuffled_keys = digest([keys[edge.source] for edge in stage.edges if edge.kind is not EdgeKind.ONE_TO_ONE])
         keys[stage.name] = []
         for partition in range(stage.tasks):
             code, uses_position = of_stage(stage.name, _source_of(run, stage, partition))
-            split = [(files[one.file], one.start, one.length) for one in _split_of(run, stage, partition)]
-            parents = [parent[partition] for parent in single]
+            split = [(files[piece.file], piece.start, piece.length) for piece in _split_of(run, stage, partition)]
+            parents = [parent[partition] for parent in paired_keys]
             position = None
             if uses_position or stage.kind is TaskKind.REDUCE:
                 position = partition
-            keys[stage.name].append(digest(code, split, whole, parents, position))
+            keys[stage.name].append(digest(code, split, shuffled_keys, parents, position))
     return keys
 
 
@@ -208,11 +210,11 @@ class StageMatch(msgspec.Struct):
     @property
     def earlier_code(self) -> dict[str, list[int]]:
         """The reusable partitions that other code produced, by its job."""
-        found: dict[str, list[int]] = {}
+        by_job: dict[str, list[int]] = {}
         for partition, job in self.authors.items():
             if partition in self.reusable:
-                found.setdefault(job, []).append(partition)
-        return found
+                by_job.setdefault(job, []).append(partition)
+        return by_job
 
 
 class _Matcher:
@@ -221,17 +223,17 @@ class _Matcher:
         self._history = history
         self._ignores_code = ignores_code
         self._exact_keys = task_keys(run)
-        self._exact_earlier_keys = {id: task_keys(one) for id, one in history.runs.items()}
+        self._exact_earlier_keys = {id: task_keys(earlier) for id, earlier in history.runs.items()}
         self._keys = self._exact_keys
         self._earlier_keys = self._exact_earlier_keys
         if ignores_code:
             self._keys = task_keys(run, ignores_code=True)
-            self._earlier_keys = {id: task_keys(one, ignores_code=True) for id, one in history.runs.items()}
+            self._earlier_keys = {id: task_keys(earlier, ignores_code=True) for id, earlier in history.runs.items()}
         self._authors: dict[tuple[str, str, int], str] = {}  # By run, stage and partition: the job of earlier code.
         for id, earlier in history.runs.items():
             for code in earlier.earlier_code:
                 self._authors |= {(id, code.stage, partition): code.job for partition in code.tasks}
-        self._mixed = {id: _mixed_stages(one) for id, one in history.runs.items()}
+        self._mixed = {id: _mixed_stages(earlier) for id, earlier in history.runs.items()}
         self._kept: dict[str, dict[str, list[KeptTask]]] = {}  # By stage and key.
         for earlier, task in history.known_tasks():
             attempt = task.record.report.attempt
@@ -239,13 +241,13 @@ class _Matcher:
             by_key = self._kept.setdefault(attempt.stage, {})
             by_key.setdefault(key, []).append(task)
         reports = (task.record.report for _, task in history.known_tasks())
-        self._keeping = {report.attempt.stage for report in reports if KEPT in report.counters}
+        self._stages_with_kept_records = {report.attempt.stage for report in reports if KEPT in report.counters}
         self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.
         self._opened: dict[str, set[tuple[str, str]]] = {}  # Likewise for files.
-        self._doubtful: set[str] = set()  # The stages that may have read files unobserved, and their descendants.
+        self._unobserved: set[str] = set()  # Stages that may have read files unobserved, and their descendants.
         self._fingerprint = _fingerprints(run)
         self._latest_fingerprint = _fingerprints(history.latest)
-        self._changed = {id: _changed_values(run, one) for id, one in history.runs.items()}
+        self._changed = {id: _changed_values(run, earlier) for id, earlier in history.runs.items()}
 
     def match(self, stage: StagePlan) -> StageMatch:
         """Match the tasks of a stage, after those of its parents."""
@@ -258,9 +260,9 @@ class _Matcher:
             result.opened |= self._opened[edge.source]
         reads = self._reads[stage.name] = set(inherited)
         opened = self._opened[stage.name] = set(result.opened)
-        follows_doubt = any(edge.source in self._doubtful for edge in stage.edges)
-        if follows_doubt or any(task.record.doubt for tasks in kept.values() for task in tasks):
-            self._doubtful.add(stage.name)
+        follows_unobserved = any(edge.source in self._unobserved for edge in stage.edges)
+        if follows_unobserved or any(task.record.reuse_blocker for tasks in kept.values() for task in tasks):
+            self._unobserved.add(stage.name)
         planned = {key for keys in self._earlier_keys.values() for key in keys.get(stage.name, ())}
         coalesced = self._coalesced_keys(stage.name)
         for partition, key in enumerate(keys):
@@ -271,12 +273,12 @@ class _Matcher:
             for task in kept.get(key, ()):
                 reads.update(task.record.reads)
                 opened.update(task.record.opened)
-                if task.record.doubt:
-                    reason = task.record.doubt
-                elif follows_doubt or len(result.opened) > _OPENED_MAX:
+                if task.record.reuse_blocker:
+                    reason = task.record.reuse_blocker
+                elif follows_unobserved or len(result.opened) > _OPENED_MAX:
                     reason = "the files that the tasks before them opened cannot be compared"
-                elif objection := self._objection(task, partition, inherited):
-                    reason = objection
+                elif obstacle := self._reason_to_rerun(task, partition, inherited):
+                    reason = obstacle
                 elif (other := self._other_code(task, partition)) and not self._ignores_code:
                     reason = "their output comes from earlier code"
                 elif other is None:
@@ -318,7 +320,7 @@ class _Matcher:
             return None
         return self._history.runs[run].job
 
-    def _objection(self, task: KeptTask, partition: int, inherited: set[str]) -> str:
+    def _reason_to_rerun(self, task: KeptTask, partition: int, inherited: set[str]) -> str:
         """Return why a record with the right key cannot be reused, or "".
 
         The values that ancestors read count too, because they can change the order of rows, which digests ignore.
@@ -350,7 +352,7 @@ class _Matcher:
         No digest covers those, and a call may fail in one run of the parent but not in the next.
         """
         stage = next(stage for stage in self._run.stages if stage.name == name)
-        return stage.is_side and stage.edges[0].source in self._keeping
+        return stage.is_side and stage.edges[0].source in self._stages_with_kept_records
 
     def _difference(self, stage: StagePlan, partition: int) -> str:
         """Return why no earlier run had this task."""
@@ -360,13 +362,13 @@ class _Matcher:
         if now is None or before is None:
             return "the stage or its input is new"
         if _code(now, ignores_code=self._ignores_code) != _code(before, ignores_code=self._ignores_code):
-            if doubts := [name for name, value in now.parts.items() if value == self._run.run]:
-                return doubts[0]
+            if blockers := [name for name, value in now.parts.items() if value == self._run.run]:
+                return blockers[0]
             differing = [name for name in now.parts if name in before.parts and now.parts[name] != before.parts[name]]
             return _changed(differing or now.parts.keys() ^ before.parts.keys())
         if source is None:
             return "their input changed"
-        files = [self._run.inputs[one.file] for one in _split_of(self._run, stage, partition)]
+        files = [self._run.inputs[piece.file] for piece in _split_of(self._run, stage, partition)]
         if any(isinstance(file, OpaqueSplit) and not file.is_pinned for file in files):
             return "they read a database, which may have changed"
         if all(map(_has_version, files)):
@@ -374,8 +376,8 @@ class _Matcher:
         return "their input has neither a modification time nor an ETag"
 
     def drop_widened(self, matches: dict[str, StageMatch]) -> None:
-        """Drop the tables that may have their schema from a task which is not reused."""
-        reused = [task for one in matches.values() for task in one.reusable.values()]
+        """Do not reuse parts whose column types may have been widened by a task that runs again."""
+        reused = [task for match in matches.values() for task in match.reusable.values()]
         reused_ids = set(map(id, reused))
         widened: set[tuple[str, str]] = set()
         for by_key in self._kept.values():
@@ -401,7 +403,7 @@ def _changed_values(run: RunRecord, earlier: RunRecord) -> set[str]:
 
 def _mixed_stages(run: RunRecord) -> set[str]:
     """Return the stages of a run that read output of earlier code, directly or not."""
-    kept = {one.stage for one in run.earlier_code}
+    kept = {code.stage for code in run.earlier_code}
     mixed: set[str] = set()
     for stage in run.stages:
         if any(edge.source in kept or edge.source in mixed for edge in stage.edges):
@@ -421,10 +423,10 @@ def _widened(task: KeptTask) -> set[tuple[str, str]]:
 
 
 def _changed(names: Iterable[str]) -> str:
-    """Name what has changed. A stage's function changes along with any of the user's that it calls."""
+    """Name what has changed. A stage's function changes along with any user function that it calls."""
     changed = set(names)
-    own = changed - {"the map function", "the reduce function"}
-    return f"{first_few(sorted(own or changed), _NAMED_MAX)} changed"
+    specific = changed - {"the map function", "the reduce function"}
+    return f"{first_few(sorted(specific or changed), _NAMED_MAX)} changed"
 
 
 def match(run: RunRecord, history: History, *, ignores_code: bool) -> dict[str, StageMatch]:
@@ -461,17 +463,17 @@ def keep_splits(
 
     The first result maps file indexes to the earlier files whose layout those splits assume.
     """
-    read = [one.file for split in run.splits for one in split]
+    read = [piece.file for split in run.splits for piece in split]
     numbers = {_identity(run.inputs[number]): number for number in read if _has_version(run.inputs[number])}
     ranks = {number: rank for rank, number in enumerate(dict.fromkeys(read))}
     find = _fingerprints(run)
-    earlier_finds = {id: _fingerprints(one) for id, one in history.runs.items()}
+    earlier_finds = {id: _fingerprints(earlier) for id, earlier in history.runs.items()}
     files: dict[int, PlannedInput] = {}
     taken: dict[int, list[FileRange]] = {}
     kept: dict[str, list[list[FileRange]]] = {}
     for earlier, task in sorted(history.known_tasks(), key=lambda pair: pair[0].run, reverse=True):
         attempt = task.record.report.attempt
-        stage = next((one for one in earlier.stages if one.name == attempt.stage and one.reads_splits), None)
+        stage = next((stage for stage in earlier.stages if stage.name == attempt.stage and stage.reads_splits), None)
         if stage is None or not task.is_complete:
             continue
         source = _source_of(earlier, stage, attempt.partition)
@@ -482,19 +484,19 @@ def keep_splits(
         if _code(now, ignores_code=ignores_code) != _code(before, ignores_code=ignores_code):
             continue
         old = _split_of(earlier, stage, attempt.partition)
-        split = [replace(one, file=numbers.get(_identity(earlier.inputs[one.file]), -1)) for one in old]
-        if not split or any(one.file < 0 for one in split):  # A file has changed or is no longer an input.
+        split = [replace(piece, file=numbers.get(_identity(earlier.inputs[piece.file]), -1)) for piece in old]
+        if not split or any(piece.file < 0 for piece in split):  # A file has changed or is no longer an input.
             continue
-        wanted = {new.file: earlier.inputs[one.file] for new, one in zip(split, old, strict=True)}
+        wanted = {new.file: earlier.inputs[piece.file] for new, piece in zip(split, old, strict=True)}
         consecutive = range(ranks[split[0].file], ranks[split[-1].file] + 1)
         is_in_order = [ranks[file] for file in wanted] == list(consecutive)
-        is_free = not any(_overlapping(one, taken) for one in split)
+        is_free = not any(_overlapping(piece, taken) for piece in split)
         keeps_layouts = all(files.get(number, file) == file for number, file in wanted.items())
         if is_in_order and is_free and keeps_layouts:
             files |= wanted
             kept.setdefault(stage.name, []).append(split)
-            for one in split:
-                insort(taken.setdefault(one.file, []), one, key=_START)
+            for piece in split:
+                insort(taken.setdefault(piece.file, []), piece, key=_START)
     roots = [stage for stage in run.stages if stage.reads_splits]
     return files, {stage.name: _fill(run, stage, kept.get(stage.name, []), taken) for stage in roots}
 
@@ -504,7 +506,7 @@ def _overlapping(whole: FileRange, taken: dict[int, list[FileRange]]) -> list[Fi
     ranges = taken.get(whole.file, [])
     if not whole.length:  # An empty file that is a record.
         return ranges
-    first = bisect_right(ranges, whole.start, key=lambda one: one.start + one.length)
+    first = bisect_right(ranges, whole.start, key=lambda piece: piece.start + piece.length)
     end = bisect_left(ranges, whole.start + whole.length, key=_START)
     return ranges[first:end]
 
@@ -513,15 +515,15 @@ def _fill(
     run: RunRecord, stage: StagePlan, kept: list[list[FileRange]], taken: dict[int, list[FileRange]]
 ) -> list[list[FileRange]]:
     """Return `kept` and the rest of the stage's own splits, in input order."""
-    own = [_split_of(run, stage, partition) for partition in range(stage.tasks)]
+    planned = [_split_of(run, stage, partition) for partition in range(stage.tasks)]
     if not kept:
-        return own
+        return planned
     # Each range is labelled with its split. Kept splits have negative numbers.
-    labelled = [(one, -1 - number) for number, split in enumerate(kept) for one in split]
-    for number, split in enumerate(own):
-        labelled += [(gap, number) for one in split for gap in _gaps(one, taken)]
+    labelled = [(piece, -1 - number) for number, split in enumerate(kept) for piece in split]
+    for number, split in enumerate(planned):
+        labelled += [(gap, number) for piece in split for gap in _gaps(piece, taken)]
     labelled.sort(key=lambda pair: (pair[0].file, pair[0].start))
-    return [[one for one, _ in group] for _, group in groupby(labelled, key=lambda pair: pair[1])]
+    return [[piece for piece, _ in group] for _, group in groupby(labelled, key=lambda pair: pair[1])]
 
 
 def _gaps(whole: FileRange, taken: dict[int, list[FileRange]]) -> Iterator[FileRange]:
@@ -529,9 +531,9 @@ def _gaps(whole: FileRange, taken: dict[int, list[FileRange]]) -> Iterator[FileR
     start = whole.start
     end = whole.start + whole.length
     overlapping = _overlapping(whole, taken)
-    for one in overlapping:
-        if one.start > start:
-            yield FileRange(whole.file, start, one.start - start)
-        start = one.start + one.length
+    for piece in overlapping:
+        if piece.start > start:
+            yield FileRange(whole.file, start, piece.start - start)
+        start = piece.start + piece.length
     if start < end or not overlapping:
         yield FileRange(whole.file, start, end - start)

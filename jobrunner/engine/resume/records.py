@@ -69,7 +69,7 @@ class FinishedTask(JournalRecord, frozen=True):
     reads: tuple[str, ...] = ()  # The keys of `RunRecord.values` that it depends on, or POSITION or TASK_COUNT.
     schemas: dict[str, str] = {}  # The schemas that it was given, by output.
     opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file that its functions have opened.
-    doubt: str = ""  # Why `opened` is not known, in which case no other run may reuse it.
+    reuse_blocker: str = ""  # Why `opened` is not known, in which case no other run may reuse the task.
     stage_tasks: int = 0  # As in `Start`.
 
     @property

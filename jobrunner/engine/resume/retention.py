@@ -20,7 +20,7 @@ from jobrunner.support.system.ownership import other_writers
 
 FINISHED = "finished"  # The name of the store in a worker's directory, and in the user's cache.
 
-# A disk is short if less than a tenth of it is free, within these bounds.
+# A disk is short of space if less than a tenth of it is free, within these bounds.
 _SHORT_SHARE = 10
 _SHORT_BYTES_MIN = 16 << 20
 _SHORT_BYTES_MAX = 1 << 30

@@ -43,9 +43,9 @@ def checkpoint_key(checkpoint: str, scope: str, settings: ResumeSection) -> str:
     except OSError as error:
         raise SpecError(f"resume.key_file: cannot use {path}: {error.strerror}; name another file") from error
     if len(secret) < _KEY_BYTES:
-        raise SpecError(f"resume.key_file: found {len(secret)} bytes in {path}, allowed: at least {_KEY_BYTES}")
+        raise SpecError(f"resume.key_file must have at least {_KEY_BYTES} bytes, but {path} has {len(secret)}")
     if reason := other_writers(path):
-        raise SpecError(f"resume.key_file: {reason}; allowed: a file that only you can write to")
+        raise SpecError(f"resume.key_file must be a file that only you can write to, but {reason}")
     return hmac.digest(secret, scope.encode(), "sha256").hex()
 
 

@@ -23,6 +23,7 @@ from jobrunner.data.storage.filesystem import open_filesystem, stat_info
 from jobrunner.data.storage.object_store import ManifestStore, to_os_error
 from jobrunner.data.storage.urls import is_local, is_object_store, local_path, scheme_of, shown_url
 from jobrunner.engine.resume.records import JOURNAL, FinishedTask, digest, find_task
+from jobrunner.engine.shuffle.reduce_side.connections import BlockServerAddress
 from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.system.files import TEMPORARY, RealFileSystem, name_in_errors, remove_tree
@@ -286,17 +287,12 @@ class WorkerStore(WorkStore):
     def _request(self, method: str, path: str) -> Iterator[bytes]:
         import http.client  # Slow to import.
 
-        from jobrunner.engine.shuffle.reduce_side.connections import BlockServerAddress
-
         connection = BlockServerAddress(self._address, self._certificates).connect(timeout_s=_WORKER_TIMEOUT_S)
         try:
             connection.request(method, ROUTE + path, headers={"Authorization": f"Bearer {self._token}"})
             response = connection.getresponse()
             if response.status != 200:
-                if response.status == 404:
-                    number = errno.ENOENT
-                else:
-                    number = errno.EIO
+                number = errno.ENOENT if response.status == 404 else errno.EIO
                 raise OSError(number, f"{response.status} {response.reason}", self._address)
             yield from iter(lambda: response.read(CHUNK_BYTES), b"")
         except http.client.HTTPException as error:
@@ -321,7 +317,7 @@ class SignedStore(WorkStore):
         return self._store.names(directory)
 
     def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
-        """A data file with a wrong signature raises CorruptData instead of yielding that page."""
+        """Yield verified content. Raises CorruptData at the first page of a data file that has a wrong signature."""
         if not name.endswith(JOURNAL):
             if length is None:
                 assert start == 0, "a range needs a length"

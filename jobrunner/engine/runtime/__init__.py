@@ -12,7 +12,7 @@
     replay           in-process execution of attempts
 
 There is one calling convention. A *stage function* is called once with the task's whole input, returns an iterator,
-and declares the form of both (see `functions/decorators.py`). Adapters make one out of any other kind of function.
+and declares the form of both (see `functions/traits.py`). Adapters convert all other functions to this convention.
 
 The package is independent of masters and scheduling: an `ipc.ExecuteAttempt` message fully describes an attempt.
 """

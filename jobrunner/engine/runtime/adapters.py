@@ -18,8 +18,8 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.data.columns.object_reuse import copy_pair_if_mutable
 from jobrunner.engine.functions.context import Task
-from jobrunner.engine.functions.decorators import Takes
 from jobrunner.engine.functions.timing import as_input
+from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, items_of
 from jobrunner.engine.runtime.inputs import MapInput, StepOutput
 from jobrunner.engine.runtime.record_errors import ErrorGuard, guard_for
@@ -39,7 +39,7 @@ class InputReader:
         self.task = task
         self.cursor = task.cursor = RecordCursor()
         task.bad_records = source.bad
-        task.whole_split = task.split  # The input sets `task.split` to each chunk as it is read.
+        task.whole_split = task.split  # The input sets `task.split` to each byte range as it is read.
         self._records = 0
         self._step: Iterator[object] = iter(())
 
@@ -48,20 +48,18 @@ class InputReader:
         """The number of records read so far."""
         return self._records - length_hint(self._step)  # A limit stops in the middle of a step.
 
-    def read(self, takes: Takes) -> Iterable[object]:
-        """Return the argument of a stage function."""
-        if takes == "records":
+    def read(self, traits: FunctionTraits) -> Iterable[object]:
+        """Return the input in the form that a function with these traits takes."""
+        if traits.takes == "records":
             return read_once(as_input(self.steps()))
-        if takes == "lists":
+        if traits.takes == "lists":
             return as_input(self._counted_lists())
-        if takes == "rows":
-            return self._rows()
-        if takes == "stored":
-            return cast(StepOutput, self.input).stored
-        return as_input(self._batches(takes))
+        if traits.takes == "stored":
+            return cast(StepOutput, self.input).stored(self.task.progress)
+        return as_input(self._batches(tracks_position=not traits.runs_program))
 
     def leave(self) -> None:
-        """Clear the current record and restore `task.split`, which still describes the last chunk."""
+        """Clear the current record and restore `task.split`, which still describes the last byte range."""
         self.cursor.leave()
         self.task.split = self.task.whole_split
 
@@ -87,17 +85,17 @@ class InputReader:
             yield records
 
     def _lists(self) -> Iterator[list[object]]:
-        for source in self.input.records():
+        for source in self.input.readers(batches=False):
             for records in phased("read", source):
                 self.cursor.enter(source, len(records))
                 yield records
                 self.cursor.leave()
         self.leave()
 
-    def _batches(self, takes: Takes) -> Iterator[pa.RecordBatch]:
-        for source in self.input.batches():
+    def _batches(self, *, tracks_position: bool) -> Iterator[pa.RecordBatch]:
+        for source in self.input.readers(batches=True):
             for batch in phased("read", source.batches()):
-                if takes != "columns":  # Such a function reads far ahead, so a position would mislead.
+                if tracks_position:
                     self.cursor.enter(source)
                 self._records += len(batch)
                 self.task.progress()
@@ -108,11 +106,6 @@ class InputReader:
                     del self.cursor.origins[id(batch)]
                 self.cursor.leave()
         self.leave()
-
-    def _rows(self) -> Iterator[pa.RecordBatch]:
-        for rows in cast(StepOutput, self.input).rows():
-            yield rows
-            self.task.progress()
 
 
 def map_results(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None = None) -> Iterator[Any]:
@@ -129,12 +122,12 @@ def _parts(function: UserFunction, reader: InputReader, policy: ErrorPolicy | No
     yield watch(function.opening())
     if function.is_concurrent:
         yield from _concurrently(function, reader, policy)
-    elif function.whole:
+    elif function.traits.is_stage_function:
         call = TimedCalls(function.call, function.label, gives_many=True).call
-        yield watch(items_of(call(reader.read(function.takes)), counted=function.counted))
-    elif function.takes != "records":
-        call = TimedCalls(function.call, function.label, gives_many=function.gives != "tables").call
-        yield from (function.items(call(batch)) for batch in reader.read(function.takes))
+        yield watch(items_of(call(reader.read(function.traits)), counted=function.counted))
+    elif function.traits.takes != "records":
+        call = TimedCalls(function.call, function.label, gives_many=False).call
+        yield from (function.items(call(batch)) for batch in reader.read(function.traits))
     elif policy is not None:
         yield from _each_guarded(function, reader, ErrorGuard(policy, function.limits))
     else:
@@ -173,7 +166,7 @@ def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPoli
     from jobrunner.engine.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
 
     arguments: Iterable[object]
-    if function.takes == "records":
+    if function.traits.takes == "records":
         calls = AsyncCalls(
             function,
             returned=lambda result: map(copy_pair_if_mutable, function.items(result)),
@@ -183,11 +176,11 @@ def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPoli
         arguments = chain.from_iterable(reader.steps())
     else:
 
-        def own_items(result: object) -> Iterable[Any]:
+        def copied_tables(result: object) -> Iterable[Any]:
             return map(copy_if_table, function.items(result))
 
-        calls = AsyncCalls(function, returned=own_items, yielded=own_items, batches=True)
-        arguments = reader.read(function.takes)
-    if function.whole:
-        arguments = [reader.read(function.takes)]
+        calls = AsyncCalls(function, returned=copied_tables, yielded=copied_tables, batches=True)
+        arguments = reader.read(function.traits)
+    if function.traits.is_stage_function:
+        arguments = [reader.read(function.traits)]
     return calls.run(arguments)

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from jobrunner.data.columns.object_reuse import is_large, own_copy
-from jobrunner.engine.functions.context import PROGRESS_S, AsyncCall, SharedSplit, SplitInfo, current_call, task
+from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SharedSplit, SplitInfo, current_call, task
 from jobrunner.engine.functions.rate_limit import RateLimiter
 from jobrunner.engine.functions.slot_state import slot_state
 from jobrunner.engine.functions.timing import FunctionTimer
@@ -39,7 +39,7 @@ Item = TypeVar("Item")
 
 
 class _PendingCall(msgspec.Struct, eq=False):
-    record: object  # The argument, or the copy of it that a guard needs.
+    record: object  # The argument, or a copy of it if the call may be retried or its record kept.
     split: SplitInfo | SharedSplit | None
     mark: CursorMark | None  # The input record from which the argument comes.
     items: deque[Any] = msgspec.field(default_factory=deque)
@@ -77,7 +77,7 @@ class AsyncCalls:
         self._guard = guard
         self._skips = guard is not None and guard.policy.on_error != "fail"
         self._blames = blames
-        self._reads_input = function.whole
+        self._reads_input = function.traits.is_stage_function
         self._task = task()
         self._loop = slot_state().loop
         self._cursor: RecordCursor = self._task.cursor or RecordCursor()
@@ -159,7 +159,7 @@ class AsyncCalls:
         else:
             self._loop.call_soon(partial(_resume, call))
         if self._reads_input:  # The function itself moves the cursor.
-            yield self._settle(call, items, error)
+            yield self._outcome(call, items, error)
         else:
             split_before = self._task.split
             pinned_before = self._cursor.pinned
@@ -167,16 +167,16 @@ class AsyncCalls:
             self._cursor.pinned = call.mark
             for name, row in _take_all(call.named_rows):
                 self._task.write_named(name, row)
-            yield self._settle(call, items, error)
+            yield self._outcome(call, items, error)
             self._task.split = split_before
             self._cursor.pinned = pinned_before
         self._task.progress()
 
-    def _settle(self, call: _PendingCall, items: list[Any], error: BaseException | None) -> Iterable[Any]:
+    def _outcome(self, call: _PendingCall, items: list[Any], error: BaseException | None) -> Iterable[Any]:
         if error is not None and self._blames:
             blame_record(error, call.record)
         if self._guard is not None:
-            return self._guard.settle(call.record, items, error)
+            return self._guard.finish_record(call.record, items, error)
         if error is not None:
             raise error
         return items
@@ -195,7 +195,7 @@ class AsyncCalls:
         return list(self._running.values())
 
     async def _call(self, call: _PendingCall, argument: object) -> None:
-        context = AsyncCall(call.split, call.named_rows)
+        context = CallContext(call.split, call.named_rows)
         if not self._reads_input:
             current_call.set(context)
         try:

@@ -1,7 +1,7 @@
 """An attempt's use of finished work: copy a matching result instead of running, and keep its own result.
 
-    the attempt that the masters name ─► verify and copy, or fail ─┬─► link into the local store, and
-    the record that the plan names ────► verify and copy, or run ──┘   upload to the checkpoint
+    a draining worker's attempt ──► verify and copy, or fail ─┬─► link into the local store, and
+    an earlier run's record ──────► verify and copy, or run ──┘   upload to the checkpoint
 
 A copy is reported like any other result, so its counters and files count exactly once.
 """
@@ -34,7 +34,7 @@ from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.outputs import OutputObserver, open_files
 from jobrunner.engine.shipping.distributions import installed_distributions
-from jobrunner.engine.shuffle.files.blocks import ROWS_VERSION, adopt_block, block_file
+from jobrunner.engine.shuffle.files.blocks import ROWS_VERSION, adopt_block
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import EarlierAttempt, LossKind, MapOutputs, MapResult, OutputResult
@@ -91,7 +91,7 @@ def _free_disk(root: str, error: BaseException) -> None:
 
 
 class _RecordedAttempt(OutputObserver):
-    """One attempt. It notes where the attempt's output files are."""
+    """An attempt whose result is copied from finished work if possible, and is then recorded."""
 
     def __init__(self, run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None]) -> None:
         resume = plan.resume
@@ -106,7 +106,7 @@ class _RecordedAttempt(OutputObserver):
         if resume.checkpoint:
             self._checkpoint = checkpoint_store(resume.checkpoint, resume.checkpoint_key)
         self._environment = environment_of(resume.variables)
-        self._writers: list[tuple[str, OutputWriter]] = []  # Of its output files, each with the name of its output.
+        self._writers: list[tuple[str, OutputWriter]] = []  # The output's name and the writer of each file.
         self._files: dict[str, str | _LocalCopy] = {}  # The local path or the copy of each output file, by name.
         stage = plan.stage(run.start.attempt.stage)
         self._side_partitions = stage.side_partitions
@@ -129,7 +129,12 @@ class _RecordedAttempt(OutputObserver):
             else:
                 self._keep(replace(record, report=done), store)
                 return done
-        named = {path for one in self._resume.fingerprints if one.stage == stage for path in one.files}
+        named = {
+            path
+            for fingerprint in self._resume.fingerprints
+            if fingerprint.stage == stage
+            for path in fingerprint.files
+        }
         opens_input = any(isinstance(source.format, Files) for source in self._plan.sources)
         with (
             opened_files.observer.observing(
@@ -147,7 +152,7 @@ class _RecordedAttempt(OutputObserver):
             reads=_values_read(done, has_side_partitions=self._side_partitions > 1),
             schemas=self._schemas,
             opened=observed.files,
-            doubt=observed.doubt,
+            reuse_blocker=observed.reuse_blocker,
         )
         self._keep(record)
         if rerun_reason:
@@ -189,7 +194,12 @@ class _RecordedAttempt(OutputObserver):
             record = records.decode_record(store.read(f"{resume.lineage}/{name}", offset, length))
         if not isinstance(record, FinishedTask):
             raise _ReuseError("their record is damaged")
-        variables = {_VARIABLE + name for one in resume.fingerprints if one.stage == stage for name in one.variables}
+        variables = {
+            _VARIABLE + name
+            for fingerprint in resume.fingerprints
+            if fingerprint.stage == stage
+            for name in fingerprint.variables
+        }
         for name, value in resume.environments[record.environment].items():
             is_used = name in variables or not name.startswith(_VARIABLE)
             if is_used and self._environment.values.get(name) != value:
@@ -207,7 +217,7 @@ class _RecordedAttempt(OutputObserver):
     def _reading(self, store: WorkStore) -> Iterator[None]:
         """Convert the errors of a store. Only an inaccessible checkpoint fails the attempt.
 
-        A timeout leaves a mark among the job's scratch directories, or each of its tasks would wait in turn.
+        A timeout creates a marker among the job's scratch directories, so that later tasks do not wait again.
         """
         silent_mark = Path(self._run.scratch).with_name(f"silent-{digest(store.url)}")
         if silent_mark.exists():
@@ -241,10 +251,10 @@ class _RecordedAttempt(OutputObserver):
             return ""
         digests = []
         for edge, outputs in zip(self._start.inputs, self._run.outputs, strict=True):
-            of_edge = msgspec.msgpack.decode(outputs.read(), type=MapOutputs).digest
+            edge_digests = msgspec.msgpack.decode(outputs.read(), type=MapOutputs).digest
             if edge.share:
-                of_edge = of_edge[edge.share.first : edge.share.last]
-            digests.append(of_edge)
+                edge_digests = edge_digests[edge.share.first : edge.share.last]
+            digests.append(edge_digests)
         partitions = [edge.share and (edge.share.reducer, edge.share.partitions) for edge in self._start.inputs]
         return digest(digests, partitions)
 
@@ -270,7 +280,7 @@ class _RecordedAttempt(OutputObserver):
                 yield chunk
 
     def _copy_block(self, store: WorkStore, record: FinishedTask, report: MapResult) -> int:
-        path = Path(self._block)
+        path = Path(self._run.block_file)
         make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
         copy = path.with_suffix(".tmp")
         try:
@@ -304,13 +314,9 @@ class _RecordedAttempt(OutputObserver):
             return output.seal()
 
     def _renumbered(self, file: OutputFile) -> str:
-        """Return the name that this attempt gives to an earlier one's file."""
+        """Return the name that this attempt gives to a file of an earlier attempt."""
         number = self._plan.part_number(self._start.attempt, file.output)
         return _PART_NUMBER.sub(part_name(number, ""), file.file, count=1)
-
-    @property
-    def _block(self) -> str:
-        return block_file(self._run.directory + "/blocks", self._start.attempt, self._start.token)
 
     # --- keeping ---
 
@@ -337,7 +343,7 @@ class _RecordedAttempt(OutputObserver):
             done = replace(done, files=[writer.describe(output) for output, writer in self._writers])
         paths = [self._path_of(writer) for _, writer in self._writers]
         if has_block:
-            paths.insert(0, self._block)
+            paths.insert(0, self._run.block_file)
         names = [f"{resume.run}.{done.token}.{number}" for number in range(len(paths))]
         # These notes describe the attempt, not its result.
         notes = replace(done.notes, phase_us={}, phase_bytes={}, functions=(), warnings=(), is_reused=False)
@@ -349,21 +355,23 @@ class _RecordedAttempt(OutputObserver):
             stage_tasks=self._start.stage_tasks,
         )
         if has_block:
-            own = replace(in_source, block=names[0], block_bytes=os.path.getsize(self._block), parts=tuple(names[1:]))
+            with_new_files = replace(
+                in_source, block=names[0], block_bytes=os.path.getsize(self._run.block_file), parts=tuple(names[1:])
+            )
         else:
-            own = replace(in_source, block="", block_bytes=0, parts=tuple(names))
+            with_new_files = replace(in_source, block="", block_bytes=0, parts=tuple(names))
         if self._local and all(paths):
             with contextlib.suppress(OSError):
                 if source is not None and source.url in self._local:
                     self._keep_locally(source.url, in_source, [])
                 else:
-                    self._keep_locally(self._root_for(paths), own, paths)
+                    self._keep_locally(self._root_for(paths), with_new_files, paths)
         if self._checkpoint is None:
             return
         if source is not None and self._is_checkpoint(source):
             self._upload(self._checkpoint, in_source, [])
         else:
-            self._upload(self._checkpoint, own, paths)
+            self._upload(self._checkpoint, with_new_files, paths)
 
     def _path_of(self, writer: OutputWriter) -> str:
         """Return the local path of an output file or of its complete copy, or ""."""
@@ -475,9 +483,9 @@ class _LocalCopy:
 
 
 def _is_narrow(schema: str, files: list[OutputFile]) -> bool:
-    """Return whether the masters would have an attempt write these files of an output again, given its schema."""
-    if own := {file.schema for file in files if file.schema}:
-        return any(merge_schemas(schema, one) != one for one in own)
+    """Return whether these files have narrower types than the output's `schema`, and must be written again."""
+    if schemas := {file.schema for file in files if file.schema}:
+        return any(merge_schemas(schema, written) != written for written in schemas)
     return is_row_schema(schema) and any(file.records for file in files)
 
 
@@ -503,7 +511,7 @@ def _values_read(done: Done, *, has_side_partitions: bool) -> tuple[str, ...]:
 def environment_of(variables: tuple[str, ...]) -> Environment:
     """Describe this process's interpreter, hash seed, packages and given variables, once the job's code is loaded."""
     values = {"the version of Python": sys.version.partition(" ")[0], "package jobrunner": jobrunner.__version__}
-    values[_HASH_SEED] = digest(hash("jobrunner"))  # A random seed has no number, but it has an effect.
+    values[_HASH_SEED] = digest(hash("jobrunner"))  # Python does not reveal a random seed, so compare its effect.
     values["the format of the shuffle"] = str(ROWS_VERSION)
     for name, distribution in installed_distributions().items():
         values.setdefault(f"package {name}", distribution.version)

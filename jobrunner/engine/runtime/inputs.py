@@ -1,7 +1,8 @@
 """Task input: an input split, or the output of upstream tasks."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -44,8 +45,7 @@ class MapInput(Protocol):
 
     @property
     def bytes(self) -> int: ...
-    def records(self) -> Iterator[RecordReader]: ...
-    def batches(self) -> Iterator[RecordReader]: ...
+    def readers(self, *, batches: bool) -> Iterator[RecordReader]: ...
     def counters(self, records: int) -> dict[str, int]:
         """Return the input counters, given the number of records read."""
         return {}
@@ -66,7 +66,7 @@ class SplitInput:
         self._task = task
         self.bad = bad
         self._counters: dict[str, int] = {}
-        self._url = ""  # Of the latest file.
+        self._url = ""  # The file that was opened last.
         self._undecodable: dict[str, int] = {}  # By file.
         self._undecodable_total = 0  # The value of the counter when `_undecodable` was last updated.
         # setup() and close() have no current record, so they see the split as a whole.
@@ -77,13 +77,9 @@ class SplitInput:
 
     @property
     def bytes(self) -> int:
-        return sum(one.length for one in self._ranges if isinstance(self._files[one.file], InputFile))
-
-    def records(self) -> Iterator[RecordReader]:
-        return self._open_ranges(batches=False)
-
-    def batches(self) -> Iterator[RecordReader]:
-        return self._open_ranges(batches=True)
+        return sum(
+            file_range.length for file_range in self._ranges if isinstance(self._files[file_range.file], InputFile)
+        )
 
     def counters(self, records: int) -> dict[str, int]:
         return {"input.records": records, "input.bytes": self.bytes, **self._counters}
@@ -99,8 +95,8 @@ class SplitInput:
             count_file(self._undecodable, shown_url(self._url), total - self._undecodable_total)
             self._undecodable_total = total
 
-    def _open_ranges(self, *, batches: bool) -> Iterator[RecordReader]:
-        """Open each chunk, after setting `task().split` and the bad-record policy."""
+    def readers(self, *, batches: bool) -> Iterator[RecordReader]:
+        """Open each byte range, after setting `task().split` and the bad-record policy."""
         files = self._files
         task = self._task
         budget = self._budget
@@ -121,17 +117,16 @@ class SplitInput:
                 )
 
     def _remote_ranges(self) -> Iterator[tuple[FileInputFormat, ByteRange]]:
-        for one in self._ranges:
-            file = self._files[one.file]
+        for file_range in self._ranges:
+            file = self._files[file_range.file]
             if isinstance(file, InputFile) and not is_local(file.url):
-                yield (
-                    self._plan.sources[file.source].format,
-                    ByteRange(file, one.start, one.start + one.length, ReadContext(_hints=self._task.scan_hints)),
-                )
+                end = file_range.start + file_range.length
+                context = ReadContext(_hints=self._task.scan_hints)
+                yield self._plan.sources[file.source].format, ByteRange(file, file_range.start, end, context)
 
 
 def split_info(files: Sequence[PlannedInput], file_range: FileRange) -> SplitInfo:
-    """Return the `task().split` value for a chunk."""
+    """Return the `task().split` value for a byte range."""
     url = files[file_range.file].url
     if isinstance(files[file_range.file], OpaqueSplit):
         return SplitInfo(url, 0, 0)
@@ -140,32 +135,21 @@ def split_info(files: Sequence[PlannedInput], file_range: FileRange) -> SplitInf
     return SplitInfo(url, file_range.start, file_range.length)
 
 
-class StepOutput:
+class StepOutput(MapInput):
     """Pairs written by one task of the previous step, sorted by key. They are not counted as job input."""
 
     bytes = 0
 
     def __init__(self, fetched: "FetchedInput", bad: BadRecords) -> None:
-        self._runs = fetched.runs
-        self.stored = fetched.stored
+        self._fetched = fetched
         self.bad = bad
 
-    def records(self) -> Iterator[RecordReader]:
-        yield _PairSource(self._runs)
+    def readers(self, *, batches: bool) -> Iterator[RecordReader]:
+        yield _PairSource(self._fetched.runs)
 
-    def batches(self) -> Iterator[RecordReader]:
-        yield _PairSource(self._runs)
-
-    def rows(self) -> Iterator[pa.RecordBatch]:
-        """Yield the batches of shuffle rows, without decoding them."""
-        for run in self._runs:
-            yield from run.batches()
-
-    def counters(self, records: int) -> dict[str, int]:
-        return {}
-
-    def undecodable_lines(self) -> dict[str, int]:
-        return {}
+    def stored(self, progress: Callable[[], None]) -> Sequence[Iterable[pa.RecordBatch]]:
+        """Return the batches as the parents stored them. Pairs remain encoded as shuffle rows."""
+        return self._fetched.stored or [_read_rows(self._fetched.runs, progress)]
 
 
 class _PairSource(RecordReader):
@@ -211,7 +195,7 @@ def fetch_input(
     """Fetch the map output of all edges of an attempt into memory and its scratch directory.
 
     The returned runs are ordered by edge, then by map task, so values with equal keys have a deterministic order. The
-    runs of broadcast edges go to `task.broadcasts` instead. `tracker` follows output that is lost.
+    runs of broadcast edges go to `task.broadcasts` instead. `tracker` finds the new location of lost output.
 
     Raises LostOutput, Denied, StorageFailed or OSError.
     """
@@ -266,14 +250,18 @@ def fetch_input(
 
 
 def _share_of(edge: EdgeInput, own_partition: int) -> tuple[range, range | None]:
-    """Return the partitions that an attempt reads over an edge, and the maps unless it reads all."""
+    """Return the partitions that an attempt reads over an edge, and the range of maps, or None for all."""
     if share := edge.share:
         return range(share.reducer, share.reducer + share.partitions), range(share.first, share.last)
     return range(own_partition, own_partition + 1), None
 
 
-def _read_pairs(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Iterator[tuple[Any, Any]]:
+def _read_rows(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Iterator[pa.RecordBatch]:
     for run in runs:
         for rows in run.batches():
             progress()
-            yield from pairs_of(rows)
+            yield rows
+
+
+def _read_pairs(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Iterator[tuple[Any, Any]]:
+    return chain.from_iterable(map(pairs_of, _read_rows(runs, progress)))

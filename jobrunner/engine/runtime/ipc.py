@@ -20,6 +20,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from jobrunner.engine.shuffle.files.blocks import block_file
 from jobrunner.protocol.map_outputs import ExpectedOwners
 from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.protocol.values import EndCause, TaskKind
@@ -154,9 +155,13 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     memory_bytes: int = 0  # The attempt's memory limit, or 0 for none.
     outputs: tuple[EncodedOutputs, ...] = ()  # The MapOutputs of each of `start.inputs`, or the Winners to publish.
     gpus: tuple[str, ...] = ()  # Assigned to the slot for its whole lifetime.
-    thread_variables: tuple[str, ...] = ()  # Those that follow the task's CPUs, since the worker has not set them.
+    thread_variables: tuple[str, ...] = ()  # Variables such as OMP_NUM_THREADS, to be set to the task's CPUs.
     finished: tuple[str, ...] = ()  # The directories in which to keep finished work. See AgentConfig.
     split: str = ""  # Path of the attempt's TaskSplit, if the plan has a stored listing.
+
+    @property
+    def block_file(self) -> str:
+        return block_file(f"{self.directory}/blocks", self.start.attempt, self.start.token)
 
 
 class CallsGranted(IpcMessage, frozen=True):
@@ -174,7 +179,7 @@ class InputLocated(IpcMessage, frozen=True):
 
 
 class InputMoved(IpcMessage, frozen=True):
-    """The response to InputStalled: the maps that have left their expected owner, as far as the agent knows yet."""
+    """The response to InputStalled: the maps whose output is known to be no longer on the expected worker."""
 
     numbers: list[int]
 
@@ -187,7 +192,7 @@ class ProgressMade(IpcMessage, frozen=True):
 
 
 class StoreDelayed(IpcMessage, frozen=True):
-    """A store holds up the attempt. If it still does after so many `seconds`, this is repeated."""
+    """The attempt is waiting for a store. The message is repeated if it is still waiting after `seconds`."""
 
     token: Token
     reason: str
@@ -195,7 +200,7 @@ class StoreDelayed(IpcMessage, frozen=True):
 
 
 class InputStalled(IpcMessage, frozen=True):
-    """A worker that the attempt fetches from is silent. The attempt keeps its slot, and repeats this meanwhile."""
+    """A worker that the attempt fetches from does not respond. The attempt repeats this while it waits."""
 
     token: Token
     expected: ExpectedOwners

@@ -28,9 +28,9 @@ from msgspec.structs import replace
 from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.engine.functions import pickling, random_numbers
 from jobrunner.engine.functions.context import PROGRESS_S, SharedSplit, SplitInfo, Task, named_output, running, task
-from jobrunner.engine.functions.decorators import user_functions
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.engine.functions.timing import FunctionTimer
+from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.functions.user_function import UserFunction, call_and_await, function_label, until_exhausted
 from jobrunner.engine.resume.task.opened_files import ReadSet, observer
 from jobrunner.engine.runtime.job_code import JobCode
@@ -42,12 +42,12 @@ from jobrunner.support.spec import params
 from jobrunner.support.system.forker import Forker
 from jobrunner.support.system.signals import EXTERNAL_SIGNALS, signal_name
 
-_DEATHS_MAX = 2  # The first may be the late effect of an earlier record.
+_DEATHS_MAX = 2  # A first crash may be the delayed effect of an earlier record, so the call is repeated once.
 _EXIT_POLL_S = 0.002
 
 
 class _Begin(msgspec.Struct, frozen=True):
-    """Prepare a function for a task. The value of the response is its UserFunction, with flags for the callables."""
+    """Prepare a function for a task. The response holds its UserFunction, with True in place of each hook."""
 
     attempt: AttemptId
     scratch: str
@@ -74,20 +74,20 @@ class _Dependencies(msgspec.Struct, frozen=True):
 
 
 class _Response(msgspec.Struct):
-    """The outcome of a request. None in its place only reports progress."""
+    """The outcome of a request. A child sends None instead to report progress."""
 
     value: bytes = b""
-    items: list[bytes] | None = None  # Those of a lazy result, which then has returned `value`.
+    items: list[bytes] | None = None  # The items of a lazy result. `value` is then the generator's return value.
     failure: FailureReport | None = None
-    is_of_record: bool = False
+    is_record_error: bool = False
     counters: dict[str, int] = {}
     named_rows: list[bytes] = []
     dependencies: _Dependencies | None = None  # None if they have not changed.
 
 
 class _ProcessEndedError(Exception):
-    def __init__(self, how: str, *, is_timeout: bool = False) -> None:
-        super().__init__(how)
+    def __init__(self, description: str, *, is_timeout: bool = False) -> None:
+        super().__init__(description)
         self.is_timeout = is_timeout
 
 
@@ -102,9 +102,9 @@ def _dump(pickler: pickling.RowPickler, value: object) -> bytes:
     except BadValue as error:
         message = (
             "after a crash, and with timeout=, a function runs in another process, so its records and results must be "
-            f"picklable; join the functions between which this one passes: {error}"
+            f"picklable; merge the functions that exchange this value: {error}"
         )
-        # As after a crash of an isolated attempt, the next one is not isolated.
+        # Reporting a crash makes the masters switch isolation off again for the next attempt.
         raise IsolatedError(FailureReport(EndCause.EXCEPTION, message, "", is_crash=True)) from None
 
 
@@ -122,7 +122,7 @@ class FunctionProcesses:
     def __init__(self, load_code: Callable[[], JobCode], private: Iterable[socket.socket]) -> None:
         self.forker = Forker(lambda connection: _FunctionServer(connection, load_code()).serve(), private)
         self.children: dict[tuple[int, int], tuple[int, Connection]] = {}  # By function, and by its use in a task.
-        self.streams = 0  # The children that the current task has begun.
+        self.streams = 0  # The number of the next child's sequence of random numbers in the current task.
         self._load_code = load_code
         self._uses: list[int] = []
         self._has_crashed = False
@@ -156,7 +156,7 @@ class FunctionProcesses:
 
 
 class _FunctionProxy:
-    """One function in one task."""
+    """The slot's stand-in for one function in one task. It restarts the child process when necessary."""
 
     def __init__(self, processes: FunctionProcesses, key: tuple[int, int], begin: _Begin, timeout_s: float) -> None:
         self._processes = processes
@@ -178,6 +178,8 @@ class _FunctionProxy:
             processes.forker.kill(pid)
         if self._key not in processes.children:
             processes.children[self._key] = processes.forker.start()
+        if self._timeout_s:  # Sequence 0 is the slot's own, from which the functions without a timeout draw.
+            processes.streams = max(processes.streams, 1)
         begin = replace(self._begin, stream=processes.streams)
         processes.streams += 1
         function: UserFunction = self._call_hook(begin, is_repeated=is_repeated)
@@ -189,8 +191,8 @@ class _FunctionProxy:
         except _ProcessEndedError as ended:
             message = f"the function {ended} while it was being {'closed' if method == 'close' else 'set up'}"
             raise IsolatedError(FailureReport(EndCause.EXITED, message, "")) from None
-        response.is_of_record = False
-        if is_repeated:  # The task has these from the first time.
+        response.is_record_error = False
+        if is_repeated:  # The first setup has already reported its counters and rows.
             response.counters = {}
             response.named_rows = []
         return self._result_of(response)
@@ -214,10 +216,10 @@ class _FunctionProxy:
         message = f"{'TimeoutError' if ended.is_timeout else 'ProcessCrash'}: {self._function.name} {ended}"
         if self._function.close:
             message += "; the record cannot be skipped or retried, because close() would miss the earlier ones"
-        return IsolatedError(FailureReport(EndCause.EXCEPTION, message, ""), is_of_record=not self._function.close)
+        return IsolatedError(FailureReport(EndCause.EXCEPTION, message, ""), is_record_error=not self._function.close)
 
     def _exchange(self, request: _Request, timeout_s: float) -> _Response:
-        """Raises _ProcessEndedError, after which the function has no child."""
+        """Send a request and wait for the response. Raises _ProcessEndedError if the child exits or times out."""
         forker = self._processes.forker
         pid, connection = self._processes.children[self._key]
         with contextlib.suppress(ConnectionError):
@@ -237,15 +239,15 @@ class _FunctionProxy:
             waited_s += min(time.monotonic() - began, 2 * PROGRESS_S)  # A longer gap means that we were suspended.
             if timeout_s:
                 self._task.progress()
-            status = forker.poll(pid)  # Its own children may keep the connection open.
+            status = forker.poll(pid)  # EOF is not reliable: a grandchild may keep the connection open.
         del self._processes.children[self._key]
         if status is None:
             forker.kill(pid)
             raise _ProcessEndedError(f"took longer than timeout={timeout_s:g} s", is_timeout=True)
         if -status in EXTERNAL_SIGNALS:  # No record is to blame, so the attempt ends as it would without a child.
             os.kill(os.getpid(), signal.SIGKILL)
-        how = signal_name(-status) if status < 0 else f"status {status}"
-        raise _ProcessEndedError(f"ended its process with {how}")
+        cause = signal_name(-status) if status < 0 else f"status {status}"
+        raise _ProcessEndedError(f"ended its process with {cause}")
 
     def _result_of(self, response: _Response) -> Any:
         for name, amount in response.counters.items():
@@ -257,7 +259,7 @@ class _FunctionProxy:
             self._task.parameters.note_reads(response.dependencies.asked)
             random_numbers.note_drawn(response.dependencies.drawn)
         if response.failure is not None:
-            raise IsolatedError(response.failure, is_of_record=response.is_of_record)
+            raise IsolatedError(response.failure, is_record_error=response.is_record_error)
         if response.items is not None:
             return _replayed(response.items, _load(response.value))
         return _load(response.value)
@@ -272,7 +274,7 @@ def _replayed(items: list[bytes], returned: object) -> Generator[object, None, o
 
 
 def _prepare_filter(prepare: Callable[[Any], UserFunction], function: object) -> UserFunction:
-    """Only the truth of a filter's result counts, and a result such as a regular expression's match has no pickle."""
+    """Prepare a filter to return a bool, because a result such as a regular expression's match cannot be pickled."""
     prepared = prepare(function)
     return replace(prepared, call=lambda record: bool(call_and_await(partial(prepared.call, record))))
 
@@ -298,7 +300,7 @@ class _FunctionServer:
                 with observer.observing(**self._observed), coroutines_awaited():
                     response = self._encoded(self._run(request))
             except BaseException as error:
-                response = _Response(failure=describe_failure(error), is_of_record=may_be_caused_by_record(error))
+                response = _Response(failure=describe_failure(error), is_record_error=may_be_caused_by_record(error))
             self._add_effects(response)
             self._send(response)
 
@@ -337,7 +339,7 @@ class _FunctionServer:
         return call_and_await(method) if self._function.is_async else method()
 
     def _encoded(self, result: object) -> _Response:
-        """A lazy result runs the function's code, so it is exhausted here."""
+        """Pickle a result. An iterator is exhausted here, because advancing it runs the function's code."""
         if not isinstance(result, Iterator | ItemsView | KeysView | ValuesView) or hasattr(result, "read"):
             return _Response(_dump(self._pickler, result))
         items = result if inspect.isgenerator(result) else until_exhausted(result)

@@ -15,10 +15,10 @@ import msgspec
 from jobrunner.data.formats.registry import is_built_in, load_format, require_extras
 from jobrunner.data.storage.blobs import catalog
 from jobrunner.data.storage.filesystem import preload, use_config_dir
-from jobrunner.engine.functions.decorators import PAIR_TABLES, traits_of
 from jobrunner.engine.functions.pickling import pickle_by_value
 from jobrunner.engine.functions.random_numbers import seed_task
 from jobrunner.engine.functions.timing import function_times
+from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan, decode_plan, with_whole_listing
 from jobrunner.engine.resume.task import opened_files
@@ -46,7 +46,7 @@ class StageCode(msgspec.Struct, frozen=True):
     """The plan and functions of one stage.
 
     An attempt of a `stateful` stage may leave state in its process, so the process should not be reused. With
-    `reuse_processes`, any attempt may, and the job has asked for reuse all the same.
+    `reuse_processes`, the job has asked for processes to be reused regardless of such state.
     """
 
     plan: JobPlan
@@ -122,9 +122,9 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     plan = load_plan(plan_file)
     with open(code_file, "rb") as file:
         bundle = open_code(file.read())
-    here = f"{sys.version_info.major}.{sys.version_info.minor}"
-    if bundle.python != here:
-        raise RuntimeError(f"the job was submitted with Python {bundle.python}, this worker runs {here}")
+    python = f"{sys.version_info.major}.{sys.version_info.minor}"
+    if bundle.python != python:
+        raise RuntimeError(f"the job was submitted with Python {bundle.python}, this worker runs {python}")
     worker_directory = os.path.dirname(os.path.dirname(code_file))
     sys.path[:0] = [path for path in bundle.sys_path if path not in sys.path]
     if bundle.packages:
@@ -164,7 +164,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     )
     _import_format_libraries(code.plan_with_formats())
     maps = [function for stage in functions.stages.values() for function in (stage.map, *stage.maps)]
-    if any(traits_of(function).gives in PAIR_TABLES for function in maps):
+    if any(traits_of(function).gives == "tables" for function in maps):
         import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array
     return code
 
@@ -178,7 +178,7 @@ def _urls_of(plan: JobPlan) -> list[str]:
 
 
 def _import_format_libraries(plan: JobPlan) -> None:
-    """Import them once, before slots are forked. Raises SpecError if an extra is missing."""
+    """Import the formats' libraries once, before slots are forked. Raises SpecError if an extra is missing."""
     formats = [source.format._underlying for source in plan.sources]
     formats += [output.format for output in (plan.output, *plan.outputs.values())]
     require_extras(formats, where="on this worker")
@@ -192,7 +192,7 @@ def _import_functions(bundle: Bundle, worker_directory: str) -> JobFunctions:
     is_inherited = any(module.name in sys.modules for module in bundle.modules)
     with importing(), opened_files.observer.observing(worker_directory):
         functions = bundle.load()
-    opened_files.observer.end_import(doubt=_INHERITED if is_inherited else "")
+    opened_files.observer.end_import(reuse_blocker=_INHERITED if is_inherited else "")
     return functions
 
 
@@ -231,11 +231,11 @@ def _stateful_stages(plan: JobPlan, functions: JobFunctions) -> range:
     if not all(map(_is_built_in_scan, functions.formats.values())):
         return range(len(plan.stages))
     for position, stage in enumerate(plan.stages):
-        own = _functions_of(stage, functions)
+        code = _functions_of(stage, functions)
         if stage.kind is TaskKind.MAP:
-            is_stateful = may_leave_state((own.map, *own.maps, own.combine, own.partition))
+            is_stateful = may_leave_state((code.map, *code.maps, code.combine, code.partition))
         else:
-            is_stateful = may_leave_state((own.reduce,))
+            is_stateful = may_leave_state((code.reduce,))
         if is_stateful:
             return range(position, len(plan.stages))
     return range(0)
@@ -256,7 +256,7 @@ def _check_versions(bundle: Bundle) -> None:
         if name not in installed or installed[name].version.partition("+")[0] == submitted.partition("+")[0]:
             continue
         difference = f"the job was submitted with {name} {submitted}, but a worker has {installed[name].version}"
-        if bundle.check_versions and all(own.name != name for own in own_requirements()):
+        if bundle.check_versions and all(requirement.name != name for requirement in own_requirements()):
             refused.append(difference)
         else:
             warn(difference)

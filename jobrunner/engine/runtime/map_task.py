@@ -16,10 +16,10 @@ import msgspec
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.outputs import BadOutput
 from jobrunner.engine.functions.context import Task, running
-from jobrunner.engine.functions.decorators import PAIR_TABLES, is_batch, takes_split
 from jobrunner.engine.functions.keys import UnsupportedKey
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.engine.functions.slot_state import stage_cache
+from jobrunner.engine.functions.traits import is_batch, is_stage_function
 from jobrunner.engine.functions.user_function import BadPair, BadResult, UserFunction, forward, prepare_map, short_name
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
@@ -47,7 +47,7 @@ def run_map(
     progress: Callable[[], None],
     tracker: OutputTracker | None,
 ) -> MapResult | OutputResult:
-    """Run a map attempt. If it reads the previous step's output, `tracker` follows what is lost of that.
+    """Run a map attempt. `tracker` finds the new location of any upstream output that is lost.
 
     Raises LostOutput and propagates errors from user code and I/O.
     """
@@ -74,7 +74,7 @@ def _name_of_map(code: StageFunctions, stage: StagePlan) -> str:
 
     The name has no line number, because a resumed run adds up the counts of tasks from before and after an edit.
     """
-    if code.map is forward or takes_split(code.map) or is_batch(code.map):
+    if code.map is forward or is_stage_function(code.map) or is_batch(code.map):
         return ""
     name = short_name(code.map)
     if code.maps:
@@ -99,10 +99,8 @@ def _open_input(
     fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
     stopwatch.switch("map")
     if stage.reads_splits:
-        records = _open_split(plan, task, bad)
-    else:
-        records = StepOutput(fetched, bad)
-    return records, fetched.input_digest
+        return _open_split(plan, task, bad), fetched.input_digest
+    return StepOutput(fetched, bad), fetched.input_digest
 
 
 def _open_split(plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
@@ -116,7 +114,7 @@ class MapRunner:
     def __init__(self, records: MapInput, function: UserFunction, task: Task, *, name: str = "") -> None:
         self.function = function
         self.task = task
-        self.gives = function.gives
+        self.gives = function.traits.gives
         self.written = 0
         self.bad = records.bad
         self._name = name
@@ -135,8 +133,8 @@ class MapRunner:
         calls = bad.calls
         if self._name and not calls:  # A resumed run with `on_error` may reuse this task.
             calls = {self._name: CallCounts(self._reader.records)}
-        ours = {**self._input.counters(self._reader.records), "map.output_records": self.written}
-        nonzero = {name: count for name, count in ours.items() if count}
+        built_in = {**self._input.counters(self._reader.records), "map.output_records": self.written}
+        nonzero = {name: count for name, count in built_in.items() if count}
         notes = msgspec.structs.replace(
             self.task.notes(), bad_records=bad.by_file, calls=calls, undecodable_lines=self._input.undecodable_lines()
         )
@@ -153,7 +151,7 @@ class MapRunner:
             with name_function_in_errors(f"map function {self.function.name}", *_BAD_OUTPUT):
                 yield
         except BaseException as error:
-            if isinstance(error, UnicodeDecodeError) and self.gives in PAIR_TABLES:
+            if isinstance(error, UnicodeDecodeError) and self.gives == "tables":
                 remedy = "set input.encoding correctly, or set input.errors = replace"
                 error.add_note(f"a column contains undecodable bytes: {remedy}")
             position = self._reader.cursor.position()

@@ -36,7 +36,6 @@ from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.user_code import name_function_in_errors
-from jobrunner.engine.shuffle.files.blocks import block_path
 from jobrunner.engine.shuffle.kernels.columns import make_rows, plain_columns, value_column
 from jobrunner.engine.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.engine.shuffle.map_side.writer import BlockSummary, write_partitions
@@ -96,12 +95,13 @@ class NamedRows:
         """Add a row or a table. Raises BadOutput, Fatal, OSError."""
         if name not in self._rows:
             fix = f"declare it with Job(outputs={{{name!r}: JsonLines()}})"
-            self._error = Fatal(f"named_output: found {name!r}, allowed: {', '.join(self._rows) or 'none'}; {fix}")
+            declared = f", only {', '.join(self._rows)}" if self._rows else ""
+            self._error = Fatal(f"the job has no named output {name!r}{declared}; {fix}")
             raise self._error
         if self._barred_thread == threading.get_ident():
             self._error = Fatal(
-                f"named_output({name!r}): written from a combine or partition function, which may run any number of "
-                "times; allowed: map and reduce functions"
+                f"named_output({name!r}) cannot be written from a combine or partition function, which may run any "
+                "number of times; write it from a map or reduce function"
             )
             raise self._error
         with self._lock:
@@ -204,7 +204,7 @@ class FinalOutputs:
         self._files = files
         self._observer = _observers.get(plan.job, OutputObserver())
         self._start = run.start
-        self._blocks = Path(run.directory, "blocks")
+        self._run = run
         self._stage = plan.stage(run.start.attempt.stage)
         self._output = plan.output_of(run.start.attempt)
         self._buffers: dict[str, RowBuffer] = {}
@@ -255,7 +255,7 @@ class FinalOutputs:
         return self._write_rows(lambda buffer: buffer.add_tables(same_kind()))
 
     def write_columns(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> int:
-        """Write pairs from plain columns, in columnar form if the format supports it. Count them."""
+        """Write pairs from plain columns, in columnar form if the format supports it. Return their number."""
         with self._writing_pairs() as writer:
             for table in tables:
                 if not writer.write_columns(table.column("key"), table.column("value")):
@@ -277,7 +277,7 @@ class FinalOutputs:
 
     @contextmanager
     def _writing_pairs(self) -> Iterator[PartWriter]:
-        """Open the part for at least one pair."""
+        """Open the part file for pairs. Raises BadOutput if the output needs rows."""
         if reason := self._output.format.rows_required():
             raise BadOutput(f"got (key, value) pairs, but {reason}: yield rows, such as {{'id': key, 'total': value}}")
         if self._expects_rows:
@@ -432,7 +432,7 @@ class _RegroupedOutputs(FinalOutputs):
                     for serialized in next(writers):  # The number makes the digest depend on the order.
                         yield _side_row(name, serialized, next(numbers))
 
-        path = block_path(self._blocks, attempt, token)
+        path = Path(self._run.block_file)
         partitions = (next_partition() for _ in range(stage.tasks))
         summary = write_partitions(path, partitions, stage.shuffle, attempt, token, input_digest, tally)
         return block_report(self._start, summary, input_digest, tally, has_weights=False)

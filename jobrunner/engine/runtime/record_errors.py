@@ -5,7 +5,7 @@
                └─── pause ◄────┘             "skip", "keep": BadRecords
 
 A guard holds the results of a call until it has succeeded, so a call that fails halfway leaves none. Neither the code
-that produces the record nor the code that consumes the results runs inside a guard, so their errors pass it by.
+that produces the record nor the code that consumes the results runs in a guard, so their errors are not caught.
 """
 
 import random
@@ -17,7 +17,7 @@ from typing import Any
 from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.data.columns.object_reuse import own_copy
 from jobrunner.data.formats.bad_records import BadRecords
-from jobrunner.engine.functions.context import PROGRESS_S, AsyncCall, current_call, task
+from jobrunner.engine.functions.context import PROGRESS_S, CallContext, current_call, task
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
 from jobrunner.engine.runtime.user_code import IsolatedError, RecordCursor, original_error, summary
 from jobrunner.support.backoff import Backoff
@@ -45,13 +45,13 @@ class ErrorGuard:
         self._needs_original = policy.retries > 0 or policy.on_error == "keep"
 
     def original(self, record: object) -> object:
-        """Return the record as a later try or the output needs it, whatever the function does to its argument."""
+        """Return a copy of the record if it may be retried or kept, because the function may modify its argument."""
         if self._needs_original:
             return own_copy(copy_if_table(record))  # The pickle of a slice would have all of its parent's data.
         return record
 
     def is_retried(self, error: BaseException, tries: int) -> bool:
-        """Return whether another try follows the last of `tries`."""
+        """Return whether to retry a call that has failed `tries` times."""
         return tries <= self.policy.retries and may_be_caused_by_record(error)
 
     def pauses(self, tries: int) -> Iterator[float]:
@@ -62,7 +62,7 @@ class ErrorGuard:
             left_s -= PROGRESS_S
             self._task.progress()
 
-    def settle(self, original: object, results: Iterable[Any], error: BaseException | None) -> Iterable[Any]:
+    def finish_record(self, original: object, results: Iterable[Any], error: BaseException | None) -> Iterable[Any]:
         """Count the current record after its last try, and return its results. Raises `error` unless it is skipped."""
         self._counts.records += 1
         if error is None:
@@ -87,13 +87,13 @@ class ErrorGuard:
 
     def _call_once(self, results_of: Results, record: object) -> Iterable[Any]:
         original = self.original(record)
-        return self.settle(original, *self._try(results_of, record))
+        return self.finish_record(original, *self._try(results_of, record))
 
     def _call_with_retries(self, results_of: Results, record: object) -> Iterable[Any]:
-        """Only the last try writes to named outputs."""
+        """Call until a try succeeds or none is left. Only the last try writes to named outputs."""
         original = self.original(record)
         named_rows = deque[tuple[str, object]]()
-        context = AsyncCall(self._task.split, named_rows)
+        context = CallContext(self._task.split, named_rows)
         token = current_call.set(context)
         try:
             results, error = self._try(results_of, record)
@@ -109,7 +109,7 @@ class ErrorGuard:
             context.named_rows = None
         for name, row in named_rows:
             self._task.write_named(name, row)
-        return self.settle(original, results, error)
+        return self.finish_record(original, results, error)
 
     def _try(self, results_of: Results, record: object) -> tuple[list[Any], Exception | None]:
         results = []
@@ -131,5 +131,5 @@ def guard_for(policy: ErrorPolicy | None, limits: CallLimits, *, dropped: tuple[
 def may_be_caused_by_record(error: BaseException) -> bool:
     """Return False for a fault of the job or the worker, for which skipping would drop every record."""
     if isinstance(error, IsolatedError):
-        return error.is_of_record
+        return error.is_record_error
     return isinstance(error, Exception) and not isinstance(error, JobrunnerError | MemoryError | ImportError)

@@ -17,9 +17,9 @@ import pyarrow as pa
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.outputs import BadOutput
 from jobrunner.engine.functions.context import Task, running
-from jobrunner.engine.functions.decorators import Gives, takes_of, takes_split, traits_of
 from jobrunner.engine.functions.keys import UnsupportedKey
 from jobrunner.engine.functions.reducers import BadValue
+from jobrunner.engine.functions.traits import Gives, is_stage_function, traits_of
 from jobrunner.engine.functions.user_function import BadPair, function_name, prepare_function
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
@@ -61,7 +61,7 @@ def run_reduce(
     progress: Callable[[], None],
     tracker: OutputTracker | None,
 ) -> OutputResult | MapResult:
-    """Run a reduce attempt. `tracker` follows what is lost of its input.
+    """Run a reduce attempt. `tracker` finds the new location of any map output that is lost.
 
     Raises LostOutput and propagates errors from user code and I/O.
     """
@@ -92,10 +92,10 @@ class ReduceRunner:
         self.bad = task.bad_records = BadRecords(task.plan.input)
         self.written = 0
         self.gives: Gives = "records"
-        if takes_split(reducer):
+        if is_stage_function(reducer):
             self.gives = traits_of(reducer).gives
         elif gives_rows(reducer) and not stage.shuffle.sort_values and not stage.side_partitions:
-            self.gives = "rows"
+            self.gives = "shuffle_rows"
         self._fetched = fetched
         self._reducer = reducer
         self._stage = stage
@@ -107,10 +107,10 @@ class ReduceRunner:
 
     def _call(self) -> Iterator[Iterable[Any]]:
         runs = _watched(self._fetched.runs, self._stage.shuffle, self.task)
-        if takes_of(self._reducer) == "stored":
+        if traits_of(self._reducer).takes == "stored":
             function = prepare_function(self._reducer, "reduce")
             yield function.around(function.call(self._fetched.stored))
-        elif self.gives == "rows":
+        elif self.gives == "shuffle_rows":
             yield reduce_rows(runs, self._reducer, self._stage.shuffle, self._scratch)
         else:
             yield reduce_partition(runs, self._reducer, self._stage.shuffle, self._scratch, self._groups)

@@ -22,7 +22,7 @@ from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapOutputs, MapResu
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, SessionId, StageName, Token
 
-_HERE = "replay"  # Placeholder for a worker's directory id.
+_DIRECTORY_ID = "replay"  # Placeholder for a worker's directory id.
 
 
 def plan_of(plan_file: str, attempt: AttemptId) -> tuple[JobPlan, StageSpec]:
@@ -34,7 +34,7 @@ def plan_of(plan_file: str, attempt: AttemptId) -> tuple[JobPlan, StageSpec]:
     stages = {stage.name: stage for stage in plan.stages}
     stage = stages.get(attempt.stage)
     if stage is None:
-        raise SpecError(f"{attempt}: found stage {attempt.stage!r}, allowed: {', '.join(stages)}")
+        raise SpecError(f"{attempt}: the job has no stage {attempt.stage!r}; its stages are {', '.join(stages)}")
     if attempt.partition >= stage.tasks:
         raise SpecError(f"{attempt}: stage {stage.name} has tasks 0 to {stage.tasks - 1}")
     return plan, stage
@@ -113,7 +113,7 @@ class LocalAttempts:
             plan=self.plan_file,
             directory=str(self.home),
             scratch=str(self.home / "scratch"),
-            directory_id=_HERE,
+            directory_id=_DIRECTORY_ID,
             cluster_token=self.cluster_token,
             certificates=self.certificates,
             outputs=outputs,
@@ -138,10 +138,10 @@ class LocalAttempts:
         if spec.name not in self._slices:
             maps = [self.tasks_of(edge.source) for edge in spec.edges]
             sizes = [PartitionSizes() for _ in spec.edges]
-            for edge, tasks, of_edge in zip(spec.edges, maps, sizes, strict=True):
+            for edge, tasks, edge_sizes in zip(spec.edges, maps, sizes, strict=True):
                 for done in self._finish(spec.name, edge.source, range(tasks)).values():
                     if edge.kind is EdgeKind.SHUFFLE and done.weights is not None:
-                        of_edge.add(done.weights, file_bytes=done.bytes, file_rows=done.rows)
+                        edge_sizes.add(done.weights, file_bytes=done.bytes, file_rows=done.rows)
             self._slices[spec.name] = choose_slices(spec.balancing, spec.tasks, sizes, maps)
         return self._slices[spec.name]
 
@@ -173,7 +173,7 @@ def _map_outputs(done: dict[int, MapResult], tasks: int) -> MapOutputs:
     """Build MapOutputs for local outputs. Tasks that did not run get zeros, which are never read."""
     outputs = MapOutputs(
         version=0,
-        owners=[BlockOwner(SessionId(0), _HERE, "")],
+        owners=[BlockOwner(SessionId(0), _DIRECTORY_ID, "")],
         owner=[0] * tasks,
         attempt=[0] * tasks,
         token=[Token(0)] * tasks,

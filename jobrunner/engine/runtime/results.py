@@ -4,7 +4,7 @@
              ├─► MapOutputWriter ─► block file of pairs ─► MapResult
              └─► BatchWriter ─► block file of batches ─► MapResult
 
-What the function declares that it gives selects the method that writes them.
+The function's `FunctionTraits.gives` selects the method that writes its results.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -18,14 +18,13 @@ import pyarrow as pa
 
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.engine.functions.context import Task
-from jobrunner.engine.functions.decorators import Gives, traits_of
+from jobrunner.engine.functions.traits import Gives, traits_of
 from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.outputs import FinalOutputs, SidePartitions, block_report, open_outputs
 from jobrunner.engine.runtime.user_code import ProgressMeter, StepTimer
-from jobrunner.engine.shuffle.files.blocks import block_file
 from jobrunner.engine.shuffle.kernels.groups import GroupIterator
 from jobrunner.engine.shuffle.map_side.batch_writer import BatchWriter
 from jobrunner.engine.shuffle.map_side.writer import NO_ROWS, BlockSummary, MapOutputWriter, write_partitions
@@ -38,8 +37,7 @@ from jobrunner.support.spec.notes import AttemptNotes
 _OUTPUT_METHODS: dict[Gives, Callable[[FinalOutputs, Iterable[Any]], int]] = {
     "records": FinalOutputs.write,
     "tables": FinalOutputs.write_tables,
-    "columns": FinalOutputs.write_columns,
-    "rows": FinalOutputs.write_shuffle_rows,
+    "shuffle_rows": FinalOutputs.write_shuffle_rows,
     "batches": FinalOutputs.write_batches,
 }
 
@@ -72,27 +70,25 @@ def write_results(
 ) -> MapResult | OutputResult:
     """Write all results of an attempt, and return its report. Propagates errors from user code and I/O."""
     stage = plan.stage(run.start.attempt.stage)
+    is_reduce = stage.kind is TaskKind.REDUCE
     if stage.has_results:
+        write = _OUTPUT_METHODS[runner.gives]
+        if traits_of(code.reduce if is_reduce else code.map).runs_program:
+            write = FinalOutputs.write_columns
         with open_outputs(plan, run, runner.task) as outputs:
             runner.bad.store = partial(outputs.named.write_reserved, BAD_RECORDS)
             with runner.locate_errors():
                 results = ProgressMeter(runner.task.progress).watch(runner.results())
-                runner.written = _OUTPUT_METHODS[runner.gives](outputs, results)
+                runner.written = write(outputs, results)
             runner.bad.flush()
             return outputs.finish(input_digest, runner.tally)
-    is_reduce = stage.kind is TaskKind.REDUCE
-    if is_reduce and runner.gives == "rows":
+    if is_reduce and runner.gives == "shuffle_rows":
         summary = _store_sorted(run, stage, runner, input_digest)
     else:
         summary = _store(run, plan, code, runner, input_digest)
     stopwatch.moved("reduce" if is_reduce else "write", summary.bytes)
     has_weights = summary is not NO_ROWS and (not is_reduce or stage.batch_partitions > 0)
     return block_report(run.start, summary, input_digest, runner.tally, has_weights=has_weights)
-
-
-def _block_of(run: ipc.ExecuteAttempt) -> str:
-    """Return the path of the attempt's block file."""
-    return block_file(run.directory + "/blocks", run.start.attempt, run.start.token)
 
 
 def _store(
@@ -109,12 +105,10 @@ def _store(
         writer: BatchWriter | MapOutputWriter
         if runner.gives == "partitioned":
             writer = stack.enter_context(_batch_writer(run, stage, task))
-            add = partial(_add_batches, writer)
         else:
             writer = _pair_writer(run, stage, code, task)
-            add = partial(_add_pairs, writer, runner)
         with runner.locate_errors():
-            runner.written = add(results)
+            runner.written = _add_results(writer, runner, results)
         task.progress()
         runner.bad.flush()
         side_partitions, has_side_rows = side.partitions()
@@ -128,14 +122,12 @@ def _store(
     return summary
 
 
-def _add_batches(writer: BatchWriter, results: Iterator[Any]) -> int:
-    return sum(starmap(writer.add, results))
-
-
-def _add_pairs(writer: MapOutputWriter, runner: TaskRunner, results: Iterator[Any]) -> int:
+def _add_results(writer: BatchWriter | MapOutputWriter, runner: TaskRunner, results: Iterator[Any]) -> int:
+    if isinstance(writer, BatchWriter):
+        return sum(starmap(writer.add, results))
     if runner.gives == "records":
         count = writer.add(results, runner.task.progress)
-    elif runner.gives == "rows":
+    elif runner.gives == "shuffle_rows":
         count = sum(map(writer.add_rows, results))
     else:
         count = sum(map(writer.add_table, results))
@@ -146,7 +138,7 @@ def _add_pairs(writer: MapOutputWriter, runner: TaskRunner, results: Iterator[An
 def _batch_writer(run: ipc.ExecuteAttempt, stage: StagePlan, task: Task) -> BatchWriter:
     return BatchWriter(
         scratch_dir=Path(run.scratch),
-        path=Path(_block_of(run)),
+        path=Path(run.block_file),
         attempt=run.start.attempt,
         token=run.start.token,
         partitions=stage.batch_partitions,
@@ -166,7 +158,7 @@ def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions
         cuts = sampled_cuts(stage.output_partitions)
     return MapOutputWriter(
         scratch_dir=scratch,
-        path=_block_of(run),
+        path=run.block_file,
         attempt=run.start.attempt,
         token=run.start.token,
         reducers=stage.output_partitions,
@@ -188,7 +180,7 @@ def _store_sorted(run: ipc.ExecuteAttempt, stage: StagePlan, runner: TaskRunner,
             runner.written += len(rows)
             yield rows
 
-    path = Path(_block_of(run))
+    path = Path(run.block_file)
     start = run.start
     batches = counted()
     with runner.locate_errors():

@@ -1,4 +1,4 @@
-"""Support for calling user code: record counting, progress tracking, and error reports without jobrunner's frames."""
+"""Support for calling user code: progress tracking, record positions, and error reports without jobrunner's frames."""
 
 import contextlib
 import importlib.util
@@ -45,7 +45,7 @@ _MESSAGE_CHARS_MAX = 2_000
 _TRACEBACK_CHARS_MAX = 16_000
 RECORD_CHARS_MAX = 500
 _NO_MODULE = (
-    "(not installed on this worker: install the package there, or list it in --requirements FILE; "
+    "(not installed on this worker: install the package there, or list it in requirements= (--requirements FILE); "
     "your own modules ship with the job if an import statement names them)"
 )
 _BAD_RECORD = "(input.bad_records = skip ignores such records; keep also stores them with the output)"
@@ -79,12 +79,12 @@ class FailureReport(msgspec.Struct, frozen=True):
 
 
 class IsolatedError(Exception):
-    """The failure of a function that runs in a child process. `is_of_record` means that `on_error` may apply."""
+    """The failure of a function that runs in a child process. `is_record_error` means that `on_error` may apply."""
 
-    def __init__(self, report: FailureReport, *, is_of_record: bool = False) -> None:
+    def __init__(self, report: FailureReport, *, is_record_error: bool = False) -> None:
         super().__init__(report.message)
         self.report = report
-        self.is_of_record = is_of_record
+        self.is_record_error = is_record_error
 
 
 # --- progress --------------------------------------------------------------------------------------------------------
@@ -95,42 +95,25 @@ class IsolatedError(Exception):
 
 
 class ProgressMeter:
-    """An item counter that calls `progress` after each step."""
+    """A reporter of progress while items pass through an iterator."""
 
     def __init__(self, progress: Callable[[], None]) -> None:
         self._progress = progress
-        self._passed = 0  # Items in earlier steps.
-        self._step: repeat[bool] = repeat(True, 0)
-        self._size = 0
-
-    @property
-    def count(self) -> int:
-        return self._passed + self._size - length_hint(self._step)
 
     def watch(self, items: Iterable[Any]) -> Iterator[Any]:
-        """Yield and count `items`. The count accumulates over successive calls."""
-        self._end_step(self.count)
+        """Yield `items`, and call `progress` after each step."""
         return compress(items, chain.from_iterable(self._steps()))
 
-    def _end_step(self, passed: int) -> None:
-        self._passed = passed
-        self._size = 0
-        self._step = repeat(True, 0)
-
     def _steps(self) -> Iterator[Iterable[bool]]:
+        end_step = StepTimer(self._progress)
         size = 1
         while True:
-            started = time.monotonic()
-            self._size = size
-            self._step = repeat(True, size)
-            yield self._step
-            self._end_step(self._passed + size)
-            self._progress()
-            size = next_step(size, time.monotonic() - started)
+            yield repeat(True, size)
+            size = end_step(size)
 
 
 class CursorMark(msgspec.Struct, frozen=True, gc=False):
-    """A place of a RecordCursor. One is made for each record that is read ahead, so it must be cheap."""
+    """A saved position of a RecordCursor. Each record that is read ahead needs a mark, so it must be cheap."""
 
     source: RecordReader | None = None
     index: int = 0  # In the source's record list.
@@ -148,7 +131,7 @@ class CursorMark(msgspec.Struct, frozen=True, gc=False):
 
 
 class BatchPositions(RecordReader):
-    """The positions of the rows of a source's current batch. They are saved only once, however many slices ask."""
+    """The positions of the rows of a source's current batch. They are saved only once, for all of its slices."""
 
     def __init__(self, source: RecordReader, rows: int) -> None:
         self._source = source
@@ -198,7 +181,7 @@ class RecordCursor:
         return self._step
 
     def mark(self) -> CursorMark:
-        """Return the place of the current record, which stays valid when the cursor advances."""
+        """Return a mark for the current record, which stays valid when the cursor advances."""
         if self.pinned is not None:
             return self.pinned
         if self._source is None:

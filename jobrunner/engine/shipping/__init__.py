@@ -1,4 +1,4 @@
-"""The way of a job's code from the submitter to the processes that run its tasks.
+"""Shipping of a job's code from the submitter to the processes that run its tasks.
 
     functions ──► packing/ ──► bundle.py: one blob, which only workers open ──► loading/ ──► functions
 

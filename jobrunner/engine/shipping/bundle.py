@@ -27,7 +27,7 @@ class JobFunctions(msgspec.Struct, frozen=True):
     """The part of a stage graph that is pickled for the workers. The plan has the rest."""
 
     stages: "dict[str, StageFunctions]"  # By name.
-    formats: dict[int | str, Any] = {}  # Those that are not built in, by source index or output name.
+    formats: dict[int | str, Any] = {}  # Custom formats, by source index or output name.
 
 
 class ModuleSource(msgspec.Struct, frozen=True, array_like=True):
@@ -82,7 +82,7 @@ class Bundle(msgspec.Struct, frozen=True):
     installed: list[str] = []  # Imported top-level modules that must be installed on the worker.
     reuse_processes: bool = False
     packages: PackageFiles | None = None
-    versions: dict[str, str] = {}  # Of the distributions that the job imports, unless it pins them.
+    versions: dict[str, str] = {}  # The versions of the distributions that the job imports but does not pin.
     check_versions: bool = True
 
     def load(self) -> JobFunctions:

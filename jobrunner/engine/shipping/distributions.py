@@ -37,13 +37,13 @@ def normalized(name: str) -> str:
 
 def installed_distributions() -> dict[str, Distribution]:
     """Return the first distribution of each name on sys.path."""
-    found: dict[str, Distribution] = {}
+    installed: dict[str, Distribution] = {}
     for directory in sys.path:
         with contextlib.suppress(OSError):
             for entry in sorted(entry for entry in os.listdir(directory or ".") if entry.endswith("-info")):
                 if match := _METADATA.fullmatch(entry):
-                    found.setdefault(normalized(match[1]), Distribution(match[2], os.path.join(directory, entry)))
-    return found
+                    installed.setdefault(normalized(match[1]), Distribution(match[2], os.path.join(directory, entry)))
+    return installed
 
 
 def versions_of(modules: Iterable[str]) -> dict[str, str]:
@@ -55,13 +55,15 @@ def versions_of(modules: Iterable[str]) -> dict[str, str]:
     for module in modules:
         prefixes = list(accumulate(module.split("."), "{}.{}".format))
         namesakes = installed.keys() & map(normalized, prefixes)
-        names |= namesakes or {name for name, one in installed.items() if _modules_of(one, prefixes[0]) & {*prefixes}}
+        names |= namesakes or {
+            name for name, package in installed.items() if _modules_of(package, prefixes[0]) & {*prefixes}
+        }
     return {name: installed[name].version for name in sorted(names)}
 
 
 @cache
 def _modules_of(distribution: Distribution, top: str) -> set[str]:
-    """Return its modules and packages under `top`, which may be a shared namespace such as `google`."""
+    """Return a distribution's modules and packages under `top`, which may be a shared namespace such as `google`."""
     paths = re.findall(rf"\n({re.escape(top)}(?:/\w+)*)\.(?:py|[\w.-]*so),", "\n" + distribution.read("RECORD"))
     if distribution.metadata.endswith(".egg-info"):
         paths = distribution.read("top_level.txt").split()

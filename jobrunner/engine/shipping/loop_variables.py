@@ -14,6 +14,7 @@ from contextlib import suppress
 from types import CodeType, FunctionType
 from weakref import WeakKeyDictionary
 
+from jobrunner.engine.shipping.loading.fingerprint import global_names, resolve_global
 from jobrunner.support.errors import SpecError
 
 _SCALARS = (bool, int, float, str, bytes)
@@ -57,8 +58,6 @@ def _is_same(old: object, new: object) -> bool:
 
 def _variables(function: FunctionType) -> dict[str, object]:
     """Return the values of the variables that a function shares with the code that defined it."""
-    from jobrunner.engine.shipping.loading.fingerprint import global_names, resolve_global
-
     code = function.__code__
     values = {}
     if "<locals>" not in code.co_qualname:

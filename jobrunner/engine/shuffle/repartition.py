@@ -8,14 +8,15 @@ partitions it once the cut points are known. No user function runs twice, and no
 Submitters import this module, so it must not import pyarrow or numpy at the top.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.engine.functions.context import task
-from jobrunner.engine.functions.decorators import stage_function
 from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, StrideSampler, cut_points, task_keys
+from jobrunner.engine.functions.traits import stage_function
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -26,42 +27,42 @@ _STAGE_KEYS = 65_536
 _MERGED_KEYS = 8_192
 
 
-@stage_function("rows", "rows")
+@stage_function("stored", "shuffle_rows")
 class RowForwarder(msgspec.Struct, frozen=True):
     """A map function that passes on shuffle rows as they are. With `by_range`, its stage partitions them by range."""
 
     by_range: bool = False
 
-    def __call__(self, batches: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
-        return batches
+    def __call__(self, stored: list[Iterable["pa.RecordBatch"]]) -> Iterator["pa.RecordBatch"]:
+        return chain.from_iterable(stored)
 
 
-@stage_function("rows", "records")
+@stage_function("stored", "records")
 class KeySampler(msgspec.Struct, frozen=True):
     """A map function that emits evenly spaced keys of sorted rows, with the number of rows that each stands for."""
 
     is_composite: bool  # The rows are those of Distinct().
 
-    def __call__(self, batches: Iterator["pa.RecordBatch"]) -> Iterator[tuple[bytes, int]]:
+    def __call__(self, stored: list[Iterable["pa.RecordBatch"]]) -> Iterator[tuple[bytes, int]]:
         from jobrunner.engine.shuffle.kernels.columns import key_prefixes
 
-        own = task()
+        current = task()
         wanted = task_keys(
-            tasks=own.stage_tasks, reducers=own.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
+            tasks=current.stage_tasks, reducers=current.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
         )
-        even = StrideSampler(wanted, own.partition)
+        sampler = StrideSampler(wanted, current.partition)
         sample: list[bytes] = []
-        for rows in batches:
+        for rows in chain.from_iterable(stored):
             if self.is_composite:
                 keys = key_prefixes(rows.column("key"))
             else:
                 keys = rows.column("key")
-            kept, chosen = even.advance(len(keys))
+            kept, chosen = sampler.advance(len(keys))
             sample = sample[kept] + [keys[row].as_py()[:CUT_BYTES_MAX] for row in chosen]
-        yield from ((key, even.stride) for key in sample)
+        yield from ((key, sampler.stride) for key in sample)
 
 
-@stage_function("groups", "records")
+@stage_function("records", "records")
 def merge_samples(groups: Iterator[tuple[bytes, Iterator[int]]]) -> Iterator[tuple[bytes, None]]:
     """Reduce the samples of all tasks to one of bounded size, in which each key stands for the same number of rows."""
     merged_keys = max(_MERGED_KEYS, CUT_KEYS * task().reducers_max)

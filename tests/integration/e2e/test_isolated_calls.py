@@ -124,6 +124,12 @@ def test_job_with_a_timeout_keeps_its_context(options, tmp_path: Path) -> None:
     assert result.status.notes.params_read == {"suffix": True}
 
 
+def test_function_with_a_timeout_draws_other_numbers_than_its_neighbors(options) -> None:
+    drawn = jr.from_items(range(5)).map(lambda _: random.random(), timeout=60)
+    pairs = drawn.map(lambda first: (first, random.random())).collect(**options)
+    assert len({number for pair in pairs for number in pair}) == 10
+
+
 class Model:
     def setup_slot(self) -> None:
         self.pid = os.getpid()

@@ -119,7 +119,7 @@ def test_unreplayable_attempt_gives_one_line_error(cluster: LocalCluster, tmp_pa
     for words, told in [
         ([job], "must look like JOB/STAGE/17/2"),
         ([f"{job}/map/99/0"], "has tasks 0 to"),
-        ([f"{job}/nap/0/0"], "found stage 'nap', allowed: map, reduce"),
+        ([f"{job}/nap/0/0"], "no stage 'nap'; its stages are map, reduce"),
         ([attempt, "--output", tmp_path], "already exists"),
         ([attempt, "--output", tmp_path / "new"], "writes no part of the output"),
         (["j-00000000000000000000000001/map/0/0"], "j-00000000000000000000000001"),

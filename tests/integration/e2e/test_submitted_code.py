@@ -215,4 +215,4 @@ def test_missing_package_is_reported_before_first_task(project: Project, monkeyp
     )
     error = project.submit(job).ended(60).error
     assert error is not None and error.message.startswith("ModuleNotFoundError: No module named 'bought'")
-    assert "list it in --requirements FILE" in error.message
+    assert "list it in requirements= (--requirements FILE)" in error.message

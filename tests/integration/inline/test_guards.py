@@ -311,9 +311,15 @@ def test_collect_keeps_records_only_with_an_output(caplog: pytest.LogCaptureFixt
         (lambda rows: rows.flat_map(check, retries=-1), "retries= must be .*, not -1"),
         (lambda rows: rows.filter(check, retries=True), "retries= must be .*, not True"),
         (lambda rows: rows.filter(jr.col("n") > 0, on_error="skip"), "with an expression"),
-        (lambda rows: rows.map(check, retries=1, retry_delay=-1), "retry_delay: found -1"),
-        (lambda rows: rows.filter(check, retry_delay=1), "only with retries"),
-        (lambda rows: jr.Job(map=check, retries=1, retry_delay="1s"), "retry_delay: found '1s'"),
+        (
+            lambda rows: rows.map(check, retries=1, retry_delay=-1),
+            "retry_delay= must be a number of seconds from 0 to 60, not -1",
+        ),
+        (lambda rows: rows.filter(check, retry_delay=1), "no effect without retries"),
+        (
+            lambda rows: jr.Job(map=check, retries=1, retry_delay="1s"),
+            "retry_delay= must be a number of seconds from 0 to 60, not '1s'",
+        ),
         (lambda rows: rows.to_job(retries=1), "whole dataset"),
         (lambda rows: rows.count(max_error_rate=5), "a share from 0 to 1"),
         (lambda rows: rows.count(max_error_rate=float("nan")), "a share from 0 to 1"),

@@ -395,7 +395,7 @@ def test_dependency_is_compared_even_if_code_changes_are_ignored(
 
 def test_dependency_of_a_dataset_is_compared_and_must_exist(project: Project) -> None:
     project.write("flow.py", "import jobrunner as jr\njob = jr.read_text('in').to_job(depends_on=['tables'])")
-    with pytest.raises(SpecError, match="depends_on: found 'tables', but there is no such"):
+    with pytest.raises(SpecError, match="depends_on= names 'tables', but there is no such"):
         project.run()
     with pytest.raises(SpecError, match=r"depends_on: .* a list of paths"):
         read_text("in").write_text("out", depends_on="tables")
@@ -1023,7 +1023,7 @@ def test_work_with_a_run_record_of_another_version_is_not_reused(
         patch.setattr(records, "_encode", lambda record: encode(record).replace(b'"type":0,', b""))
         fail_in_reduce(project, checkpoint=checkpoint)
     if checkpoint:
-        with pytest.raises(CorruptData, match="unreadable; run without --resume"):
+        with pytest.raises(CorruptData, match="unreadable; run without resume=True"):
             project.plan(resume=True, checkpoint=checkpoint)
     else:
         assert project.resume().reused == NO_MAPS

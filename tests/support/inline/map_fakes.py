@@ -13,6 +13,7 @@ from jobrunner.engine.runtime.inputs import SplitInput
 from jobrunner.engine.runtime.map_task import MapRunner
 from jobrunner.support.spec.notes import AttemptNotes
 from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
+from jobrunner.support.spec.scan_hints import ScanHints
 
 
 def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
@@ -22,7 +23,12 @@ def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
     words = InputPlan(Text(), errors="replace", line_bytes_max=1 << 20)
     plan: Any = SimpleNamespace(sources=[words])
     task = task or SimpleNamespace(
-        clock=time.monotonic, progress=lambda: None, split=None, counted=dict, notes=AttemptNotes
+        scan_hints=ScanHints(),
+        clock=time.monotonic,
+        progress=lambda: None,
+        split=None,
+        counted=dict,
+        notes=AttemptNotes,
     )
     ranges = [FileRange(0, 0, size // 2), FileRange(0, size // 2, size - size // 2)]
     split = TaskSplit(number=0, files=[file], ranges=ranges, file_numbers=[0])

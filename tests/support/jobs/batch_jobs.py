@@ -19,7 +19,7 @@ from jobrunner import Job, named_output, param, task
 from jobrunner.client.job import job_from_graph
 from jobrunner.data.columns.arrow import number_column, numbers_of
 from jobrunner.engine.functions.context import StoredBatches
-from jobrunner.engine.functions.decorators import stage_function
+from jobrunner.engine.functions.traits import stage_function
 from jobrunner.engine.graph.builder import GraphBuilder
 
 NUMBERS = [number * 37 % 600 for number in range(600)]

@@ -14,6 +14,7 @@ from jobrunner.engine.resume.records import digest
 from jobrunner.engine.resume.task.opened_files import file_version
 from jobrunner.engine.shipping.packing.side_files import directory_of
 from jobrunner.support.errors import SpecError
+from jobrunner.support.spelling import option
 
 
 def dependency_versions(job: JobGraph) -> dict[str, str]:
@@ -32,7 +33,7 @@ def dependency_versions(job: JobGraph) -> dict[str, str]:
         except Exception as error:  # Each store's library has its own exception types.
             raise SpecError(f"depends_on: cannot read {shown}: {shown_url(str(error))}") from error
         if not versions:
-            raise SpecError(f"depends_on: found {shown!r}, but there is no such file or directory")
+            raise SpecError(f"{option('depends_on')} names {shown!r}, but there is no such file or directory")
         hashes[f"the dependency {shown!a}"] = digest(sorted(versions.items()))
     return hashes
 
@@ -77,12 +78,12 @@ def _remote_versions(url: str) -> Iterator[tuple[bytes, str]]:
     else:
         tree = RemoteTree(url)
         if glob.has_magic(tree.path):
-            found = tree.expand(tree.path)
+            entries = tree.expand(tree.path)
         else:
-            found = [file_info(tree.filesystem, tree.path)] if exists(url) else []
-        for directory in [info["name"] for info in found if info["type"] == "directory"]:
-            found += tree.expand(f"{glob.escape(directory.rstrip('/'))}/**")
-        files = {info["name"]: stat_info(info, url) for info in found if info["type"] != "directory"}
+            entries = [file_info(tree.filesystem, tree.path)] if exists(url) else []
+        for directory in [info["name"] for info in entries if info["type"] == "directory"]:
+            entries += tree.expand(f"{glob.escape(directory.rstrip('/'))}/**")
+        files = {info["name"]: stat_info(info, url) for info in entries if info["type"] != "directory"}
     for name, file in files.items():
         if file.etag or file.mtime_ns > 0:
             yield name.encode(), f"{file.bytes} {file.etag or file.mtime_ns}"

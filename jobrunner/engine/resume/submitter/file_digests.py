@@ -23,7 +23,7 @@ _IMPORT = re.compile(rb"\n[ \t]*(?:import|from) +([A-Za-z_]\w*)(?=[.,;]| +(?:imp
 
 
 class PackageDigest(msgspec.Struct, frozen=True):
-    """`digest` is "" if only the version identifies the package. A small one lists the neighbors that it imports."""
+    """`digest` is "" if only the version identifies the package. `imports` are the dependencies of a small package."""
 
     digest: str = ""
     imports: tuple[str, ...] = ()
@@ -56,19 +56,23 @@ def package_digest(name: str) -> PackageDigest:
     except (ImportError, ValueError, OSError):  # The module has no files, or they are in an archive.
         return PackageDigest()
     sources = (b"\n%b\n" % content for path, content in contents.items() if path.endswith(".py"))
-    imports = {found.decode() for source in sources for found in _IMPORT.findall(source)}
+    imports = {module.decode() for source in sources for module in _IMPORT.findall(source)}
     site = os.path.dirname((roots or files)[0])
-    installed = (one for one in sorted(imports) if os.path.isdir(f"{site}/{one}") or os.path.isfile(f"{site}/{one}.py"))
+    installed = (
+        module
+        for module in sorted(imports)
+        if os.path.isdir(f"{site}/{module}") or os.path.isfile(f"{site}/{module}.py")
+    )
     return PackageDigest(digest(*contents.values()), tuple(installed))
 
 
 def _recorded_digest(name: str, roots: list[str]) -> str:
     """Hash the checksums that the installer recorded for a package, or return "" if it comes from an index."""
-    own = re.compile(rb"^%b[/.].*sha256=.*" % re.escape(name.encode()), re.MULTILINE)
+    entry = re.compile(rb"^%b[/.].*sha256=.*" % re.escape(name.encode()), re.MULTILINE)
     lines = []
     for root in roots:
-        for record in _direct_records(os.path.dirname(root)):
-            lines += own.findall(record)
+        for origin in Path(root).parent.glob("*.dist-info/direct_url.json"):  # See PEP 610.
+            lines += entry.findall(origin.with_name("RECORD").read_bytes())
     if not lines:
         return ""
     return digest(*sorted(lines))
@@ -79,8 +83,3 @@ def _files(roots: list[str]) -> Iterator[str]:
         for directory, children, names in os.walk(root):
             children[:] = [name for name in children if name != "__pycache__"]
             yield from (os.path.join(directory, name) for name in names)
-
-
-def _direct_records(directory: str) -> list[bytes]:
-    """Return the file lists, with checksums, of the distributions that do not come from an index (PEP 610)."""
-    return [(path.parent / "RECORD").read_bytes() for path in Path(directory).glob("*.dist-info/direct_url.json")]

@@ -18,7 +18,7 @@ _SUFFIX = (
     r"|h5|hdf5|nc|mat|onnx|safetensors|gguf|pth?|bin|model|faiss|index|shp|gpkg|tiff?|tar|tgz|gz|bz2|zst)"
 )
 _WHOLE = re.compile(rf".*{_SUFFIX}")
-_PATH_CHARACTER = r"""[^\s'"=:,()]"""  # Of a path in a query, a URL or a command.
+_PATH_CHARACTER = r"""[^\s'"=:,()]"""  # A character of a path inside a query, a URL or a command.
 _EMBEDDED = re.compile(rf"(?<!{_PATH_CHARACTER}){_PATH_CHARACTER}+{_SUFFIX}(?![\w.])")
 # These modules of the standard library are native or run programs. SQLite has no event for an attached database.
 _READERS = frozenset({"sqlite3", "_sqlite3", "dbm", "shelve", "subprocess"})
@@ -26,7 +26,7 @@ _READERS = frozenset({"sqlite3", "_sqlite3", "dbm", "shelve", "subprocess"})
 
 def may_read_unseen(packages: Iterable[str], names: Collection[str]) -> bool:
     """Return whether code that uses these top-level modules and these names may read a file without an event."""
-    if "popen" in names or "system" in names:  # Of the module os.
+    if "popen" in names or "system" in names:  # os.popen and os.system.
         return True
     return any(name in _READERS or name not in sys.stdlib_module_names for name in {*packages} - {"jobrunner", ""})
 

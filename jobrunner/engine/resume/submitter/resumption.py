@@ -29,10 +29,11 @@ from jobrunner.data.storage.urls import (
     refuse_ray_working_directory,
     shown_url,
 )
-from jobrunner.engine.functions.decorators import traits_of
 from jobrunner.engine.functions.pickling import memo_classes
+from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import JobGraph, Stage
+from jobrunner.engine.planner.build import with_splits
 from jobrunner.engine.planner.counts import default_reducers
 from jobrunner.engine.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
 from jobrunner.engine.resume.records import JOURNAL, RunRecord, digest, encode_records, run_of
@@ -47,6 +48,7 @@ from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import JobId, StageName
 from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.spec.plan_values import EarlierCode, PlannedInput, is_external
+from jobrunner.support.spelling import option
 
 if TYPE_CHECKING:  # Only a resumed run needs the module.
     from jobrunner.engine.resume.matching import History, KeptTask, StageMatch
@@ -56,8 +58,8 @@ logger = logging.getLogger(__name__)
 _PARTS_MAX = 200  # Further parts of a fingerprint share one hash.
 _REASONS_MAX = 3
 _TEMPORARY_OUTPUT = "jobrunner-result-"
-# Output of old and new code fits together only if both place, combine and encode records alike. `ignore_code_changes`
-# therefore ignores the first two of these roles, compares the others without what they reach, and the rest in full.
+# Output of old and new code fits together only if both partition, combine and encode records alike. So
+# `ignore_code_changes` ignores the map and reduce functions, and what the _REDUCING roles call. It compares all else.
 _REDUCING = ("combine function", "kind of reduce function")
 _FUNCTIONS = {"map function", "reduce function", *_REDUCING}
 
@@ -99,7 +101,7 @@ def check_checkpoint(url: str, output: str) -> str:
     checkpoint = canonical_url(url)
     refuse_ray_working_directory("checkpoint", checkpoint)
     if f"{checkpoint}/".startswith(f"{output}/") or f"{output}/".startswith(f"{checkpoint_store(checkpoint).url}/"):
-        raise SpecError(f"checkpoint: found {shown_url(url)}, allowed: a location outside the output")
+        raise SpecError(f"{option('checkpoint')} must be a location outside the output, not {shown_url(url)}")
     return checkpoint
 
 
@@ -137,21 +139,22 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = ""
         for store in holders[lineage]:
             read(store, history.add)
         if shared in holders[lineage] and history.damaged and not any(history.known_tasks()):
-            if key and not history.tasks:  # A readable record proves the key, so the others are of another version.
+            fix = f"run without {option('resume', True)}"
+            if key and not history.tasks:  # If any record were readable, the key would be right.
                 raise SpecError(
                     f"checkpoint: the work in {shared}/{lineage} is not signed with your key, so it may contain "
-                    "another user's code; set resume.key_file to the key of the first run, or run without --resume"
+                    f"another user's code; set resume.key_file to the key of the first run, or {fix}"
                 )
-            raise CorruptData(f"checkpoint: the records in {shared}/{lineage} are unreadable; run without --resume")
+            raise CorruptData(f"checkpoint: the records in {shared}/{lineage} are unreadable; {fix}")
         if history.damaged:
             logger.warning("resume: ignoring %d records that are damaged or from another version", history.damaged)
         if any(history.known_tasks()):
-            history.runs = {id: replace(run, inputs=_untouched(run)) for id, run in history.runs.items()}
+            history.runs = {id: replace(run, inputs=_checked_inputs(run)) for id, run in history.runs.items()}
             return history
     return None
 
 
-def _untouched(run: RunRecord) -> list[PlannedInput]:
+def _checked_inputs(run: RunRecord) -> list[PlannedInput]:
     """Return a run's inputs, without the version of each local file whose inode has changed since the run began.
 
     Tools such as `cp -p` and `tar` set the modification time of new content, but cannot set the time of that change.
@@ -306,7 +309,7 @@ class JobCodeFingerprints:
         functions = [function for stage in job.stages for _, function in stage.functions.by_role()]
         named = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}
         self.stages: dict[tuple[str, int], CodeFingerprint] = {}
-        self._frames: dict[tuple[str, int], CodeFingerprint] = {}
+        self._invariants: dict[tuple[str, int], CodeFingerprint] = {}
         for stage in job.stages:
             sources = job.source_indexes(stage) or [0]
             for source in sources:
@@ -318,9 +321,9 @@ class JobCodeFingerprints:
                     roles |= named
                     roles[f"format of output {stage.output}"] = formats.get(stage.output)
                 self.stages[stage.name, source] = self.fingerprinter.of(dict(sorted(roles.items())), functions)
-                frame = {role: roles[role] for role in sorted(roles.keys() - _FUNCTIONS) if roles[role] is not None}
-                if frame:
-                    self._frames[stage.name, source] = self.fingerprinter.of(frame, functions)
+                invariant = {role: roles[role] for role in sorted(roles.keys() - _FUNCTIONS) if roles[role] is not None}
+                if invariant:
+                    self._invariants[stage.name, source] = self.fingerprinter.of(invariant, functions)
         written = {f"format of output {name}": formats.get(name) for name in job.outputs}
         self._side_stage = self.fingerprinter.of(named | written, functions)
         self._classes = self.fingerprinter.class_names()
@@ -349,14 +352,14 @@ class JobCodeFingerprints:
         return replace(plan, resume=resume)
 
     def _fingerprints(self, plan: JobPlan, run: str) -> tuple[Fingerprint, ...]:
-        """Return a fingerprint for each stage and input. A doubt gets the id of the run, so it matches no other."""
+        """Return a fingerprint for each stage and input. Code that cannot be compared matches only within this run."""
         shared = self._shared_parts(plan)
         codes = self.stages | {(stage.name, 0): self._side_stage for stage in plan.stages if stage.is_side}
         fingerprints: list[Fingerprint] = []
         for (name, source), code in codes.items():
             stage = plan.stage(StageName(name))
             settings = shared | _settings_parts(plan, stage, source)
-            fixed = self._frames.get((name, source))
+            fixed = self._invariants.get((name, source))
             if stage.is_side:  # It has only formats.
                 fixed = code
             variables = set(code.variables)
@@ -367,10 +370,10 @@ class JobCodeFingerprints:
             fingerprint = Fingerprint(
                 stage=name,
                 source=source,
-                parts=_limited(code.parts) | dict.fromkeys(code.doubts, run) | settings,
+                parts=_limited(code.parts) | dict.fromkeys(code.reuse_blockers, run) | settings,
                 variables=tuple(sorted(variables)),
                 uses_position=code.uses_position,
-                frame=_frame(settings, code, fixed, run),
+                invariants=_hash_invariants(settings, code, fixed, run),
                 files=self.fingerprinter.named_files(code, plan.params),
             )
             fingerprints.append(fingerprint)
@@ -385,12 +388,12 @@ class JobCodeFingerprints:
         return parts | self._dependencies
 
 
-def _frame(settings: dict[str, str], code: CodeFingerprint, fixed: CodeFingerprint | None, run: str) -> str:
-    """Hash what must be unchanged even with `ignore_code_changes`. `fixed` has the roles that count in full."""
+def _hash_invariants(settings: dict[str, str], code: CodeFingerprint, fixed: CodeFingerprint | None, run: str) -> str:
+    """Hash what must be unchanged even with `ignore_code_changes`. `fixed` has the roles compared in full."""
     reducing = [code.parts.get(f"the {role}") for role in _REDUCING]
     if fixed is None:
         return digest(settings, reducing)
-    if fixed.doubts:
+    if fixed.reuse_blockers:
         return digest(settings, reducing, fixed.parts, run)
     return digest(settings, reducing, fixed.parts)
 
@@ -417,9 +420,9 @@ def _limited(parts: dict[str, str]) -> dict[str, str]:
 
 def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, str]:
     shuffle = stage.shuffle
-    own = {name: value for name, value in asdict(stage).items() if name not in _STAGE_IGNORED}
+    fields = {name: value for name, value in asdict(stage).items() if name not in _STAGE_IGNORED}
     parts = {
-        "the place of the stage in the job": digest(own),
+        "the place of the stage in the job": digest(fields),
         "the number of reducers": digest(shuffle.reducers),
         "the partitioning": digest(shuffle.cuts, shuffle.sort_values),
     }
@@ -446,7 +449,6 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
 
 
 def _with_earlier_splits(plan: JobPlan, history: "History", *, ignores_code: bool) -> JobPlan:
-    from jobrunner.engine.planner.build import with_splits
     from jobrunner.engine.resume.matching import keep_splits, with_layout
 
     if any(stage.kind is TaskKind.MAP and len(stage.one_to_one) > 1 for stage in plan.stages):
@@ -479,13 +481,13 @@ def with_reusable(
         tasks = matches[stage.name].reusable
         if tasks:
             reusable[stage.name] = [locate(tasks.get(partition)) for partition in range(stage.tasks)]
-    used = {task.record.environment for one in matches.values() for task in one.reusable.values()}
+    used = {task.record.environment for outcome in matches.values() for task in outcome.reusable.values()}
     environments = {id: history.environments[id] for id in used}
-    opened = {name: sorted(one.opened) for name, one in matches.items() if one.reusable and one.opened}
+    opened = {name: sorted(outcome.opened) for name, outcome in matches.items() if outcome.reusable and outcome.opened}
     resume = replace(plan.resume, journals=tuple(journals), reusable=reusable, environments=environments, opened=opened)
     earlier_code = list[EarlierCode]()
-    for name, one in matches.items():
-        earlier_code += [EarlierCode(name, job, tuple(partitions)) for job, partitions in one.earlier_code.items()]
+    for name, outcome in matches.items():
+        earlier_code += [EarlierCode(name, job, tuple(partitions)) for job, partitions in outcome.earlier_code.items()]
     output = replace(plan.output, earlier_code=tuple(earlier_code))
     return replace(plan, resume=resume, output=output), matches
 
@@ -495,7 +497,7 @@ def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", histo
 
     An incremental job needs no such check, since it reads no file that is in the table.
     """
-    runs = {task.record.run for one in matches.values() for task in one.reusable.values()}
+    runs = {task.record.run for outcome in matches.values() for task in outcome.reusable.values()}
     if runs and plan.output.new_files is None:
         committer_for(plan).check_resumable(JobId(run.job) for id, run in history.runs.items() if id >= min(runs))
 
@@ -505,7 +507,7 @@ def _describe(
 ) -> Iterator[str]:
     from jobrunner.engine.resume.matching import UNFINISHED
 
-    if any(one.reusable for one in matches.values()):
+    if any(outcome.reusable for outcome in matches.values()):
         yield f"continuing job {history.latest.job}"
     else:
         yield f"nothing to reuse from job {history.latest.job}; running all tasks"
@@ -517,14 +519,14 @@ def _describe(
     for stage in plan.stages:
         groups[operations.get(stage.name, stage.name)].append(stage)
     for name, stages in groups.items():
-        own = [matches[stage.name] for stage in stages]
+        outcomes = [matches[stage.name] for stage in stages]
         tasks = str(sum(stage.tasks for stage in stages))
-        reasons = sum((one.reasons for one in own), Counter())
+        reasons = sum((outcome.reasons for outcome in outcomes), Counter())
         if any(stage.name in coalesced for stage in stages):
             tasks = f"at most {tasks}"
-            del reasons[UNFINISHED]  # They may never have existed.
-        earlier = Counter(job for one in own for job, some in one.earlier_code.items() for _ in some)
-        clauses = [f"{name}: {sum(len(one.reusable) for one in own)} of {tasks} tasks can be reused"]
+            del reasons[UNFINISHED]  # Coalescing may have made the unfinished tasks unnecessary.
+        earlier = Counter(job for outcome in outcomes for job, numbers in outcome.earlier_code.items() for _ in numbers)
+        clauses = [f"{name}: {sum(len(outcome.reusable) for outcome in outcomes)} of {tasks} tasks can be reused"]
         clauses += [f"{count} of them ran with the code of job {job}" for job, count in earlier.items()]
         common = reasons.most_common(_REASONS_MAX)
         clauses += [f"{count} must run because {reason}" for reason, count in common]

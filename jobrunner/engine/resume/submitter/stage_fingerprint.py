@@ -25,8 +25,8 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.engine.functions.decorators import user_functions
 from jobrunner.engine.functions.rate_limit import CallLimits
+from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.resume.records import digest
 from jobrunner.engine.resume.submitter.file_digests import PackageDigest, file_digest, package_digest
 from jobrunner.engine.resume.submitter.named_files import may_read_unseen, named_files
@@ -61,13 +61,13 @@ _SEEDING = re.compile(rb"seed\w*\s*\(")
 
 
 class CodeFingerprint(msgspec.Struct, frozen=True):
-    """The result for one set of functions. `doubts` are reasons why their code cannot be compared between runs."""
+    """The fingerprint of some functions. `reuse_blockers` say why their code cannot be compared between runs."""
 
     parts: dict[str, str]
-    doubts: list[str]
+    reuse_blockers: list[str]
     variables: tuple[str, ...]  # The environment variables that the functions may read.
     uses_position: bool
-    texts: frozenset[str] = frozenset()  # The strings that the functions reach, if they may read files unseen.
+    texts: frozenset[str] = frozenset()  # Reachable strings, if the functions may read files without an audit event.
 
 
 class JobFingerprinter:
@@ -88,8 +88,8 @@ class JobFingerprinter:
         try:
             return _StageSnapshot(self, functions, others).result()
         except Exception as error:  # Inspecting an object can run user code, which must not fail the submission.
-            doubt = f"the code cannot be inspected ({type(error).__name__})"
-            return CodeFingerprint(parts={}, doubts=[doubt], variables=(), uses_position=False)
+            reuse_blocker = f"the code cannot be inspected ({type(error).__name__})"
+            return CodeFingerprint(parts={}, reuse_blockers=[reuse_blocker], variables=(), uses_position=False)
 
     def class_names(self) -> list[str]:
         """Return a name for each of the snapshot's classes that identifies it in other runs of the job.
@@ -127,16 +127,16 @@ class JobFingerprinter:
 
     def packages(self, names: Iterable[str]) -> dict[str, str]:
         """Return the digests of these installed packages, and of those that the small ones import."""
-        found: dict[str, str] = {}
+        digests: dict[str, str] = {}
         unread = list(names)
         for name in unread:
-            if name in found or name in sys.stdlib_module_names or name in ("jobrunner", ""):
+            if name in digests or name in sys.stdlib_module_names or name in ("jobrunner", ""):
                 continue
             if name not in self._packages:
                 self._packages[name] = package_digest(name)
-            found[name] = self._packages[name].digest
+            digests[name] = self._packages[name].digest
             unread += self._packages[name].imports
-        return found
+        return digests
 
 
 def _field_names(kind: type) -> list[str]:
@@ -185,7 +185,9 @@ def _statement(statement: ast.stmt) -> _Statement:
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 binds.add(node.name)
-                affects.update(_root(one) for one in node.decorator_list if "register" in _called(one))
+                affects.update(
+                    _root(decorator) for decorator in node.decorator_list if "register" in _called(decorator)
+                )
                 continue
             case ast.alias():
                 binds.add(node.asname or node.name)
@@ -223,8 +225,8 @@ def _called(node: ast.expr) -> str:
 
 def _passed_globals(code: CodeType) -> Iterator[str]:
     """Yield the globals that the code uses as a whole, and not just to read an attribute."""
-    for one in nested_code(code):
-        instructions = (each for each in dis.get_instructions(one) if each.opname != "EXTENDED_ARG")
+    for nested in nested_code(code):
+        instructions = (step for step in dis.get_instructions(nested) if step.opname != "EXTENDED_ARG")
         for load, following in pairwise(instructions):
             if load.opname == "LOAD_GLOBAL" and following.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
                 yield load.argval
@@ -232,8 +234,8 @@ def _passed_globals(code: CodeType) -> Iterator[str]:
 
 def _function_ids(functions: Iterable[Any]) -> set[int]:
     """Return the ids of the user's functions in these functions of stages. A dataset fuses several into one."""
-    found = (one for function in functions for one in user_functions(function))
-    return {id(one.__func__ if isinstance(one, MethodType) else one) for one in found}
+    called_functions = (called for function in functions for called in user_functions(function))
+    return {id(function.__func__ if isinstance(function, MethodType) else function) for function in called_functions}
 
 
 def _hints(function: Any) -> dict[str, Any]:
@@ -270,8 +272,8 @@ class _StageSnapshot(JobSnapshot):
         self._packages: set[str] = set()  # Top-level names of the modules reached that do not ship with the job.
         self._imported: set[str] = set()
         self._labels: dict[int, str] = {}  # Class names, by id.
-        self._included: dict[_Statement, str] = {}  # With their modules.
-        self._doubts: list[str] = []
+        self._included: dict[_Statement, str] = {}  # The module of each included statement.
+        self._reuse_blockers: list[str] = []
         self._texts: set[str] = set()
         # A class often has both the map and the reduce function as methods.
         self._other_methods = _function_ids(others) - _function_ids(functions.values())
@@ -353,7 +355,7 @@ class _StageSnapshot(JobSnapshot):
         self._skipped = []
         for value, (number, name) in skipped:
             kind = self.classes[int(number)]
-            has_own_bases = all(self.is_own(one.__module__) for one in kind.__mro__[:-1])
+            has_own_bases = all(self.is_own(base.__module__) for base in kind.__mro__[:-1])
             is_foreign = has_foreign_metaclass(kind) or not has_own_bases
             is_called = name in self.names or name in _HOOKS or name.startswith("__")
             if is_dynamic or is_foreign or is_called:
@@ -376,16 +378,20 @@ class _StageSnapshot(JobSnapshot):
         return len(self._values) > count
 
     def _add_statements(self) -> bool:
-        """Add the top-level statements whose effect no value shows, and what they use. Return whether any is new."""
-        handles = {self._global_of(place) for one in self._values.values() if one.handle for place in one.places}
+        """Add the top-level statements whose effects no fingerprint covers. Return whether any is new."""
+        handles = {
+            self._global_of(place) for reached in self._values.values() if reached.handle for place in reached.places
+        }
         count = len(self._included)
         for module, statements in self._job.statements.items():
             own_handles = {name for owner, name in handles if owner == module}
-            for one in statements:
-                if one in self._included or module not in sys.modules:
+            for statement in statements:
+                if statement in self._included or module not in sys.modules:
                     continue
-                if own_handles & (one.binds | one.affects) or one.has_effect(vars(sys.modules[module]), self.is_own):
-                    self._include(module, one)
+                if own_handles & (statement.binds | statement.affects) or statement.has_effect(
+                    vars(sys.modules[module]), self.is_own
+                ):
+                    self._include(module, statement)
         return len(self._included) > count
 
     def _global_of(self, place: Place) -> tuple[str, str]:
@@ -418,14 +424,14 @@ class _StageSnapshot(JobSnapshot):
 
     # --- how it is hashed ---
 
-    def _read_value(self, one: ReachedValue) -> None:
-        known = self._job.snapshot._values.get(id(one.value))
+    def _read_value(self, reached: ReachedValue) -> None:
+        known = self._job.snapshot._values.get(id(reached.value))
         classes = self._job.snapshot.class_numbers  # The whole job's fingerprints contain these numbers.
         if known is None or known.rank[1] < _LARGE_BYTES or any(id(part) in classes for part in known.code):
-            super()._read_value(one)
+            super()._read_value(reached)
             return
-        one.fingerprint = known.fingerprint
-        one.handle = known.handle
+        reached.fingerprint = known.fingerprint
+        reached.handle = known.handle
         for part in known.code:
             self.visit(part)
 
@@ -449,13 +455,15 @@ class _StageSnapshot(JobSnapshot):
         return super()._reduce(value)
 
     def _internals(self, kind: type) -> dict[str, Any]:
-        found = super()._internals(kind)
-        found = {name: found[name] for name in found if name != "__firstlineno__" and not _DERIVED.fullmatch(name)}
+        internals = super()._internals(kind)
+        internals = {
+            name: internals[name] for name in internals if name != "__firstlineno__" and not _DERIVED.fullmatch(name)
+        }
         if issubclass(kind, msgspec.Struct):  # Its options are not in its `__dict__`.
             config = kind.__struct_config__
-            found |= {f"option {name}": getattr(config, name) for name in dir(config) if not name.startswith("_")}
-            found["fields"] = kind.__struct_encode_fields__, kind.__struct_defaults__
-        return found
+            internals |= {f"option {name}": getattr(config, name) for name in dir(config) if not name.startswith("_")}
+            internals["fields"] = kind.__struct_encode_fields__, kind.__struct_defaults__
+        return internals
 
     def _of_function(self, function: FunctionType) -> Any:
         result = super()._of_function(function)
@@ -488,34 +496,42 @@ class _StageSnapshot(JobSnapshot):
         parts: dict[str, str] = {}
         for kind, shape in zip(list(self.classes), self._shapes, strict=True):
             parts[f"class {self._label(kind)}"] = digest(shape, self.fingerprint(self._internals(kind)))
-        for one in list(self._values.values()):
-            names = [self._name(place) for place in one.places if "." not in place[1]]
-            parts |= dict.fromkeys(names, one.fingerprint.hex())
-            if not one.fingerprint or (one.handle and not any(map(self._is_created_by_import, one.places))):
-                self._doubts.append(f"{self._name(one.places[-1])} cannot be compared with its earlier value")
+        for reached in list(self._values.values()):
+            names = [self._name(place) for place in reached.places if "." not in place[1]]
+            parts |= dict.fromkeys(names, reached.fingerprint.hex())
+            if not reached.fingerprint or (reached.handle and not any(map(self._is_created_by_import, reached.places))):
+                self._reuse_blockers.append(
+                    f"{self._name(reached.places[-1])} cannot be compared with its earlier value"
+                )
         for module in dict.fromkeys(self._included.values()):
-            included = [ast.dump(one.node) for one in self._job.statements[module] if one in self._included]
+            included = [
+                ast.dump(statement.node) for statement in self._job.statements[module] if statement in self._included
+            ]
             parts[f"a top-level statement of {module}"] = digest(included)
         for statement, module in self._included.items():
             for path in self._files_read(module, statement):
                 parts[f"the file {os.path.relpath(path)!a}"] = file_digest(path)
         parts |= self._module_parts()
         if not {"import_module", "__import__"}.isdisjoint(self.names):
-            self._doubts.append("the code imports modules by computed names")
+            self._reuse_blockers.append("the code imports modules by computed names")
         variables = self._variables()
         parts["the environment variables that the code reads"] = digest(variables)
         documented = (*self._functions.values(), *self.classes)
-        docstrings = {one.__doc__ for one in documented if isinstance(one.__doc__, str)}
+        docstrings = {owner.__doc__ for owner in documented if isinstance(owner.__doc__, str)}
         texts: frozenset[str] = frozenset()
         if may_read_unseen(self._packages, self.names):
             texts = frozenset(self._texts - docstrings)
         return CodeFingerprint(
-            parts=parts, doubts=self._doubts, variables=variables, uses_position="attempt_id" in self.names, texts=texts
+            parts=parts,
+            reuse_blockers=self._reuse_blockers,
+            variables=variables,
+            uses_position="attempt_id" in self.names,
+            texts=texts,
         )
 
     def _is_created_by_import(self, place: Place) -> bool:
         module, name = self._global_of(place)
-        return any(name in one.binds for one in self._job.statements.get(module, ()))
+        return any(name in statement.binds for statement in self._job.statements.get(module, ()))
 
     def _module_parts(self) -> dict[str, str]:
         """Hash the modules that only tasks import, the installed packages, and their process-wide settings."""
@@ -541,16 +557,18 @@ class _StageSnapshot(JobSnapshot):
         if LOOKUPS.isdisjoint(self.names) and not self._packages & {"os", "posixpath"}:
             return ("TZ",)
         codes = set(self.codes)
-        found = {name for one in self._functions.values() if one.__code__ in codes for name in looked_up(one)}
+        variables = {
+            name for function in self._functions.values() if function.__code__ in codes for name in looked_up(function)
+        }
         words = self._words_in_strings(codes)
         prefixes = tuple(word for word in words if word.endswith("_") and word.strip("_"))
         named = [name for name in os.environ if name in words or name.startswith(prefixes)]
-        return tuple(sorted({"TZ", *filter(None, found), *named} - {"_"}))
+        return tuple(sorted({"TZ", *filter(None, variables), *named} - {"_"}))
 
     def _words_in_strings(self, codes: set[CodeType]) -> set[str]:
         """Return the words in the strings that the stage reaches, or that are constants of its code."""
         unimported = [code for name in self._imported - sys.modules.keys() for code in code_of_unimported(name)[0]]
-        values: list[Any] = [one.value for one in self._values.values()]
+        values: list[Any] = [reached.value for reached in self._values.values()]
         for code in (*codes, *unimported):
             values += code.co_consts
         for statement in self._included:

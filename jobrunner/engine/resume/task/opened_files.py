@@ -4,7 +4,7 @@
 
 Python raises an audit event whenever it opens a file, lists a directory or connects to SQLite, whichever function asks
 for it. A task depends on its own reads, on those of the import, and on those of earlier tasks that may have left state
-in its process. If some reads cannot be known, the record has a doubt instead, and is never reused.
+in its process. If some reads cannot be known, the record gives the reason instead, and is never reused.
 
 Native code raises no events. `resume/submitter/named_files.py` and `Job.depends_on` cover what it reads.
 """
@@ -38,7 +38,7 @@ FILES_MAX = 1_000  # Each record lists its files, so their number must be limite
 _HASHED_BYTES_MAX = 1 << 16
 _SPECIAL = "special"  # The version of a device, a pipe or a socket.
 
-# Each doubt completes "the task runs because".
+# Reasons that prevent reuse. Each completes the sentence "the tasks run because ...".
 _TOO_MANY = f"they read more than {FILES_MAX} files, which should be the input instead, with Files()"
 _CHILD_READ = "a child process read files"
 _CHILD_STARTED = "they started another Python interpreter, whose reads cannot be observed"
@@ -75,7 +75,7 @@ class ReadSet(msgspec.Struct, frozen=True):
     """What a task depends on: pairs of a path and its version, or else the reason why they are not known."""
 
     files: tuple[tuple[str, str], ...] = ()
-    doubt: str = ""
+    reuse_blocker: str = ""
 
 
 def file_version(path: str) -> str:
@@ -111,7 +111,7 @@ def _log_version(path: str) -> str:
 
 
 class _OpenedFile(msgspec.Struct, frozen=True):
-    path: str  # Under which a later run finds it.
+    path: str  # The path under which a later run finds the file.
     real: str  # Without symbolic links.
     version: str  # Before it was first read.
     is_input: bool  # The task's key covers it, but not the keys of later tasks that remember its content.
@@ -131,16 +131,16 @@ class ReadObserver:
         self._imported = ReadSet()
         self._remembered: set[tuple[str, str]] = set()  # From the tasks since the last `forget_tasks`.
         self._last_input: set[tuple[str, str]] = set()  # What the last task has opened of its own input.
-        self._doubt = ""
+        self._reuse_blocker = ""
         # The import or task that is being observed. Files are keyed by their absolute paths.
         self._read: dict[str, _OpenedFile | None] = {}  # None: the file does not count.
-        self._writable: set[str] = set()  # Those of `_read` that were also opened for writing.
+        self._writable: set[str] = set()  # The files in `_read` that were also opened for writing.
         self._created: set[str] = set()  # Written before they were read.
         self._directory = ""
         self._working_directory = ""
         self._input: Callable[[], Collection[str]] = tuple
         self._opens_input = False
-        self._idle_thread: int | None = None  # Between tasks, this thread runs only our own code. Others may not.
+        self._idle_thread: int | None = None  # Between tasks, this thread is ignored, since it runs no user code.
         self._pid = 0
         self._child_flags: list[mmap.mmap] = []  # A byte of shared memory, which a forked child sets if it reads.
 
@@ -155,13 +155,13 @@ class ReadObserver:
     ) -> Iterator[None]:
         """Observe an import or a task, and add what it has read to `reads`.
 
-        directory:   The worker's. It holds shipped files and scratch space, which do not count.
+        directory:   The worker's directory. It holds shipped files and scratch space, which do not count.
         named:       Files that count as read if they exist.
         input:       Returns the real paths of the task's input, which is compared elsewhere.
         opens_input: The records are files that functions open. Later tasks are assumed not to remember them.
         """
         _start_listening()
-        if self._pid != os.getpid():  # A slot keeps the flag of the import, whose children may serve it.
+        if self._pid != os.getpid():  # Earlier flags stay, because processes forked by the import may serve tasks.
             self._pid = os.getpid()
             self._child_flags.append(mmap.mmap(-1, 1))
         self._directory = directory
@@ -183,13 +183,13 @@ class ReadObserver:
     def reads(self) -> ReadSet:
         """Everything that the last task may depend on."""
         files = {*self._imported.files, *self._remembered}
-        doubt = self._imported.doubt or self._doubt
+        reuse_blocker = self._imported.reuse_blocker or self._reuse_blocker
         if any(flag[0] for flag in self._child_flags):
-            doubt = _CHILD_READ
+            reuse_blocker = _CHILD_READ
         if len(files) > FILES_MAX:
-            doubt = _TOO_MANY
-        if doubt:
-            return ReadSet(doubt=doubt)
+            reuse_blocker = _TOO_MANY
+        if reuse_blocker:
+            return ReadSet(reuse_blocker=reuse_blocker)
         return ReadSet(tuple(sorted(files)))
 
     def arguments(self) -> dict[str, Any]:
@@ -200,19 +200,19 @@ class ReadObserver:
     def add(self, reads: ReadSet) -> None:
         """Make the task depend on what such a child has read."""
         self._remembered.update(reads.files)
-        self._doubt = self._doubt or reads.doubt
+        self._reuse_blocker = self._reuse_blocker or reads.reuse_blocker
 
-    def end_import(self, doubt: str = "") -> None:
-        """Make all tasks depend on what has been observed so far, and give them any `doubt` about it."""
-        self._doubt = self._doubt or doubt
+    def end_import(self, reuse_blocker: str = "") -> None:
+        """Make all tasks depend on what has been observed so far. A `reuse_blocker` applies to all of them."""
+        self._reuse_blocker = self._reuse_blocker or reuse_blocker
         self._imported = self.reads
         self.forget_tasks()
 
     def forget_tasks(self) -> None:
-        """Forget what tasks have read, because no later one can remember it."""
+        """Forget what tasks have read, because they have left no state for later tasks."""
         self._remembered = set()
         self._last_input = set()
-        self._doubt = ""
+        self._reuse_blocker = ""
 
     def _finish(self) -> None:
         """Remember the files that were read, except the working files, which were also changed or deleted."""
@@ -250,13 +250,13 @@ class ReadObserver:
     def _on_open(self, file: str | bytes | int, mode: str | None, flags: int) -> None:
         if isinstance(file, int):
             if any(_STARTS_INTERPRETER.search(caller) for caller in _callers()):
-                self._add_doubt(_CHILD_STARTED)
+                self._add_reuse_blocker(_CHILD_STARTED)
             return
         path = os.fsdecode(file)
         if is_installed(path) or not _is_for_job():
             return
         if mode is None and self._opens_data_directory(path):
-            self._add_doubt(_OPENED_DIRECTORY)
+            self._add_reuse_blocker(_OPENED_DIRECTORY)
         if path.endswith(".pyc"):  # An import does not open the source if the cached bytecode is current.
             with contextlib.suppress(ValueError):
                 path = importlib.util.source_from_cache(path)
@@ -308,24 +308,24 @@ class ReadObserver:
             words = list(arguments)
         command = " ".join(map(os.fsdecode, [program or "", *words]))
         if _is_for_job() and _starts_python(command):
-            self._add_doubt(_CHILD_STARTED)
+            self._add_reuse_blocker(_CHILD_STARTED)
 
     def _on_table(self, url: str) -> None:
-        self._add_doubt(_READ_TABLE)
+        self._add_reuse_blocker(_READ_TABLE)
 
-    def _add_doubt(self, doubt: str) -> None:
-        self._doubt = self._doubt or doubt
+    def _add_reuse_blocker(self, reuse_blocker: str) -> None:
+        self._reuse_blocker = self._reuse_blocker or reuse_blocker
         if os.getpid() != self._pid:
             self._child_flags[-1][0] = 1
 
     def _note_read(self, path: str) -> None:
         absolute = _absolute(path)
-        if absolute in self._read or absolute in self._created or self._doubt or self._imported.doubt:
+        if absolute in self._read or absolute in self._created or self._reuse_blocker or self._imported.reuse_blocker:
             return
         file = self._identify(path, absolute)
         if file is not None and os.getpid() != self._pid:
             if not file.is_input:
-                self._add_doubt(_CHILD_READ)
+                self._add_reuse_blocker(_CHILD_READ)
         elif len(self._read) <= FILES_MAX:
             self._read[absolute] = file
         elif file is not None:
@@ -338,7 +338,7 @@ class ReadObserver:
             if file is None or file.is_deleted():
                 self._read.pop(absolute, None)
         if len(self._read) >= FILES_MAX:
-            self._add_doubt(_TOO_MANY)
+            self._add_reuse_blocker(_TOO_MANY)
 
     def _identify(self, path: str, absolute: str) -> _OpenedFile | None:
         """Return a file's path and version, or None if it does not count."""
@@ -352,8 +352,8 @@ class ReadObserver:
             return None
         if _absolute(".") != self._working_directory:
             path = absolute
-        own = (self._directory + os.sep, os.path.realpath(self._directory) + os.sep)
-        if path.startswith(own):  # A link to a shipped file, whose directory differs in each run.
+        worker_prefixes = (self._directory + os.sep, os.path.realpath(self._directory) + os.sep)
+        if path.startswith(worker_prefixes):  # A link to a shipped file, whose directory differs in each run.
             path = real
         version = file_version(path)
         if version == _SPECIAL:
@@ -361,8 +361,8 @@ class ReadObserver:
         return _OpenedFile(path, real, version, is_input)
 
     def _is_exempt(self, real: str) -> bool:
-        own = os.path.realpath(self._directory) + os.sep
-        return real.startswith((own, *portability.KERNEL_DIRECTORIES)) or is_installed(real)
+        worker_prefix = os.path.realpath(self._directory) + os.sep
+        return real.startswith((worker_prefix, *portability.KERNEL_DIRECTORIES)) or is_installed(real)
 
 
 _HANDLERS: dict[str, Callable[..., None]] = {

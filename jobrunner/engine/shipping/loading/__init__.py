@@ -4,6 +4,6 @@ importing       imports the job's modules from the submitted source
 restore         restores the submitter's global values, comparing them by `fingerprint`
 environment     installs required packages
 side_files      extracts the files shipped with the job
-audit           passes Python's audit events to those who guard or observe file access
+audit           passes Python's audit events to the modules that guard or observe file access
 process_reuse   decides whether a process can run more than one task
 """

@@ -57,7 +57,7 @@ def enter_environment(code_file: str, *, on_install: Callable[[], None], on_conf
     os.utime(directory)
     provided = {entry.partition(".")[0] for entry in os.listdir(_packages(directory))}
     loaded = versions_of(provided & sys.modules.keys())
-    sys.dont_write_bytecode = False  # uv compiles nothing, so every job would have to.
+    sys.dont_write_bytecode = False  # uv writes no bytecode, so every job would otherwise compile the packages.
     before = list(sys.path)
     site.addsitedir(str(_packages(directory)))
     sys.path[:] = [path for path in sys.path if path not in before] + before
@@ -104,8 +104,8 @@ def _create(directory: Path, requirements: Requirements, *, locks: Sequence[int]
     run_uv([*install, *options, "--requirements", requirements.file_name], directory, locks)
     if any(_packages(directory).glob("numpy-1.*")):
         run_uv([*install, "--no-deps", ARROW_FOR_NUMPY_1], directory, locks)
-    own = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
-    (_packages(directory) / "worker.pth").write_text("\n".join(own))  # For interpreters that tasks start.
+    worker_packages = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
+    (_packages(directory) / "worker.pth").write_text("\n".join(worker_packages))  # For interpreters that tasks start.
     (directory / "ready").touch()
 
 

@@ -31,7 +31,7 @@ LARGE_ATOM_BYTES = 1024
 MISSING: Any = object()
 _MARSHAL_VERSION = 2  # The last version whose output does not depend on identity or interning.
 _FEW_PARTS = 64
-# Instances from these modules are plain containers, so holding a lock does not make them handles.
+# A handle is an object with unpicklable state, such as a client. These modules' plain containers never count as one.
 CONTAINER_MODULES = frozenset({"argparse", "builtins", "collections", "functools", "types"})
 _FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__")
 _FIELD_OPTIONS = ("metadata", "alias", "annotation", "validator", "converter")
@@ -86,7 +86,9 @@ class Fingerprinter:
             parts += [(name, member._value_) for name, member in members.items()]
         elif has_foreign_metaclass(kind):  # For example pydantic's, which compiles field defaults.
             with contextlib.suppress(Exception):
-                parts += [(one.name, one.default) for one in inspect.signature(kind).parameters.values()]
+                parts += [
+                    (parameter.name, parameter.default) for parameter in inspect.signature(kind).parameters.values()
+                ]
                 parts.append(vars(kind).get("model_config"))
         for name in _FIELD_LISTS:
             fields = vars(kind).get(name, ())
@@ -259,7 +261,7 @@ def has_foreign_metaclass(kind: type) -> bool:
 
 
 def is_type_alias(value: object) -> bool:
-    return type(value).__name__ == "TypeAliasType"  # Of typing or typing_extensions.
+    return type(value).__name__ == "TypeAliasType"  # The class may come from typing or typing_extensions.
 
 
 def alias_value(alias: Any) -> object:
@@ -305,10 +307,10 @@ def module_of_globals(function: FunctionType) -> ModuleType | None:
 
 def nested_code(code: CodeType) -> Iterable[CodeType]:
     """Return a code object and all code objects nested in it."""
-    found = [code]
-    for one in found:
-        found += [const for const in one.co_consts if isinstance(const, CodeType)]
-    return found
+    codes = [code]
+    for outer in codes:
+        codes += [const for const in outer.co_consts if isinstance(const, CodeType)]
+    return codes
 
 
 @lru_cache(maxsize=1024)
@@ -316,7 +318,7 @@ def operations(code: CodeType) -> tuple[tuple[str, str], ...]:
     """Return the distinct name operations, such as ("STORE_GLOBAL", "total"), including those of nested code."""
     instructions = chain.from_iterable(map(dis.get_instructions, nested_code(code)))
     named = (*dis.hasname, *dis.hasfree)
-    return tuple(dict.fromkeys((one.opname, one.argval) for one in instructions if one.opcode in named))
+    return tuple(dict.fromkeys((step.opname, step.argval) for step in instructions if step.opcode in named))
 
 
 def global_names(code: CodeType) -> list[str]:

@@ -65,14 +65,9 @@ def importing() -> Iterator[None]:
         sys.argv = arguments
 
 
-def is_importing() -> bool:
-    """Return whether a worker is importing a job's modules in this process."""
-    return _IMPORTING in os.environ
-
-
 def refuse_during_import() -> None:
     """Raise SpecError if a worker is importing a job's modules. Otherwise every worker would resubmit the job."""
-    if is_importing():
+    if _IMPORTING in os.environ:
         raise SpecError(f"cannot start a job or cluster during a worker's import: {FIX}")
 
 
@@ -129,7 +124,7 @@ import_warnings: set[str] = set()
 
 
 class PackageCopy:
-    """The place of the job's packages on this worker: the submitter's paths, below `directory`."""
+    """The copy of the job's packages on this worker, which mirrors the submitter's paths below `directory`."""
 
     def __init__(self) -> None:
         self.directory = ""
@@ -220,7 +215,7 @@ class _BundleLoader(SourceFileLoader):
 
 
 def _advise_main_guard(error: BaseException, code: CodeType) -> None:
-    """Note which top-level statement of `code` has raised the error, unless a module that it imports already has."""
+    """Add a note that names the top-level statement which raised the error, unless a nested import has added one."""
     if isinstance(error, Fatal) or any(_ON_IMPORT in note for note in getattr(error, "__notes__", ())):
         return
     for frame, line in traceback.walk_tb(error.__traceback__):

@@ -25,8 +25,8 @@ from types import BuiltinFunctionType, FunctionType, MethodDescriptorType, Metho
 from typing import Any
 
 from jobrunner.engine.functions import reducers
-from jobrunner.engine.functions.decorators import FunctionTraits, user_functions
 from jobrunner.engine.functions.random_numbers import global_generator_name
+from jobrunner.engine.functions.traits import FunctionTraits, user_functions
 from jobrunner.engine.shipping.loading.fingerprint import ATOMS, global_names, look_up, operations
 from jobrunner.engine.shuffle import repartition
 
@@ -61,7 +61,7 @@ _ASSIGNMENTS = frozenset({"STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR", "DELETE
 
 def may_leave_state(functions: Iterable[object]) -> bool:
     """Return False only if calling these functions cannot affect a later task in the same process."""
-    waiting = [one for function in functions for one in user_functions(function) if not _is_built_in(one)]
+    waiting = [called for function in functions for called in user_functions(function) if not _is_built_in(called)]
     seen: dict[int, object] = {}
     names: set[str] = set()
     modules: list[ModuleType] = []
@@ -76,8 +76,8 @@ def may_leave_state(functions: Iterable[object]) -> bool:
             else:
                 waiting += parts
         if not waiting:  # A module can be passed to any function, so treat every name as a possible attribute.
-            found = (vars(module)[name] for module in modules for name in names & vars(module).keys())
-            waiting = [value for value in found if id(value) not in seen]
+            attributes = (vars(module)[name] for module in modules for name in names & vars(module).keys())
+            waiting = [value for value in attributes if id(value) not in seen]
     return any("__getattr__" in vars(module) and not _is_stateless_module(module.__name__) for module in modules)
 
 
@@ -92,7 +92,7 @@ def _parts(value: Any, names: set[str]) -> Iterable[object] | None:
     if kind in _IMMUTABLE or _is_stateless(value):
         return ()
     if kind in (tuple, frozenset):
-        if ATOMS.issuperset(map(type, value)):  # Spares a large table of constants the search.
+        if ATOMS.issuperset(map(type, value)):  # Avoids visiting each item of a large table of constants.
             return ()
         return tuple(value)
     if kind is partial:

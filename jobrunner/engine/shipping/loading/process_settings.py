@@ -100,7 +100,7 @@ def read_variables(functions: Iterable[FunctionType]) -> dict[bytes, bytes]:
         return {}
     inherited = portability.initial_environment()
     changed = {name: value for name, value in os.environ.items() if inherited.get(name) != value}
-    is_reliable = 2 * len(inherited.keys() & os.environ.keys()) > len(inherited)  # setproctitle erases it.
+    is_reliable = 2 * len(inherited.keys() & os.environ.keys()) > len(inherited)  # False with setproctitle.
     sent = {name: changed[name] for name in sorted(changed) if is_reliable and name in {*lookups, "TZ"}}
     may_be_read = changed.keys() if None in lookups else changed.keys() & lookups
     if unsent := sorted(may_be_read - sent.keys()):
@@ -130,7 +130,9 @@ def looked_up(function: FunctionType) -> Iterator[str | None]:
     for code in nested_code(function.__code__):
         if LOOKUPS.isdisjoint(code.co_names):
             continue
-        loads = [one for one in dis.get_instructions(code) if one.opname.startswith("LOAD_") and one.argval != "get"]
+        loads = [
+            step for step in dis.get_instructions(code) if step.opname.startswith("LOAD_") and step.argval != "get"
+        ]
         for load, argument in zip(loads, [*loads[1:], None], strict=True):
             if load.opcode in dis.hasname and load.argval in LOOKUPS:
                 yield _variable_name(function, load, argument)

@@ -168,18 +168,18 @@ class _Restorer(Fingerprinter):
         values = self._snapshot.values
         # Compare all values before replacing any, because one may contain another.
         imported = [self._find_equal(value) for value in values]
-        differing = {value.group for value, found in zip(values, imported, strict=True) if found is MISSING}
+        differing = {value.group for value, equal in zip(values, imported, strict=True) if equal is MISSING}
         pinned = {value.group for value in values if value.problem}  # Only the import can create these.
         replaced = differing - pinned
-        for value, found in zip(values, imported, strict=True):
-            chosen = found
+        for value, equal in zip(values, imported, strict=True):
+            chosen = equal
             if not value.problem:
                 shipped = pickles.load()  # Even if it is not used, because the pickles form one stream.
-                if found is MISSING or value.group in replaced:
+                if equal is MISSING or value.group in replaced:
                     chosen = shipped
             self._values.append(chosen)
-            if differing and type(found) is CachedFunction:  # Cached results may depend on replaced values.
-                found.cache_clear()
+            if differing and type(equal) is CachedFunction:  # Cached results may depend on replaced values.
+                equal.cache_clear()
             for place in value.places:
                 self._assign(place, chosen)
 
@@ -244,24 +244,24 @@ class _Restorer(Fingerprinter):
 
     def _find_equal(self, value: SavedValue) -> Any:
         """Return the imported object that equals the value, or MISSING if the pickled value should be used."""
-        found = [self._look_up(place) for place in value.places]
-        candidates = {id(one): one for one in found if one is not MISSING}
-        for one in candidates.values():
-            is_taken = id(one) in self._kept and not value.problem  # Distinct objects in the submitter.
+        imported = [self._look_up(place) for place in value.places]
+        candidates = {id(candidate): candidate for candidate in imported if candidate is not MISSING}
+        for candidate in candidates.values():
+            is_taken = id(candidate) in self._kept and not value.problem  # Distinct objects in the submitter.
             if is_taken or not value.fingerprint:  # A value that is nested too deeply has no fingerprint.
                 continue
-            if self.fingerprint(one, is_ordered=not value.problem) == value.fingerprint:
-                self._kept[id(one)] = one
-                return one
+            if self.fingerprint(candidate, is_ordered=not value.problem) == value.fingerprint:
+                self._kept[id(candidate)] = candidate
+                return candidate
         if not value.problem:
             return MISSING
-        for one in candidates.values():
-            if one is None and value.is_assigned:  # For example, a connection that each process opens lazily.
+        for candidate in candidates.values():
+            if candidate is None and value.is_assigned:  # For example, a connection that each process opens lazily.
                 return None
-            if value.may_differ or self._is_incomparable(one):
+            if value.may_differ or self._is_incomparable(candidate):
                 consequence = "tasks use the one created by this worker's import"
                 warn(f"{value.name} cannot be compared with the submitter's value; {consequence}")
-                return one
+                return candidate
         outcome = "does not set it"
         if candidates:
             outcome = "produces a value that differs from the submitter's"
@@ -291,8 +291,8 @@ def _import(name: str) -> ModuleType:
 
 
 def _empty_module(module: SavedModule) -> ModuleType:
-    made = sys.modules[module.name] = ModuleType(module.name)
-    vars(made).update(__package__=module.package, __builtins__=builtins)
+    empty = sys.modules[module.name] = ModuleType(module.name)
+    vars(empty).update(__package__=module.package, __builtins__=builtins)
     if module.file is not None:
-        made.__file__ = package_copy.path_of(module.file)
-    return made
+        empty.__file__ = package_copy.path_of(module.file)
+    return empty

@@ -59,7 +59,7 @@ def _write_packages(packages: PackageFiles, directory: str) -> None:
         os.utime(path, ns=(0, packages.modified_ns[file.name]))  # `resume` compares large files by their times.
     for name, text in packages.metadata.items():
         Path(place(f"/.metadata/{name}/METADATA")).write_text(text, "utf-8")
-    for path in packages.left_out:  # On another host the link dangles, so a loop over the directory cannot miss it.
+    for path in packages.left_out:  # On another host the link dangles, so reading the file fails visibly.
         with contextlib.suppress(FileExistsError):
             os.symlink(path, place(path))
     for root in set(packages.roots.values()):
@@ -72,12 +72,12 @@ def _write_packages(packages: PackageFiles, directory: str) -> None:
 
 def _extract(directory: str, write: Callable[[str], None]) -> None:
     if not os.path.isdir(directory):
-        made = tempfile.mkdtemp(prefix=f"{os.path.basename(directory)}-", dir=os.path.dirname(directory))
+        temporary = tempfile.mkdtemp(prefix=f"{os.path.basename(directory)}-", dir=os.path.dirname(directory))
         try:
-            write(made)
-            os.rename(made, directory)
+            write(temporary)
+            os.rename(temporary, directory)
         except BaseException as error:
-            remove_tree(made)
+            remove_tree(temporary)
             if not (isinstance(error, OSError) and os.path.isdir(directory)):  # Another process won the race.
                 raise
 

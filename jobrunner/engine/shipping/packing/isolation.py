@@ -87,7 +87,7 @@ class Isolation(Fingerprinter):
         self._class_attributes = {kind: set(vars(kind)) for kind in snapshot.classes}
 
         watched = {id(value): (name, value) for name, value in _state_of(snapshot) if type(value) not in ATOMS}
-        # One watched object stands in another only as a reference, so a change is blamed on the innermost.
+        # A watched object inside another is hashed as a reference, so that errors name the innermost changed object.
         self._references = {key: (value, ("watched", key)) for key, (_, value) in watched.items()}
         self._is_finding_caches = True
         self._contents = []
@@ -149,7 +149,7 @@ class Isolation(Fingerprinter):
 
     @contextmanager
     def process(self) -> Iterator[None]:
-        """Run what one process of a worker would in the block. Afterwards, reset what tasks are allowed to change."""
+        """Run the block as if in a worker's process. Afterwards, reset what tasks are allowed to change."""
         settings = read_settings()
         environment = dict(os.environ)
         try:
@@ -177,7 +177,7 @@ class Isolation(Fingerprinter):
         return info.hits != before.hits and self._cache_of(function).results != before.results
 
     def _forget_imports(self) -> None:
-        """Make the next task import again the job's modules that only tasks import, which no snapshot covers."""
+        """Unload the job's modules that only tasks have imported, because no snapshot covers their state."""
         for name in sys.modules.keys() - self._imported:
             if is_local_module(name):
                 del sys.modules[name]

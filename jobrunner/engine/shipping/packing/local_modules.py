@@ -46,7 +46,7 @@ def add_job_file(path: str) -> None:
 
 class FoundModules(NamedTuple):
     local: list[ModuleSource]
-    required: list[str]  # Installed top-level modules that tasks would miss only once they run.
+    required: list[str]  # Installed top-level modules whose absence would otherwise show only when a task runs.
     imported: set[str]  # All names in import statements that are not local.
 
 
@@ -184,7 +184,7 @@ class _ModuleSearch:
             self._found[name] = ModuleSource(
                 name=name, file=spec.origin, source=source, search=search, was_imported=name in sys.modules
             )
-            # Of an imported module, the caller knows which functions tasks can reach.
+            # For an imported module, the caller has already scanned the functions that tasks can reach.
             self.scan(_compiled(source, spec.origin), package=package, is_required=name not in sys.modules)
         return [self._found[name] for name in sorted(self._found)]
 
@@ -203,12 +203,12 @@ class _ModuleSearch:
 
     def _find(self, name: str) -> ModuleSpec | None:
         """Find a module's spec without importing its parent packages."""
-        above = name.rpartition(".")[0]
-        if not above:
+        parent = name.rpartition(".")[0]
+        if not parent:
             if name in sys.stdlib_module_names:
                 return None
             return importlib.util.find_spec(name)
-        package = self._spec(above)
+        package = self._spec(parent)
         if package is None or package.submodule_search_locations is None:
             return None
         return PathFinder.find_spec(name, package.submodule_search_locations)
@@ -277,11 +277,11 @@ def _has_packages(directory: str) -> bool:
 @lru_cache(maxsize=4 * MODULES_MAX)  # Code objects compare by value, so a modified file misses the cache.
 def _import_statements(code: CodeType) -> list[tuple[int, str, tuple[str, ...]]]:
     """Return the number of leading dots, the module name and the imported names of each import."""
-    instructions = [one for one in dis.get_instructions(code) if one.opname not in _PADDING]
+    instructions = [step for step in dis.get_instructions(code) if step.opname not in _PADDING]
     statements = []
     for number, instruction in enumerate(instructions):
         if instruction.opcode == _IMPORT:
-            level, members = (one.argval for one in instructions[number - 2 : number])
+            level, members = (operand.argval for operand in instructions[number - 2 : number])
             statements.append((level, instruction.argval, members or ()))
         elif instruction.opname == "LOAD_CONST" and isinstance(name := instruction.argval, str):
             function = instructions[number - 1]
@@ -303,8 +303,8 @@ def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...
         if not level:
             yield name, members
         elif package:
-            above = package.rsplit(".", level - 1)[0]
-            absolute = f"{above}.{name}".rstrip(".")  # In `from . import x`, the name is empty.
+            parent = package.rsplit(".", level - 1)[0]
+            absolute = f"{parent}.{name}".rstrip(".")  # In `from . import x`, the name is empty.
             yield absolute, members
 
 

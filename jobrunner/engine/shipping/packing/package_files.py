@@ -1,4 +1,4 @@
-"""The files of a job's local packages. A package that has only modules needs no more than `local_modules` finds."""
+"""The files of a job's local packages. For a package without data files, `local_modules` finds all that is needed."""
 
 import logging
 import os
@@ -43,7 +43,7 @@ def read_packages(modules: Sequence[ModuleSource], projects: Sequence[Path], spo
     paths = sorted({path for root in roots for path in islice(_walk(root.resolve(), ignored), _FILES_MAX + 1)})
     if len(paths) > _FILES_MAX:
         names = ", ".join(sorted(map(str, roots)))
-        raise SpecError(f"found over {_FILES_MAX} files to ship in {names}: to omit a directory, create {_SKIP} in it")
+        raise SpecError(f"cannot ship over {_FILES_MAX} files in {names}; to omit a directory, create {_SKIP} in it")
     has_data = any(path.suffix not in (".py", ".pyi", ".typed") for path in paths)
     if not (has_data or installed or any(_USES_FILES.search(module.source) for module in modules)):
         return None
@@ -52,13 +52,13 @@ def read_packages(modules: Sequence[ModuleSource], projects: Sequence[Path], spo
         logger.warning(
             "package files that Git ignores do not ship: %s; use files=", first_few(names_omitted, _NAMED_MAX, ", ")
         )
-    found = _small_files([path for path in paths if path not in omitted])
+    shipped = _small_files([path for path in paths if path not in omitted])
     return PackageFiles(
         roots={str(spelling): str(root.resolve()) for root in sorted(roots) for spelling in (root, root.resolve())},
         importable={root.stem: str(root.resolve().parent) for root in sorted(roots) if _is_importable(root)},
-        files=load_files(found, spools, "<packages>", bytes_max=-1),
-        modified_ns={path: os.stat(path).st_mtime_ns for path in found},
-        left_out=[str(path) for path in paths if str(path) not in found],
+        files=load_files(shipped, spools, "<packages>", bytes_max=-1),
+        modified_ns={path: os.stat(path).st_mtime_ns for path in shipped},
+        left_out=[str(path) for path in paths if str(path) not in shipped],
         metadata=metadata,
     )
 

@@ -18,8 +18,9 @@ import msgspec
 
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.storage.blobs import BlobSpools
-from jobrunner.engine.functions.decorators import user_functions
 from jobrunner.engine.functions.random_numbers import advance_generators
+from jobrunner.engine.functions.traits import user_functions
+from jobrunner.engine.functions.user_function import function_name
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.bundle import (
     Bundle,
@@ -61,11 +62,11 @@ def pack_job(
     if not job.keeps_processes:  # Such a job declares that its output does not depend on what earlier tasks leave.
         refuse_leftover_state(snapshot)
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
-    found = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
-    modules = found.local
+    dependencies = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
+    modules = dependencies.local
     refuse_table_writes([module for module in modules if _is_run(module, snapshot)], imported)
     files = read_side_files(job, spools, bytes_max=bytes_max // _FILES_SHARE) if job.files or job.archives else []
-    versions = versions_of(found.imported | snapshot.installed_modules())
+    versions = versions_of(dependencies.imported | snapshot.installed_modules())
     requirements = None
     projects: list[Path] = []
     if job.requirements:
@@ -87,7 +88,7 @@ def pack_job(
         texts=texts,
         files=files,
         requirements=requirements,
-        installed=found.required,
+        installed=dependencies.required,
         packages=packages,
         versions=versions,
         check_versions=job.check_versions,
@@ -107,8 +108,8 @@ def pack_job(
     if len(packed) > bytes_max and sum(sizes.values()) > len(pickled):
         largest = sorted(sizes, key=lambda name: sizes[name], reverse=True)[:3]
         named = ", ".join(f"{name} of {sizes[name] / (1 << 20):.1f} MiB" for name in largest)
-        allowed = f"{bytes_max} bytes of modules and packages, compressed (limits.job_bytes_max)"
-        raise SpecError(f"the job ships {len(packed)} bytes, mostly in {named}; allowed: {allowed}")
+        limit = f"limits.job_bytes_max allows {bytes_max} bytes of modules and packages, compressed"
+        raise SpecError(f"the job ships {len(packed)} bytes, mostly in {named}, but {limit}")
     advance_generators(snapshot.values())
     return packed
 
@@ -174,8 +175,6 @@ def _sys_path(job: JobGraph) -> list[str]:
 
 def _unpicklable(job: JobGraph, error: Exception) -> SpecError:
     """Return an error that names the unpicklable function and the variable responsible."""
-    from jobrunner.engine.functions.user_function import function_name
-
     called = [(key, function) for key, fused in _functions(job) for function in (*user_functions(fused), fused)]
     for key, function in called:
         reason = _pickling_error(function)
@@ -185,13 +184,13 @@ def _unpicklable(job: JobGraph, error: Exception) -> SpecError:
         detail = ""
         if culprit:
             detail = f" (it refers to {culprit!r})"
-        what = "function"
+        kind = "function"
         if key.endswith("_format"):
-            what = "format"
+            kind = "format"
         elif not inspect.isroutine(function):
             reason += "; create models and connections in the method setup_slot(), which runs on the workers"
         name = function_name(function)
-        return SpecError(f"{key}: {what} {name} cannot be sent to workers{detail}: {reason}", function=name)
+        return SpecError(f"{key}: {kind} {name} cannot be sent to workers{detail}: {reason}", function=name)
     return SpecError(f"the job's functions cannot be sent to workers: {type(error).__name__}: {error}")
 
 

@@ -30,9 +30,8 @@ _LOCAL = re.compile(
 )
 _CONSTRAINTS = re.compile(r"(?:-c|--constraint)[ =]*+(?!\w+://)(.+)")
 _RELATIVE_LINKS = re.compile(r"(?:-f|--find-links)[ =]*+(?!\w+://|[/$])(.+)")
-_BRANCH = re.compile(
-    r"(?:\bgit\+\w+://|://(?=\S+(?:/archive/\S+\.(?:zip|gz)|\.git\b)))(?!.*[0-9a-f]{40})"
-)  # Without a commit or hash.
+# A repository or an archive whose URL has no commit or hash.
+_BRANCH = re.compile(r"(?:\bgit\+\w+://|://(?=\S+(?:/archive/\S+\.(?:zip|gz)|\.git\b)))(?!.*[0-9a-f]{40})")
 _DEPTH_MAX = 20
 
 
@@ -45,7 +44,7 @@ class RequirementsReader:
         self._packages: dict[str, SideFile] = {}
 
     def read(self, job: JobGraph) -> Requirements:
-        """Raises SpecError for a file that cannot be read, and for a version that jobrunner does not support."""
+        """Return the requirements. Raises SpecError for an unreadable file, or a version that jobrunner cannot use."""
         name = "requirements.txt"
         if not isinstance(job.requirements, str | os.PathLike):
             text = "\n".join(self._lines(job.requirements, Path.cwd(), _DEPTH_MAX))
@@ -80,7 +79,7 @@ class RequirementsReader:
 
     def _lines(self, lines: Sequence[str], home: Path, depth: int) -> Iterator[str]:
         if not depth:
-            raise SpecError(f"requirements: found more than {_DEPTH_MAX} levels of -r includes in {home}")
+            raise SpecError(f"the requirements have more than {_DEPTH_MAX} levels of -r includes in {home}")
         for line in lines:
             line = re.sub(r"(^|\s+)#.*", "", line).strip()
             if nested := _NESTED.fullmatch(line):
@@ -111,8 +110,7 @@ class RequirementsReader:
                     yield self._attach(path) + local["rest"]
             elif is_jobrunner(line.partition("@")[0]):  # Workers already have it.
                 if "[" in line:
-                    allowed = f"the libraries of those extras; {NOT_ON_PYPI}"
-                    raise SpecError(f"requirements: found {line!r}, allowed: {allowed}")
+                    raise SpecError(f"requirements: replace {line!r} with the libraries of those extras; {NOT_ON_PYPI}")
             elif _BRANCH.search(line):
                 raise SpecError(
                     f"requirements: {shown_url(line)} can change, but workers would keep their first installation; "
@@ -125,19 +123,19 @@ class RequirementsReader:
     def _attach(self, file: Path) -> str:
         """Ship a built package, and return its path on workers."""
         if not file.is_file():
-            raise SpecError(f"requirements: found {file}, but there is no such file")
+            raise SpecError(f"the requirements name {file}, but there is no such file")
         self._packages[file.name] = SideFile(file.name, file.read_bytes())
         if wheel := re.fullmatch(r"([^-]+)-([^-]+)-.*\.whl", file.name):
             self._note_pin(f"{wheel[1]}=={wheel[2]}")
         return f"./{file.name}"
 
     def _note_pin(self, line: str) -> None:
-        with contextlib.suppress(InvalidRequirement, KeyError):  # Options, and markers for a lock's groups, are uv's.
+        with contextlib.suppress(InvalidRequirement, KeyError):  # Leave options and group markers to uv.
             requirement = Requirement(line)
             if not requirement.marker or requirement.marker.evaluate():
-                for one in requirement.specifier:
-                    if one.operator in ("==", "===") and "*" not in one.version:
-                        self.pins[normalized(requirement.name)] = one.version
+                for specifier in requirement.specifier:
+                    if specifier.operator in ("==", "===") and "*" not in specifier.version:
+                        self.pins[normalized(requirement.name)] = specifier.version
 
     def _check_pins(self, job: JobGraph) -> None:
         extras = [source.format._underlying._required_extra for source in job.sources]
@@ -150,7 +148,7 @@ class RequirementsReader:
             if version and not supported.specifier.contains(version, prereleases=True):
                 wanted = f"{supported.name}{supported.specifier}"
                 raise SpecError(
-                    f"requirements: found {supported.name} {version}, but jobrunner needs {wanted} for this job and "
+                    f"the requirements pin {supported.name} {version}, but jobrunner needs {wanted} for this job and "
                     f"its other pins: change it, as with `uv add '{wanted}'`"
                 )
 

@@ -14,6 +14,7 @@ from jobrunner.data.storage.filesystem import raise_unless_absent
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.bundle import SideFile
 from jobrunner.support.errors import SpecError
+from jobrunner.support.spelling import option
 
 _PACKAGE = Path(os.path.abspath(__file__)).parents[3]
 _ARCHIVES = (".zip", ".jar", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")
@@ -30,17 +31,17 @@ def read_side_files(job: JobGraph, spools: BlobSpools, *, bytes_max: int) -> lis
     return load_files(_find_files(job), spools, "<files>", bytes_max=bytes_max)
 
 
-def load_files(found: dict[str, FoundFile], spools: BlobSpools, blob: str, *, bytes_max: int) -> list[SideFile]:
+def load_files(files: dict[str, FoundFile], spools: BlobSpools, blob: str, *, bytes_max: int) -> list[SideFile]:
     """Return the smallest files, up to `bytes_max` in total, with their content, and stream the others to a blob."""
-    by_size = sorted(found, key=lambda name: found[name].size)
-    totals = accumulate(found[name].size for name in by_size)
+    by_size = sorted(files, key=lambda name: files[name].size)
+    totals = accumulate(files[name].size for name in by_size)
     large = sorted(name for name, total in zip(by_size, totals, strict=True) if total > bytes_max)
     references = {}
     if large:
-        largest = found[by_size[-1]]
-        spools.check_room(f"{largest.key}: {largest.path}", sum(found[name].size for name in large))
+        largest = files[by_size[-1]]
+        spools.check_room(f"{largest.key}: {largest.path}", sum(files[name].size for name in large))
         spool = spools.create(blob)
-        offsets = {name: spool.append(_chunks(found[name])) for name in large}
+        offsets = {name: spool.append(_chunks(files[name])) for name in large}
         spool.finish()
         references = {name: spool.reference(offsets[name]) for name in large}
     return [
@@ -51,25 +52,25 @@ def load_files(found: dict[str, FoundFile], spools: BlobSpools, blob: str, *, by
             executable=os.access(file.path, os.X_OK),
             is_stored=name in references,
         )
-        for name, file in found.items()
+        for name, file in files.items()
     ]
 
 
 def _find_files(job: JobGraph) -> dict[str, FoundFile]:
     """Return the job's files and archives by their names in tasks."""
     home = directory_of(job)
-    found: dict[str, FoundFile] = {}
+    files: dict[str, FoundFile] = {}
     for key, paths in (("files", job.files), ("archives", job.archives)):
         for given in [os.fspath(path) for path in paths]:
             top, top_name = _split(key, given, home)
             if key == "archives" and not (os.path.isfile(top) and top.lower().endswith(_ARCHIVES)):
-                raise SpecError(f"{key}: found {given!r}, allowed: one of {', '.join(_ARCHIVES)}")
+                raise SpecError(f"{option(key)} takes a file that ends in one of {', '.join(_ARCHIVES)}, not {given!r}")
             for path, name in _tree(top, top_name):
-                if name in found:
-                    raise SpecError(f"{key}: found two named {name!r}, allowed: one; rename one with PATH#NAME")
+                if name in files:
+                    raise SpecError(f"{option(key)} has two files named {name!r}; rename one with PATH#NAME")
                 with _read_errors(key, path):
-                    found[name] = FoundFile(key, path, os.path.getsize(path))
-    return found
+                    files[name] = FoundFile(key, path, os.path.getsize(path))
+    return files
 
 
 def _chunks(file: FoundFile) -> Iterator[bytes]:
@@ -93,16 +94,17 @@ def _split(key: str, given: str, home: str | None) -> tuple[str, str]:
         path = given
         name = ""
     if "://" in path:
-        raise SpecError(f"{key}: found {path!r}, allowed: local files; open URLs in the function instead")
+        raise SpecError(f"{option(key)} takes local files, not {path!r}; open URLs in the function instead")
     candidates = dict.fromkeys(os.path.join(base, path) for base in (os.getcwd(), home) if base is not None)
     files = [file for file in candidates if os.path.exists(file)]
     if not files:
-        raise SpecError(f"{key}: found {path!r}, but there is no such file" + (f", nor in {home}" if home else ""))
+        elsewhere = f", nor in {home}" if home else ""
+        raise SpecError(f"{option(key)} names {path!r}, but there is no such file{elsewhere}")
     if len(files) > 1 and not os.path.samefile(*files):
-        raise SpecError(f"{key}: found {path!r} both here and next to the job file, allowed: one; use an absolute path")
+        raise SpecError(f"{option(key)} finds {path!r} both here and next to the job file; use an absolute path")
     name = name or os.path.basename(os.path.abspath(path))
     if os.path.isabs(name) or ".." in name.split("/") or not name:
-        raise SpecError(f"{key}: found the name {name!r}, allowed: a relative path without ..")
+        raise SpecError(f"the name after # in {option(key)} must be a relative path without '..', not {name!r}")
     return files[0], os.path.normpath(name)
 
 

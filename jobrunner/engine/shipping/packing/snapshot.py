@@ -104,10 +104,10 @@ class ReachedValue(msgspec.Struct, eq=False):
 
     @property
     def group(self) -> "ReachedValue":
-        one = self
-        while one.linked is not None:
-            one = one.linked
-        return one
+        root = self
+        while root.linked is not None:
+            root = root.linked
+        return root
 
 
 class JobSnapshot(Fingerprinter):
@@ -153,13 +153,13 @@ class JobSnapshot(Fingerprinter):
         return self._own[module]
 
     def installed_modules(self) -> set[str]:
-        """Return the installed modules that the roots can reach, or whose functions or classes they can."""
+        """Return the installed modules that the roots can reach, directly or through a function or class."""
         return {name for name, is_own in self._own.items() if name and name in sys.modules and not is_own}
 
     def compares_paths_in(self, directories: Iterable[str]) -> bool:
         """Return whether the job's data, or a key of a dict or set, is in one of these directories.
 
-        Records may then hold such paths too, so those of the functions must not be changed.
+        Records may then hold such paths too, so the functions' paths must not be redirected to a worker's copy.
         """
         prefixes = tuple(directory + os.sep for directory in directories)
         paths = (key for key in chain(self.data_urls, *self._lookups) if type(key) in (str, PosixPath))
@@ -195,7 +195,7 @@ class JobSnapshot(Fingerprinter):
                 self._add_value(value, place)
 
     def _has_identity(self, kind: type) -> bool:
-        """Return whether the job may compare instances by identity, so that values which share one must stay so."""
+        """Return whether the job may compare instances by identity, so that shared instances must stay shared."""
         return kind is object or (self.is_own(kind.__module__) and not issubclass(kind, Enum))
 
     def _read_all(self) -> None:
@@ -231,10 +231,10 @@ class JobSnapshot(Fingerprinter):
             for subclass in subclasses:
                 self._add_class(subclass)
 
-    def _read_value(self, one: ReachedValue) -> None:
-        one.fingerprint = self.fingerprint(one.value)
-        one.rank = (self.has_own_instance, self.size)
-        one.handle = self.handle
+    def _read_value(self, reached: ReachedValue) -> None:
+        reached.fingerprint = self.fingerprint(reached.value)
+        reached.rank = (self.has_own_instance, self.size)
+        reached.handle = self.handle
 
     def _reads_any_global(self, code: CodeType, names: list[str]) -> bool:
         return not _READS_ANY_GLOBAL.isdisjoint(names)
@@ -275,7 +275,7 @@ class JobSnapshot(Fingerprinter):
             else:
                 self._add_globals(module.__name__, global_names(code))
             if not _READS_GLOBALS_IN_TEXT.isdisjoint(names):
-                texts = " ".join(const for one in codes for const in one.co_consts if isinstance(const, str))
+                texts = " ".join(const for nested in codes for const in nested.co_consts if isinstance(const, str))
                 self._add_globals(module.__name__, _NAME_IN_TEXT.findall(texts))
 
     def _add_imports(self, codes: Iterable[CodeType], package: str) -> None:
@@ -285,9 +285,9 @@ class JobSnapshot(Fingerprinter):
                 self.visit(sys.modules[name])
             elif name not in sys.modules and name not in self._scanned:
                 self._scanned.add(name)
-                inner, around = code_of_unimported(name)
+                inner, inner_package = code_of_unimported(name)
                 self.names |= {name: None for code in inner for name in code.co_names}
-                self._add_imports(inner, around)
+                self._add_imports(inner, inner_package)
 
     def _add_globals(self, module: str, names: Iterable[str]) -> None:
         namespace = vars(sys.modules[module])
@@ -298,12 +298,12 @@ class JobSnapshot(Fingerprinter):
                     self._add_value(value, (module, name))
 
     def _add_value(self, value: object, place: Place) -> None:
-        one = self._values.get(id(value))
-        if one is None:
-            one = self._values[id(value)] = ReachedValue(value)
-            self._unread.append(one)
-        if place not in one.places:
-            one.places.append(place)
+        reached = self._values.get(id(value))
+        if reached is None:
+            reached = self._values[id(value)] = ReachedValue(value)
+            self._unread.append(reached)
+        if place not in reached.places:
+            reached.places.append(place)
 
     def _add_class(self, kind: type) -> None:
         if id(kind) in self.class_numbers or self.is_named(kind):
@@ -337,15 +337,15 @@ class JobSnapshot(Fingerprinter):
 
         Raises SpecError for a value that can be neither shipped nor imported. Errors from pickling the roots propagate.
         """
-        values = sorted(self._values.values(), key=lambda one: one.rank)
+        values = sorted(self._values.values(), key=lambda reached: reached.rank)
         try:
             pickles = self._pickle_values(values, _LimitedBuffer(bytes_max))
         except Exception:
             self._mark_skipped(values, bytes_max)
             pickles = self._pickle_values(values, _LimitedBuffer(sys.maxsize))
         classes = [self._class_record(number, bytes_max) for number in range(len(self.classes))]
-        numbers = {one: number for number, one in enumerate(values)}
-        records = [self._value_record(one, numbers[one.group]) for one in values]
+        numbers = {reached: number for number, reached in enumerate(values)}
+        records = [self._value_record(reached, numbers[reached.group]) for reached in values]
         modules = list(self.modules.values())
         snapshot = restore.SavedJob(
             modules=modules,
@@ -359,20 +359,22 @@ class JobSnapshot(Fingerprinter):
         )
         return pickle_code(_PickledCall(restore.restore, (msgspec.msgpack.encode(snapshot),)))
 
-    def _value_record(self, one: ReachedValue, group: int) -> restore.SavedValue:
-        name = self._describe(one)
-        _, variable = one.places[0]
+    def _value_record(self, reached: ReachedValue, group: int) -> restore.SavedValue:
+        name = self._describe(reached)
+        _, variable = reached.places[0]
         is_assigned = variable in self._assigned
-        if one.problem and one.handle is not None:
-            kind = f"{one.handle.__module__}.{one.handle.__qualname__}"
+        if reached.problem and reached.handle is not None:
+            kind = f"{reached.handle.__module__}.{reached.handle.__qualname__}"
             logger.warning("%s: a %s cannot be sent to workers; tasks use the one created on import", name, kind)
-        is_of_helper = all(isinstance(owner, str) and owner not in (self.home, "__main__") for owner, _ in one.places)
-        may_differ = is_of_helper and not one.is_too_large
+        is_of_helper = all(
+            isinstance(owner, str) and owner not in (self.home, "__main__") for owner, _ in reached.places
+        )
+        may_differ = is_of_helper and not reached.is_too_large
         return restore.SavedValue(
             name=name,
-            places=one.places,
-            fingerprint=one.fingerprint,
-            problem=one.problem,
+            places=reached.places,
+            fingerprint=reached.fingerprint,
+            problem=reached.problem,
             is_assigned=is_assigned,
             may_differ=may_differ,
             group=group,
@@ -380,11 +382,11 @@ class JobSnapshot(Fingerprinter):
 
     def values(self) -> list[Any]:
         """Return the globals and class attributes that the roots can reach."""
-        return [one.value for one in self._values.values()]
+        return [reached.value for reached in self._values.values()]
 
     def described_values(self) -> list[tuple[str, object]]:
         """Return each of the `values` with its description, such as "global 'TOTAL' of __main__"."""
-        return [(self._describe(one), one.value) for one in self._values.values()]
+        return [(self._describe(reached), reached.value) for reached in self._values.values()]
 
     def functions(self) -> list[FunctionType]:
         """Return the reachable functions that are defined in the job's own modules."""
@@ -393,20 +395,20 @@ class JobSnapshot(Fingerprinter):
 
     def _submodules(self) -> list[str]:
         """Return the submodules that functions may access as attributes, as after `import xml.dom` in another cell."""
-        found = list(self._libraries)
+        modules = list(self._libraries)
         lazy = (accumulate(name.split("."), "{}.{}".format) for name in list(getattr(sys, "lazy_modules", ())))
         imported = set(sys.modules).union(*lazy)
-        for package in found:
-            found += [f"{package}.{name}" for name in self.names if f"{package}.{name}" in imported]
-        return found[len(self._libraries) :]
+        for package in modules:
+            modules += [f"{package}.{name}" for name in self.names if f"{package}.{name}" in imported]
+        return modules[len(self._libraries) :]
 
     def _pickle_values(self, values: list[ReachedValue], sink: "_LimitedBuffer") -> bytes:
         earlier: dict[int, int] = {}
         pickler = _SnapshotPickler(sink, self, earlier)
-        for number, one in enumerate(values):
-            if not one.problem:
-                pickler.dump(one.value)
-            earlier[id(one.value)] = number
+        for number, reached in enumerate(values):
+            if not reached.problem:
+                pickler.dump(reached.value)
+            earlier[id(reached.value)] = number
         pickler.dump(self.roots)
         return sink.getvalue()
 
@@ -415,46 +417,39 @@ class JobSnapshot(Fingerprinter):
         earlier: dict[int, int] = {}
         sizes: dict[ReachedValue, int] = {}
         too_large = f"it does not fit into limits.job_bytes_max, which leaves {bytes_max} bytes for it, compressed"
-        for number, one in enumerate(values):
+        for number, reached in enumerate(values):
             try:
                 sink = _LimitedBuffer(bytes_max)
-                _SnapshotPickler(sink, self, earlier).dump(one.value)
-                sizes[one] = len(zlib.compress(sink.getvalue(), 1))
+                _SnapshotPickler(sink, self, earlier).dump(reached.value)
+                sizes[reached] = len(zlib.compress(sink.getvalue(), 1))
             except _SizeLimitError:
-                one.problem = too_large
+                reached.problem = too_large
             except SpecError:
                 raise
             except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
-                one.problem = " ".join(f"{type(error).__name__}: {error}".split())
-            earlier[id(one.value)] = number
+                reached.problem = " ".join(f"{type(error).__name__}: {error}".split())
+            earlier[id(reached.value)] = number
         total = sum(sizes.values())
-        for one in sorted(filter(self._may_be_imported, sizes), key=lambda one: -sizes[one]):
+        for reached in sorted(filter(self._may_be_imported, sizes), key=lambda reached: -sizes[reached]):
             if total > bytes_max:
-                one.problem = too_large
-                total -= sizes[one]
-        for one in values:
-            one.is_too_large = one.problem == too_large
-            if one.problem and not self._may_be_imported(one):
+                reached.problem = too_large
+                total -= sizes[reached]
+        for reached in values:
+            reached.is_too_large = reached.problem == too_large
+            if reached.problem and not self._may_be_imported(reached):
                 raise SpecError(
-                    f"{self._describe(one)} cannot be sent to workers: {one.problem}; build it in setup(), or at the "
-                    'top level of a file that starts the job only under `if __name__ == "__main__":`'
+                    f"{self._describe(reached)} cannot be sent to workers: {reached.problem}; build it in setup(), "
+                    'or at the top level of a file that starts the job only under `if __name__ == "__main__":`'
                 )
-            if one.problem:  # A dict built from a set has a different order in each process.
-                one.fingerprint = self.fingerprint(one.value, is_ordered=False)
+            if reached.problem:  # A dict built from a set has a different order in each process.
+                reached.fingerprint = self.fingerprint(reached.value, is_ordered=False)
 
-    def _may_be_imported(self, one: ReachedValue) -> bool:
-        modules = (self._module_of(owner) for owner, _ in one.places)
-        return any(module is not None and self.modules[module].is_importable for module in modules)
-
-    def _module_of(self, owner: str | int) -> str | None:
-        """Return the module in which a worker finds the owner of a place, or None for a class without a name."""
-        if isinstance(owner, str):
-            return owner
-        place = self._class_place(owner)
-        if place is None:
-            return None
-        module, _ = place
-        return str(module)
+    def _may_be_imported(self, reached: ReachedValue) -> bool:
+        for owner, name in reached.places:
+            place = self._class_place(owner) if isinstance(owner, int) else (owner, name)
+            if place is not None and self.modules[str(place[0])].is_importable:
+                return True
+        return False
 
     def _class_place(self, number: int) -> Place | None:
         kind = self.classes[number]
@@ -488,8 +483,8 @@ class JobSnapshot(Fingerprinter):
             internals=internals,
         )
 
-    def _describe(self, one: ReachedValue) -> str:
-        owner, name = one.places[0]
+    def _describe(self, reached: ReachedValue) -> str:
+        owner, name = reached.places[0]
         if isinstance(owner, str):
             return f"global {name!r} of {owner}"
         return f"attribute {name!r} of class {self.classes[owner].__qualname__}"
@@ -663,7 +658,7 @@ def _guarded_lines(source: str) -> list[range]:
     except SyntaxError:
         return []
     return [
-        range(one.lineno, (one.body[-1].end_lineno or 0) + 1)
-        for one in statements
-        if isinstance(one, ast.If) and is_main_guard(one)
+        range(statement.lineno, (statement.body[-1].end_lineno or 0) + 1)
+        for statement in statements
+        if isinstance(statement, ast.If) and is_main_guard(statement)
     ]

@@ -19,7 +19,6 @@ from enum import IntEnum
 from functools import partial
 from operator import add
 from pathlib import Path
-from types import TracebackType
 from typing import BinaryIO, Final, Literal
 
 import msgspec
@@ -36,11 +35,11 @@ from jobrunner.support.system.files import open_named
 SUFFIX = ".jrb"
 CHUNK_BYTES = 1 << 18  # Read size.
 
-ROWS_VERSION: Final = 3  # Of the encoding of rows and the hash of keys. Rows of different versions must never mix.
+ROWS_VERSION: Final = 3  # The version of the row encoding and the key hash. Different versions must never mix.
 
 _MAGIC = b"JRBLOCK%d" % ROWS_VERSION
 _ENTRY = struct.Struct("<QI")  # The offset of a block's end, and the crc32 of its bytes.
-_FIELDS = struct.Struct("<QQIIII")  # Those of `_Trailer` before `schemas`, and the length of the schemas.
+_FIELDS = struct.Struct("<QQIIII")  # The fields of `_Trailer` before `schemas`, and the length of the schemas.
 _END = struct.Struct("<I8s")  # The crc32 of the schemas and the fields, and the magic.
 _TRAILER_BYTES = _FIELDS.size + _END.size
 
@@ -69,9 +68,9 @@ class BlockDescription(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BlockIndex(msgspec.Struct, frozen=True):
-    """The places of consecutive blocks of a file. Each list has one entry per block."""
+    """The locations of consecutive blocks of a file. Each list has one entry per block."""
 
-    digest: int  # Of the whole output.
+    digest: int  # The digest of the whole map output.
     schemas: bytes
     offsets: list[int]
     lengths: list[int]
@@ -105,16 +104,14 @@ class PartitionFile:
         self.checksums: list[int] = []
         self._file: BinaryIO = open_named(path)
         self.position = self._file.write(_MAGIC)
-        self._start = self.position  # Of the current partition.
+        self._start = self.position  # The offset of the current partition.
         self._checksum = 0
         self._finished = False
 
     def __enter__(self) -> "PartitionFile":
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self._file.close()
         if not self._finished:
             self.path.unlink(missing_ok=True)
@@ -290,7 +287,7 @@ class BlockReader:
         return os.lseek(self._descriptor, 0, os.SEEK_END)
 
     def index(self, partitions: range | None = None) -> BlockIndex:
-        """Return the places of the blocks of some partitions, or of all."""
+        """Return the locations of the blocks of some partitions, or of all."""
         return locate_blocks(self._read_at, self._size(), partitions, self.name)
 
     def description(self) -> BlockDescription:

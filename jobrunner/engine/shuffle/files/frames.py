@@ -50,10 +50,10 @@ _OFFSET_TYPES: dict[int, _OffsetType] = {
 class FrameHeader(NamedTuple):
     codec: int
     has_nulls: bool
-    layout: int  # The number of the column types. Its meaning depends on the kind of block.
+    layout: int  # The index of the frame's column types, in a list that depends on the kind of block.
     rows: int
     stored_bytes: int
-    size: int  # Of the uncompressed body.
+    size: int  # The length of the uncompressed body.
 
 
 class Frame(msgspec.Struct, frozen=True):

@@ -49,7 +49,7 @@ class _PairLayout(msgspec.Struct, frozen=True):
     """The columns that follow the key in a frame of pairs."""
 
     values: tuple[pa.DataType, ...]  # Two for the partial results of Mean().
-    originals: tuple[pa.DataType, ...]  # One or none.
+    originals: tuple[pa.DataType, ...]  # Empty if the frame has no `original` column.
 
 
 _VALUE_TYPES = (
@@ -97,7 +97,7 @@ class RowsRun:
 class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
     """A block, or a part of a spill. Its checksum has already been verified. `batches` requires pairs."""
 
-    schemas: bytes = b""  # Those of the block file, if it holds record batches.
+    schemas: bytes = b""  # The block file's schemas, if it holds record batches.
 
     def frames(self) -> Iterator[Frame]:
         """Yield the frames. Raises CorruptData."""
@@ -141,7 +141,7 @@ class FileRun(StoredRun, frozen=True):
 
     def frames(self) -> Iterator[Frame]:
         with open(self.path, "rb") as file:
-            for header, start in self._places(file.fileno()):
+            for header, start in self._locate_frames(file.fileno()):
                 stored = memoryview(pa.allocate_buffer(header.stored_bytes))  # A bytearray would be zero-filled.
                 file.seek(start)
                 if file.readinto(stored) < len(stored):
@@ -150,10 +150,10 @@ class FileRun(StoredRun, frozen=True):
 
     def headers(self) -> Iterator[FrameHeader]:
         with open(self.path, "rb", buffering=0) as file:
-            for header, _ in self._places(file.fileno()):
+            for header, _ in self._locate_frames(file.fileno()):
                 yield header
 
-    def _places(self, descriptor: int) -> Iterator[tuple[FrameHeader, int]]:
+    def _locate_frames(self, descriptor: int) -> Iterator[tuple[FrameHeader, int]]:
         """Yield each frame's header, and the offset of its body."""
         position = self.offset
         end = self.offset + self.length
@@ -207,7 +207,7 @@ def read_rows(runs: Iterable[StoredRun]) -> pa.RecordBatch:
     """Return the pairs of all runs as one batch, in their stored order. There must be at least one."""
     frames = (frame for run in runs for frame in run.frames())
     alike = groupby(frames, key=lambda frame: frame.header.layout)
-    return concat_rows([_decode_frames(*some) for _, some in alike])
+    return concat_rows([_decode_frames(*group) for _, group in alike])
 
 
 def _decode_frames(*frames: Frame) -> pa.RecordBatch:
@@ -269,7 +269,7 @@ def write_span(
     """
     ends = np.cumsum(counts)
     sizes = [0] * len(counts)
-    partition = 0  # The first one that has not ended.
+    partition = 0  # The first partition that is not complete.
     position = 0
     for batch in even_batches(batches, limits):
         last = int(ends.searchsorted(position + len(batch)))  # The partition of the batch's last row.

@@ -91,7 +91,7 @@ class BatchDigest:
     """
 
     def __init__(self) -> None:
-        self._earlier = hashlib.blake2b(digest_size=8)  # Of the rows before the latest change of types.
+        self._earlier = hashlib.blake2b(digest_size=8)  # Covers the rows before the latest change of types.
         self._schema: pa.Schema | None = None
         self._types = ""
         self._rows = _Checksums()

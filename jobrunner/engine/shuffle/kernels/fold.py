@@ -51,10 +51,10 @@ def _fold_by_hash(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBat
     if is_mean(rows.column("value")):
         return _fold_means(rows)
     if isinstance(reducer, Sum | Count):
-        each = constant(rows.column("value"))
-        if each is not None:  # Counting keys is faster than summing values.
+        shared_value = constant(rows.column("value"))
+        if shared_value is not None:  # Counting keys is faster than summing values.
             counted = count_rows(rows.column("key"))
-            totals = numbers_of(counted.column("value")) * each
+            totals = numbers_of(counted.column("value")) * shared_value
             return make_rows(counted.column("key"), number_column(totals))
     kernel = _KERNELS[type(reducer)]
     grouped = aggregate(pa.Table.from_batches([rows]), [("value", kernel)]).combine_chunks()
@@ -165,8 +165,8 @@ def vectorises(values: pa.Array, reducer: BuiltinReducer) -> bool:
             return True
         # For NaNs and signed zeros, Arrow's result depends on its version and the CPU. Python's does not.
         floats = numbers_of(values)
-        doubtful = np.isnan(floats) | ((floats == 0) & np.signbit(floats))
-        return isinstance(reducer, Min | Max) and not bool(doubtful.any())
+        is_special = np.isnan(floats) | ((floats == 0) & np.signbit(floats))
+        return isinstance(reducer, Min | Max) and not bool(is_special.any())
     if not pa.types.is_int64(values.type):
         return False
     return isinstance(reducer, Min | Max | Distinct) or _sums_fit(values)

@@ -89,7 +89,7 @@ class ValueIterator:
         return not remaining
 
     def current(self) -> list[object]:
-        """Return a list of the item that a loop is at, or an empty one."""
+        """Return a list with the item that a loop is processing, or an empty list if there is none."""
         if self.items is None or self.items is _EXPIRED or self._is_exhausted():
             return []
         part, rest = self.source.place if isinstance(self.source, ItemStream) else (self.source, self.items)
@@ -212,7 +212,7 @@ class GroupIterator:
             if sorter:
                 lists = sorter(last_key, streamed)
             else:
-                lists = (values_list(some.column(1)) for some in streamed)
+                lists = (values_list(batch.column(1)) for batch in streamed)
             yield [(last_key, as_input(lists), _STREAMED)]
             deque(streamed, 0)  # Skips the rows that the function has not read.
             rows = self._rest
@@ -232,12 +232,12 @@ class GroupIterator:
     def _in_steps(self, key: object, lists: Iterator[list[object]], ended: list[bool]) -> Iterator[Iterable[object]]:
         """Yield a group's values in steps. Raises ExhaustedIteratorError once `ended` is not empty."""
         while not ended:
-            some = next(lists, None)
-            if some is None:
+            values = next(lists, None)
+            if values is None:
                 return
             start = 0
-            while start < len(some) and not ended:
-                step = some[start : start + self._step]
+            while start < len(values) and not ended:
+                step = values[start : start + self._step]
                 start += len(step)
                 yield step
                 if len(step) == self._step:
@@ -278,7 +278,7 @@ def with_first_keys(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatc
     """Give each row of a sorted stream the original key of its group's first row."""
     last = None  # The last row of the previous batch.
     for rows in batches:
-        parts = [keys_of(some) for some in (last, rows) if some is not None]
+        parts = [keys_of(batch) for batch in (last, rows) if batch is not None]
         if any(part.originals is not None for part in parts):
             keys = concat_keys(parts)
             starts = group_starts(keys.encoded)

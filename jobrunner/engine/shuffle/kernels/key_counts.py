@@ -74,22 +74,16 @@ def load_strings(raw: Bytes, offsets: Integers, out: Words, skip: int) -> Intege
     for first in range(0, len(out), _CHUNK_ROWS):
         cuts = offsets[first : first + _CHUNK_ROWS + 1].astype(np.int64)
         starts = cuts[:-1] + skip
-        too_long = load_short(loads, starts, cuts[1:] - starts, out[first : first + _CHUNK_ROWS])
-        chunks.append(first + too_long)
+        unused_bits = SHORT - (cuts[1:] - starts)
+        unused_bits *= 8  # The loaded bits past the end of the string. numpy returns 0 for shifts of 64 or more.
+        np.left_shift(loads[starts], unused_bits.view(np.uint64), out=out[first : first + _CHUNK_ROWS])
+        chunks.append(first + np.flatnonzero(unused_bits < 0))
     return np.concatenate(chunks)
 
 
 def every_eight_bytes(codes: Bytes) -> Words:
     """Return a view of a byte array whose element i is the 64-bit integer that starts at byte i."""
     return np.lib.stride_tricks.as_strided(codes[:SHORT].view("<u8"), shape=(len(codes) - SHORT + 1,), strides=(1,))
-
-
-def load_short(loads: Words, starts: Integers, lengths: Integers, out: Words) -> Integers:
-    """Write the given strings to `out` as integers, or 0 if too long. Return the indices of the long ones."""
-    unused = SHORT - lengths
-    unused *= 8  # Number of loaded bits past the end of the string.
-    np.left_shift(loads[starts], unused.view(np.uint64), out=out)  # numpy returns 0 for shifts of 64 or more.
-    return np.flatnonzero(unused < 0)
 
 
 def count_runs(words: Words) -> tuple[Words, Integers]:
@@ -234,7 +228,7 @@ class TextCounter:
         self._group()
         self._fold()
         rows = [make_rows(decode_strings(texts, head), number_column(counts)) for texts, counts in self._short]
-        rows += [make_rows(add_prefix(each.column("key"), head), each.column("value")) for each in self._long]
+        rows += [make_rows(add_prefix(counted.column("key"), head), counted.column("value")) for counted in self._long]
         if self._empty:
             rows.append(make_rows(binary_column([head]), number_column(np.array([self._empty], np.int64))))
         are_disjoint = self._are_disjoint

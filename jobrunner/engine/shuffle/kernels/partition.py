@@ -13,7 +13,9 @@ Source: Lemire, Kaser, Strongly universal string hashing is fast, 2014 (multilin
 import hashlib
 import zlib
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from heapq import nsmallest
+from operator import index as to_index
 from typing import Any
 
 import numpy as np
@@ -22,8 +24,9 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import Bytes, Integers, Words, number_column, numbers_of
 from jobrunner.engine.functions.keys import encode_key, normalize_key, without_tags
 from jobrunner.engine.functions.timing import FunctionTimer
-from jobrunner.engine.functions.user_function import BadResult, prepare_function, reducer_number
+from jobrunner.engine.functions.user_function import prepare_function
 from jobrunner.engine.shuffle.kernels.columns import KeyColumns, column_offsets, concat_keys, is_mean
+from jobrunner.engine.shuffle.kernels.key_counts import every_eight_bytes
 from jobrunner.protocol.values import KEYS_MAX, KeyWeight
 from jobrunner.support.errors import TaskError
 
@@ -85,8 +88,7 @@ def row_words(column: pa.Array) -> tuple[Integers, Integers, Bytes, Words]:
     padded = np.zeros(size + 8, np.uint8)  # The padding allows an 8-byte read in the last row.
     if size:
         padded[:size] = np.frombuffer(column.buffers()[2], dtype=np.uint8)[start : start + size]
-    words = np.lib.stride_tricks.as_strided(padded[:8].view("<u8"), shape=(size + 1,), strides=(1,))
-    return offsets[:-1] - start, lengths, padded, words
+    return offsets[:-1] - start, lengths, padded, every_eight_bytes(padded)
 
 
 def _hash_long(hashes: Words, starts: Integers, lengths: Integers, padded: Bytes) -> None:
@@ -108,11 +110,11 @@ class PartitionFunction:
         self._function = prepare_function(function, "partition")
         self._timer = FunctionTimer(self._function.label)
         self._reducers = reducers
-        self._take_nothing("setup()", self._function.opening())
+        self._refuse_pairs("setup()", self._function.opening())
 
     def numbers(self, keys: KeyColumns) -> ReducerNumbers:
-        """Return the reducer of each key. Raises BadResult."""
-        if self._function.takes == "columns":  # One of jobrunner's own, which takes a column of bytes.
+        """Return the reducer of each key. Raises TaskError."""
+        if self._function.traits.takes == "batches":  # Hadoop's partitioners take a whole column of bytes.
             return np.asarray(self._function.call(without_tags(keys.encoded), self._reducers), np.uint32)
         if keys.originals is None:
             call = self._function.call
@@ -128,7 +130,7 @@ class PartitionFunction:
             if type(number) is int and 0 <= number < reducers:
                 numbers.append(number)
             else:
-                numbers.append(self._number(number, key))
+                numbers.append(self._checked_number(number, key))
         return numbers
 
     def _call_normalized(self, key: object, reducers: int) -> object:
@@ -140,18 +142,22 @@ class PartitionFunction:
 
     def close(self) -> None:
         """Call close() on the user's function. Call this once, after the last key."""
-        self._take_nothing("close()", self._function.closing())
+        self._refuse_pairs("close()", self._function.closing())
 
-    def _number(self, result: object, key: object) -> int:
-        try:
-            return reducer_number(result, key, self._reducers)
-        except BadResult as error:
-            raise TaskError(f"partition function {self._function.name}: {error}") from error
+    def _checked_number(self, result: Any, key: object) -> int:
+        with suppress(TypeError):
+            if 0 <= (number := to_index(result)) < self._reducers:  # Also accepts numpy ints.
+                return number
+        raise TaskError(
+            f"partition function {self._function.name}: it returned {result!r:.100} of type {type(result).__name__} "
+            f"for key {key!r:.200}, expected an int from 0 to {self._reducers - 1}: the second argument is the number "
+            "of reducers"
+        )
 
-    def _take_nothing(self, what: str, pairs: Iterable[object]) -> None:
+    def _refuse_pairs(self, hook: str, pairs: Iterable[object]) -> None:
         for pair in pairs:
             reason = "only map, combine and reduce functions can yield pairs"
-            raise TaskError(f"partition function {self._function.name}: {what} yielded {pair!r:.200}: {reason}")
+            raise TaskError(f"partition function {self._function.name}: {hook} yielded {pair!r:.200}: {reason}")
 
 
 def row_hashes(keys: pa.Array, values: pa.Array) -> Words:
@@ -251,7 +257,7 @@ def _hash_values(values: pa.Array) -> Words:
 _WHOLE_ROWS = 512
 _SAMPLE_MAX = 4096
 _KEPT_MAX = 1024
-_KEPT_BYTES = 2 << 20  # Of a sample, and of the keys that are kept.
+_KEPT_BYTES = 2 << 20  # The size limit of a sample, and of the keys that are kept.
 _HELD_ROWS = 32_768  # Pending samples are aggregated once they reach either limit.
 _HELD_BYTES = 1 << 20
 _SHARE_MIN = 1_000  # Keys with less than a thousandth of the rows are too rare to estimate from a sample.
@@ -280,8 +286,8 @@ class HeavyHitters:
             size = min(_SAMPLE_MAX, max(_WHOLE_ROWS, rows // 32))
         if isinstance(keys, KeyColumns):
             size = min(size, 1 + _KEPT_BYTES * rows // (keys.bytes + 1))
-        some = keys.take(number_column(_sample_rows(rows, size)))  # A slice would keep all of `keys` in memory.
-        sample = encode(some)
+        chosen = keys.take(number_column(_sample_rows(rows, size)))  # A slice would keep all of `keys` in memory.
+        sample = encode(chosen)
         self._rows += rows
         self._sampled += size
         self._hold(sample, np.full(size, rows / size))

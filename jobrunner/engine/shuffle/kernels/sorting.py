@@ -18,6 +18,7 @@ from jobrunner.data.columns.arrow import Bytes, Integers, Words, binary_column, 
 from jobrunner.engine.functions.keys import fixed_width
 from jobrunner.engine.shuffle.kernels.columns import cells_of, make_rows, rows_bytes
 from jobrunner.engine.shuffle.kernels.partition import row_words
+from jobrunner.support.encoding.integers import divide_up
 
 _MASK = np.array([((1 << (8 * i)) - 1) << (64 - 8 * i) for i in range(9)], np.uint64)  # Keeps the first i bytes.
 _ROUNDS_MAX = 12  # After this many rounds, the tied keys are long or mostly equal, so Arrow sorts them whole.
@@ -90,10 +91,10 @@ def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Integers, ties: _Ties,
     if len(unequal):  # Most rows are still tied, so sort only the groups that contain differences.
         is_unsorted = np.zeros(int(groups[-1]) + 1, np.bool_)
         is_unsorted[groups[unequal]] = True
-        some = np.flatnonzero(is_unsorted[groups])
-        moved = some[np.lexsort((words[some], groups[some]))]
-        order[positions[some]] = rows[moved]
-        words[some] = words[moved]
+        unsorted = np.flatnonzero(is_unsorted[groups])
+        moved = unsorted[np.lexsort((words[unsorted], groups[unsorted]))]
+        order[positions[unsorted]] = rows[moved]
+        words[unsorted] = words[moved]
     left = _find_ties((words[1:] != words[:-1]) | ~same_group)
     return _Ties(positions[left.positions], left.groups), 8
 
@@ -174,14 +175,9 @@ def has_repeated_keys(column: pa.Array) -> bool:
     if len(column) < _MANY_ROWS:
         return False
     size = min(max(len(column) // 64, _SAMPLE_ROWS_MIN), _SAMPLE_ROWS_MAX)
-    stride = _stride(len(column), samples=size)
+    stride = divide_up(len(column), size)
     sample = column.take(number_column(np.arange(0, len(column), stride)))
     return len(sample.unique()) * 4 < len(sample) * 3
-
-
-def _stride(rows: int, *, samples: int) -> int:
-    """Return the smallest step that selects at most `samples` of `rows` rows."""
-    return (rows + samples - 1) // samples
 
 
 def sort_groups(column: pa.Array) -> tuple[Integers, Integers]:
@@ -213,15 +209,15 @@ def sorted_chunks(
     orders = [key_order, order, order]  # For the columns key, value and original.
     count = max(1, min(_GATHER_ROWS, bytes_max * len(rows) // rows_bytes(rows)))
     for start in range(0, len(order), count):
-        yield make_rows(*(take(some[start : start + count]) for take, some in zip(takers, orders, strict=False)))
+        yield make_rows(*(take(indices[start : start + count]) for take, indices in zip(takers, orders, strict=False)))
 
 
 def _taker(column: pa.Array) -> Callable[[Integers], pa.Array]:
     """Return a function that gathers rows of a column. For fixed-width rows, numpy is faster than Arrow's take."""
     cells = cells_of(column)
     if cells is None:
-        return lambda some: column.take(number_column(some))
-    return lambda some: fixed_width(cells.take(some, axis=0, mode="clip"))
+        return lambda indices: column.take(number_column(indices))
+    return lambda indices: fixed_width(cells.take(indices, axis=0, mode="clip"))
 
 
 def sort_rows(rows: pa.RecordBatch) -> pa.RecordBatch:
@@ -273,10 +269,10 @@ class _KeyWords:
 
     def common_prefix_bytes(self) -> int:
         """Return the length of the prefix common to all rows."""
-        some = slice(None, None, _stride(len(self._starts), samples=_HEAD_ROWS))
+        sampled = slice(None, None, divide_up(len(self._starts), _HEAD_ROWS))
         heads = [
             self._raw[start : start + size].tobytes()
-            for start, size in zip(self._starts[some], self._lengths[some], strict=True)
+            for start, size in zip(self._starts[sampled], self._lengths[sampled], strict=True)
         ]
         least = min(heads)
         most = max(heads)
@@ -321,7 +317,7 @@ class _FixedKeyWords:
 
     def common_prefix_bytes(self) -> int:
         first = self._cells[0]
-        sample = self._cells[:: _stride(len(self._cells), samples=_HEAD_ROWS)]
+        sample = self._cells[:: divide_up(len(self._cells), _HEAD_ROWS)]
         differs = (sample != first).any(axis=0)
         if differs.any():
             longest = int(differs.argmax())

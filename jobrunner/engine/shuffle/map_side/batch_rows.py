@@ -52,12 +52,12 @@ def table_chunks(table: object, *, bytes_max: int, keys_only: bool) -> Iterator[
             continue
         rows_max = max(1, bytes_max * len(chunk) // (chunk.nbytes + 1))
         for start in range(0, len(chunk), rows_max):
-            some = chunk.slice(start, rows_max)
-            keys = _plain(some.column("key"))
+            rows = chunk.slice(start, rows_max)
+            keys = _plain(rows.column("key"))
             if keys_only:
                 yield keys, None
             else:
-                yield keys, _plain(some.column("value"))
+                yield keys, _plain(rows.column("value"))
 
 
 def table_pairs(table: object) -> Iterator[tuple[object, object]]:
@@ -90,10 +90,10 @@ class CountedKeys:
     def add(self, keys: pa.Array) -> Iterator[pa.RecordBatch]:
         """Count a non-empty table column. Yields (key, count) rows when the counter is full."""
         tag, raw = _raw_text(keys)
-        yield from self._turn_to(tag)
+        yield from self._switch_tag(tag)
         if tag:
             self._counter.add(raw)
-            yield from self._take_some()
+            yield from self._take_if_full()
         else:
             encoded = column_keys(keys)
             yield with_first_originals(count_rows(encoded.encoded), encoded)
@@ -102,19 +102,19 @@ class CountedKeys:
         """Count a non-empty encoded column. Yields rows when the counter is full."""
         tag = common_first_byte(keys)
         if tag in (_STR, _BYTES):
-            yield from self._turn_to(tag)
+            yield from self._switch_tag(tag)
             if self._counter.add_short(keys, len(tag)):
-                yield from self._take_some()
+                yield from self._take_if_full()
                 return
         yield count_rows(keys)
 
-    def _turn_to(self, tag: bytes) -> Iterator[pa.RecordBatch]:
+    def _switch_tag(self, tag: bytes) -> Iterator[pa.RecordBatch]:
         """Switch to keys with this tag, yielding the rows counted under the previous one."""
         if tag != self._tag:
             yield from self.take()
             self._tag = tag
 
-    def _take_some(self) -> Iterator[pa.RecordBatch]:
+    def _take_if_full(self) -> Iterator[pa.RecordBatch]:
         if self._counter.full():
             yield self._counter.take(self._tag)
 

@@ -26,7 +26,7 @@ from jobrunner.support.spec.notes import TallyFunction, empty_tally
 from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.files import make_directories
 
-# In multiples of the batches of a shuffle of pairs. Batches of less than one such unit are joined.
+# A unit is the plan's batch size for pairs, in rows or bytes. Batches smaller than one unit are joined.
 _JOINED_UNITS = 4
 _BATCH_UNITS_MAX = 8
 _COLUMN_BYTES = 512  # The memory of the objects that describe a held column.
@@ -38,7 +38,7 @@ class _Partition(msgspec.Struct):
     held: list[_Sized] = []
     spilled: list[tuple[int, int]] = []  # Offsets and lengths in the spill file.
     digest: BatchDigest = msgspec.field(default_factory=BatchDigest)
-    rows: int = 0  # Those that have been encoded.
+    rows: int = 0  # The number of rows that have been encoded.
 
 
 class BatchWriter:
@@ -66,10 +66,10 @@ class BatchWriter:
         self._plan = plan
         self._progress = progress
         self._encoder = BatchEncoder(plan.compression)
-        self._partitions: dict[int, _Partition] = {}  # Those with rows.
+        self._partitions: dict[int, _Partition] = {}  # Only the partitions that have rows.
         self._held_rows = 0
-        self._held_bytes = 0  # Of the values.
-        self._memory_bytes = 0  # Of all buffers that the held batches keep alive.
+        self._held_bytes = 0  # The size of the held values.
+        self._memory_bytes = 0  # The size of all buffers that the held batches keep alive.
         self._shared: set[tuple[int, int]] = set()  # The address and size of each buffer of the held slices.
         self._files = ExitStack()
         self._block: PartitionFile | None = None
@@ -122,7 +122,12 @@ class BatchWriter:
 
     def _counted_bytes(self, batch: pa.RecordBatch) -> int:
         """Note the buffers of a slice, and return the size of those that an earlier slice has already kept alive."""
-        buffers = {(one.address, one.size) for column in batch.columns for one in column.buffers() if one is not None}
+        buffers = {
+            (buffer.address, buffer.size)
+            for column in batch.columns
+            for buffer in column.buffers()
+            if buffer is not None
+        }
         counted = sum(size for _, size in buffers & self._shared)
         self._shared |= buffers
         return counted
@@ -172,7 +177,7 @@ class BatchWriter:
             is_large = self._has_units(len(batch), size, 1)
             is_full = self._has_units(small_rows, small_bytes, _JOINED_UNITS)
             if small and (is_large or is_full or not batch.schema.equals(small[0].schema, check_metadata=True)):
-                yield from _as_one(small)
+                yield from _join_small(small)
                 small = []
                 small_rows = 0
                 small_bytes = 0
@@ -182,7 +187,7 @@ class BatchWriter:
                 small.append(batch)
                 small_rows += len(batch)
                 small_bytes += size
-        yield from _as_one(small)
+        yield from _join_small(small)
 
     def finish(
         self,
@@ -229,7 +234,7 @@ class BatchWriter:
         self._encode(partition, file)
 
 
-def _as_one(small: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
+def _join_small(small: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
     if len(small) < 2:
         return small
     return join_batches(small)

@@ -82,7 +82,7 @@ def chunks(items: Iterable[object]) -> Iterator[list[object]]:
     """Split `items` into lists of up to CHUNK items, using shorter lists while items are large."""
     source = iter(items)
     count = CHUNK
-    while chunk := take_some(source, count):
+    while chunk := take_chunk(source, count):
         yield chunk
         if is_large(chunk[-1]):
             count = 1
@@ -90,21 +90,21 @@ def chunks(items: Iterable[object]) -> Iterator[list[object]]:
             count = min(CHUNK, count * 8)
 
 
-def take_some(source: Iterator[object], count: int) -> list[Any]:
+def take_chunk(source: Iterator[object], count: int) -> list[Any]:
     """Take up to `count` items, stopping early at a large one. Sizes are checked every SIZE_CHECK_PAIRS items.
 
     If the first item is a list, all lists are copied, because user code may refill them.
     """
-    some = list(islice(source, 1))
-    if some and type(some[0]) is list:
-        some = [some[0].copy()]
+    items = list(islice(source, 1))
+    if items and type(items[0]) is list:
+        items = [items[0].copy()]
         source = map(copy_container, source)
-    some.extend(islice(source, min(SIZE_CHECK_PAIRS, count) - 1))
+    items.extend(islice(source, min(SIZE_CHECK_PAIRS, count) - 1))
     full = SIZE_CHECK_PAIRS
-    while len(some) == full < count and not is_large(some[-1]):
+    while len(items) == full < count and not is_large(items[-1]):
         full = min(full + SIZE_CHECK_PAIRS, count)
-        some.extend(islice(source, full - len(some)))
-    return some
+        items.extend(islice(source, full - len(items)))
+    return items
 
 
 def counted_keys(items: list[Any]) -> list[Any]:
@@ -114,12 +114,12 @@ def counted_keys(items: list[Any]) -> list[Any]:
     RefilledList.
     """
     kinds = set(map(type, items))
-    one = 1  # An identity test excludes True and 1.0.
+    unit_count = 1  # An identity test excludes True and 1.0.
     if not any(issubclass(kind, tuple | list) for kind in kinds):
         return items
     if kinds == {tuple}:
         with suppress(ValueError):
-            keys = [key for key, value in items if value is one]
+            keys = [key for key, value in items if value is unit_count]
             if len(keys) == len(items):
                 return keys
     check_lists(items, kinds)
@@ -185,8 +185,8 @@ def partial_numbers(numbers: np.ndarray, reducer: BuiltinReducer | None) -> pa.A
     return number_column(numbers)
 
 
-def _read_counts(pairs: Iterator[Any], same: int, keys: list[str]) -> Iterator[Any] | None:
-    """Append the keys of leading (str, `same`) pairs to `keys`. Return the remaining pairs, if there are any."""
+def _read_counts(pairs: Iterator[Any], shared_value: int, keys: list[str]) -> Iterator[Any] | None:
+    """Append the keys of leading (str, `shared_value`) pairs to `keys`. Return the remaining pairs, if any."""
     type_ = type  # Locals are faster than built-ins.
     tuple_ = tuple
     str_ = str
@@ -197,7 +197,7 @@ def _read_counts(pairs: Iterator[Any], same: int, keys: list[str]) -> Iterator[A
             key, value = pair
         except ValueError:
             break
-        if value is not same or type_(key) is not str_:
+        if value is not shared_value or type_(key) is not str_:
             break
         keys.append(key)
     else:
@@ -232,22 +232,17 @@ class _PairChunk:
 
     def read(self, pairs: Iterator[Any]) -> None:
         """Add pairs, or fewer if the chunk becomes large. Raises BadPair, BadValue."""
+        rest: Iterator[Any] | None = pairs
         if self.are_counts:
-            rest = self._read_counts(pairs)
-        else:
-            rest = pairs
+            rest = _read_counts(pairs, self._first, self.keys)
+            if rest is not None:
+                self.are_counts = False
+                self._scalars = [self._first] * len(self.keys)
         if rest is not None and self._captured is None:
             rest = self._read_scalars(rest)
         if rest is not None:
             assert self._captured is not None
             self._captured.extend(self._read_objects(rest), self._bytes_max)
-
-    def _read_counts(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
-        rest = _read_counts(pairs, self._first, self.keys)
-        if rest is not None:
-            self.are_counts = False
-            self._scalars = [self._first] * len(self.keys)
-        return rest
 
     def _read_scalars(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
         keys = self.keys
@@ -419,7 +414,7 @@ class DistinctBuffer(PairBuffer):
     """A buffer for Distinct(), which encodes values like keys. Such values are immutable."""
 
     def _read_chunk(self, source: Iterator[object]) -> tuple[int, bool]:
-        pairs = take_some(source, self._chunk_rows)
+        pairs = take_chunk(source, self._chunk_rows)
         if not pairs:
             return 0, False
         keys, values = unzip(pairs)
@@ -444,7 +439,7 @@ class GroupBuffer:
         self._bytes_max = bytes_max
         self._groups: dict[object, list[object]] = defaultdict(list)
         self._nan_groups: dict[bytes, list[object]] = {}  # The groups whose key may hold a NaN, by encoded key.
-        self._originals: list[tuple[list[object], object]] = []  # Groups that are under a normal form, and their keys.
+        self._originals: list[tuple[list[object], object]] = []  # Groups under a normalized key, with the real key.
         self._pickler = RowPickler()
         # Sets are copied in one step.
         self._layouts = {**layouts(), set: ObjectLayout(set.copy), frozenset: ObjectLayout(frozenset)}
@@ -533,8 +528,8 @@ class GroupBuffer:
         self._count_ones()
         for rows in map(sort_rows, self._counts):  # Sorted, because the order of Arrow's groups is unspecified.
             counts = values_list(rows.column("value"))
-            one: list[object] = [1]
-            lists_of_ones = map(one.__mul__, counts)
+            single_count: list[object] = [1]
+            lists_of_ones = map(single_count.__mul__, counts)
             self._groups.update(zip(keys_of(rows).to_list(), lists_of_ones, strict=True))
         self._counts = []
 

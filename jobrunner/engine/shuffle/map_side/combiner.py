@@ -183,8 +183,8 @@ class FunctionCombiner(NullCombiner):
     def buffer(self) -> PairBuffer | GroupBuffer:
         # Count rows instead of timing the function. A rerun on a slower host must stop combining at the same pair, or
         # its output would differ from the one that some reducers have already read.
-        pays = self._rows_in < _TRIAL_ROWS or self._rows_out * 2 <= self._rows_in
-        if pays:
+        is_effective = self._rows_in < _TRIAL_ROWS or self._rows_out * 2 <= self._rows_in
+        if is_effective:
             return self._groups
         return self._buffer
 

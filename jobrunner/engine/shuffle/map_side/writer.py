@@ -153,8 +153,8 @@ class MapOutputWriter:
         combine function, and can report its progress. With `has_headers`, rows with the key None go to every reducer.
         """
         assert cuts is None or len(cuts) == reducers - 1
-        self._scratch_dir = scratch_dir  # Most small tasks never need these two as Path objects.
-        self._path = path
+        self._scratch = Path(scratch_dir)
+        self._path = Path(path)
         self._attempt = attempt
         self._token = token
         self._reducers = reducers
@@ -287,10 +287,6 @@ class MapOutputWriter:
         return self._combiner.buffer
 
     @property
-    def _scratch(self) -> Path:
-        return Path(self._scratch_dir)
-
-    @property
     def empty(self) -> bool:
         """True if there are no rows, and hence no file to write. Valid after `end`."""
         return not (self._held or self.headers or self._spills)
@@ -312,10 +308,9 @@ class MapOutputWriter:
     def _partitioned(self, rows: pa.RecordBatch) -> _PartitionedRows:
         """Order the rows by reducer, and then stably by key."""
         with phase("sort"):
+            keys = rows.column("key")
             if self._is_composite:
-                keys = key_prefixes(rows.column("key"))
-            else:
-                keys = rows.column("key")
+                keys = key_prefixes(keys)
             is_hashed = self._cuts is None and self._reducers > 1 and len(rows) > 0
             if is_hashed and (self._partition_fn is not None or has_repeated_keys(keys)):
                 return self._partitioned_by_group(rows, keys)
@@ -410,7 +405,7 @@ class MapOutputWriter:
         if self._partitioner is not None:
             self._partitioner.close()
         summary = write_partitions(
-            Path(self._path),
+            self._path,
             self._final_partitions(partitioned),
             self._plan,
             attempt=self._attempt,
@@ -470,7 +465,7 @@ class MapOutputWriter:
         rows = concat_rows(parts)
         counts = [spill.counts[reducers.start : reducers.stop] for spill in self._spills]
         counts.append(np.array(last.counts))
-        numbers = np.concatenate([np.repeat(np.arange(len(reducers)), some) for some in counts])
+        numbers = np.concatenate([np.repeat(np.arange(len(reducers)), run_counts) for run_counts in counts])
         order = sort_order(rows.column("key"))
         numbers = numbers[order]
         if self._combiner.reducer is not None:

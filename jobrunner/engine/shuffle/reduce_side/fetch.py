@@ -57,7 +57,7 @@ from jobrunner.support.system.files import make_directories, open_named
 if TYPE_CHECKING:
     import http.client
 
-_RANGE_BYTES_MAX = 8 << 20  # Per request to a checkpoint.
+_RANGE_BYTES_MAX = 8 << 20  # The size limit of one request to a checkpoint.
 _COPIED_BYTES_MAX = 1 << 20  # Larger local blocks stay in their file until they are needed.
 
 MapRuns = dict[int, BytesRun | FileRun]  # The non-empty blocks of one map, by partition.
@@ -99,8 +99,8 @@ class MissingOutputs(msgspec.Struct, frozen=True):
 class OutputTracker(msgspec.Struct, frozen=True):
     """A reducer's access to newer locations than those that it started with."""
 
-    wait: Callable[[MissingOutputs], MapOutputs]  # Returns them once it is worth trying again.
-    moved: Callable[[ExpectedOwners], list[int]]  # Returns, at once, the maps that are known to have left their owner.
+    wait: Callable[[MissingOutputs], MapOutputs]  # Blocks until a retry may succeed, and returns the new locations.
+    moved: Callable[[ExpectedOwners], list[int]]  # Returns the maps whose output has moved, without blocking.
 
 
 class BlockCopy(msgspec.Struct, frozen=True):
@@ -328,14 +328,14 @@ T = TypeVar("T")
 _STREAMS_MAX = 4  # Workers fetched from concurrently.
 _BACKOFF = Backoff(first_s=0.05, max_s=1.0)
 _SILENT_S = 0.5  # After this long without data from a worker, a reducer asks whether it still has its outputs.
-_CONNECT_SHARE = 0.4  # Of shuffle.fetch_timeout_ms. A firewall that drops packets is detected only by this timeout.
+_CONNECT_SHARE = 0.4  # The share of shuffle.fetch_timeout_ms for connecting, which detects dropped packets.
 _DAMAGED_MAX = 2  # Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
 
 
 def fetch_remote(fetch: PartitionFetch, numbers: dict[int, list[int]]) -> None:
     """Fetch from other workers into `fetch.runs` and `fetch.lost`. Raises Denied.
 
-    `numbers` lists the maps of each owner. Those of an owner that is abandoned end up in neither.
+    `numbers` lists the maps of each owner. The maps of an abandoned owner are neither fetched nor lost.
     """
     sources = [_WorkerFetcher(fetch, owner, numbers[owner]) for owner in _visiting_order(fetch, list(numbers))]
     with ThreadPoolExecutor(min(_STREAMS_MAX, len(sources)), "fetch") as pool:
@@ -354,7 +354,7 @@ def fetch_remote(fetch: PartitionFetch, numbers: dict[int, list[int]]) -> None:
 
 
 def _abandon_lost(fetch: PartitionFetch, sources: list["_WorkerFetcher"]) -> None:
-    """If a worker is silent, abandon those that no longer own the output that they are to send next."""
+    """If a worker does not respond, abandon each worker whose next map output has moved elsewhere."""
     if fetch.tracker is None or not any(source.is_silent for source in sources):
         return
     # A host that loses power resets no connection. Without asking the masters, the reducer would sit through all its
@@ -393,11 +393,11 @@ class _WorkerFetcher:
         self._damaged: dict[int, int] = {}
         self._spill = fetch.scratch / f"fetch-{owner}.run"
         self._spill_file: BinaryIO | None = None  # Open until the end of the current response.
-        self._schemas = b""  # The latest ones in the current response.
+        self._schemas = b""  # The latest schemas in the current response.
         self._heard_at: float | None = None  # None until it is this worker's turn.
         self._is_abandoned = False
-        self._socket: socket.socket | None = None  # That of the current request.
-        self._lock = threading.Lock()  # Guards the last two.
+        self._socket: socket.socket | None = None  # The socket of the current request.
+        self._lock = threading.Lock()  # Guards `_is_abandoned` and `_socket`.
 
     @property
     def is_silent(self) -> bool:
@@ -597,12 +597,9 @@ def _on_disk(action: Callable[..., T], *arguments: object) -> T:
 
 def _read(response: "http.client.HTTPResponse", length: int) -> bytes:
     """Read exactly `length` bytes. Raises IncompleteRead if the response is truncated."""
-    data = response.read(length)
-    if len(data) < length:
-        from http.client import IncompleteRead
-
-        raise IncompleteRead(data, length - len(data))
-    return data
+    data = bytearray(length)
+    _fill(response, memoryview(data))
+    return bytes(data)
 
 
 def _fill(response: "http.client.HTTPResponse", buffer: memoryview) -> None:

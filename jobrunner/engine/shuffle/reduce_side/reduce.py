@@ -49,12 +49,12 @@ def reduce_partition(
         sorter = partial(sort_group, limits, scratch)
     groups = groups or GroupIterator()
     batches = merge_all(runs, limits, scratch)
-    if function.takes == "groups":
-        results = function.call(groups.apply(_EACH_GROUP, batches, sorter))
-    elif function.takes == "columns":
+    if not function.traits.is_stage_function:
+        results = groups.apply(function, batches, sorter)
+    elif function.traits.takes == "batches":
         results = function.call(map(_as_columns, batches))
     else:
-        results = groups.apply(function, batches, sorter)
+        results = function.call(groups.apply(_EACH_GROUP, batches, sorter))
     return function.around(results)
 
 
@@ -69,7 +69,7 @@ def reduce_rows(
 
 def _as_columns(rows: pa.RecordBatch) -> pa.RecordBatch:
     columns = plain_columns(rows)
-    assert columns is not None, "a function that takes columns needs plain keys and values"
+    assert columns is not None, "a function that takes batches needs plain keys and values"
     return pa.record_batch(list(columns), ["key", "value"])
 
 

@@ -38,7 +38,7 @@ class PlainFiles(StoredFiles):
         ("/a", [20 << 20], Workload(format=jr.Csv()), 5),
         ("/a", [7 << 20], Workload(format=jr.Csv()), 1),
         ("/a", [2 << 30], Workload(format=jr.Csv()), 64),
-        ("/a", [274_000_000], Workload(format=jr.Csv(), takes_split=True), 9),
+        ("/a", [274_000_000], Workload(format=jr.Csv(), needs_whole_files=True), 9),
         ("/a", [2_000] * 2_000, Workload(format=jr.Csv()), 8),
         ("s3://b/a", [2_000] * 2_000, Workload(format=jr.Csv()), 32),
         ("/a", [20 << 20], Workload(format=jr.Parquet(), calls_python=True), 32),

@@ -260,7 +260,7 @@ def test_every_file_is_one_record_as_stored() -> None:
         assert gzip.GzipFile(fileobj=stream).read() == b"a" and stream.seek(-1, io.SEEK_END) == files[2].size - 1
     with pytest.raises(SpecError, match='an image: input_format = "files"'):
         tasks_of(Job(map=plain), input="in/image.jpg")
-    with pytest.raises(SpecError, match="@batch with Files"):
+    with pytest.raises(SpecError, match="@batch function cannot read Files"):
         Job(map=batch(lambda table: None), input_format="files")
 
 

@@ -143,7 +143,7 @@ def test_files_are_split_only_for_idle_slots(tmp_path: Path) -> None:
     assert ranges(packed, split_bytes=len(TEXT) // 3) == [3]
     assert ranges(packed, split_bytes=len(TEXT)) == ranges(packed, slots=1) == ranges(plain) == [0]
     assert [ranges(packed, format=format) for format in (Csv(multiline=True), Parquet())] == [[0]] * 2
-    assert ranges(packed, takes_split=True) == [0]
+    assert ranges(packed, needs_whole_files=True) == [0]
 
 
 def test_highly_compressed_file_is_split(tmp_path: Path) -> None:

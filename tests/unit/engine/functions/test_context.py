@@ -37,7 +37,7 @@ def counted(name: Any, amount: Any) -> dict[str, int]:
 
 @pytest.mark.parametrize("amount", [0.5, -1.5, np.float32(0.5), np.array(0.5), Decimal("1.000000000000000000001")])
 def test_counter_rejects_fraction(amount: Any) -> None:
-    with pytest.raises(Fatal, match=r"counter 'waited': .* whole numbers; count in a smaller unit"):
+    with pytest.raises(Fatal, match=r"counter 'waited' can only count whole numbers, not .*; count in a smaller unit"):
         counted("waited", amount)
 
 

@@ -70,7 +70,7 @@ def test_tasks_with_sorted_rows_sample_different_quantiles(monkeypatch: pytest.M
     rows = pa.record_batch({"key": [key.to_bytes(2) for key in keys.tolist()]})
     weights: dict[bytes, list[int]] = {}
     for current.partition in range(256):
-        for key, weight in repartition.KeySampler(is_composite=False)(iter([rows])):
+        for key, weight in repartition.KeySampler(is_composite=False)([[rows]]):
             weights.setdefault(key, []).append(weight)
     merged = repartition.merge_samples((key, iter(weights[key])) for key in sorted(weights))
     cuts = cut_points((key for key, _ in merged), REDUCERS)

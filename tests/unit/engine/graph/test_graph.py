@@ -106,11 +106,11 @@ def test_input_argument_is_refused_with_several_reading_stages(tmp_path: Path) -
     ("mistake", "message"),
     [
         (lambda graph: graph.map("source", words, "source"), "a new name"),
-        (lambda graph: graph.map("next", words), "found no parent"),
-        (lambda graph: graph.map("next", words, "later"), "found source 'later'"),
+        (lambda graph: graph.map("next", words), "at least one parent"),
+        (lambda graph: graph.map("next", words, "later"), "unknown stage 'later'"),
         (lambda graph: graph.map("unused", words, "source"), "stage unused has no consumer"),
         (lambda graph: graph.write("source", "../up"), "output '../up'"),
-        (lambda graph: graph.write("source", format="csv"), "one format"),
+        (lambda graph: graph.write("source", format="csv"), "a single format"),
         (
             lambda graph: graph.write(graph.map("zip", words, "source", graph.reduce("one", Sum(), "source", tasks=1))),
             "stage zip must have 1 tasks like one, not 2",

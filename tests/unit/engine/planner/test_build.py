@@ -97,7 +97,7 @@ def test_empty_input_produces_one_map_without_byte_ranges() -> None:
 
 def test_log_holds_limited_code_and_only_short_plans() -> None:
     """The limit protects the masters, which keep these blobs in memory and in the log."""
-    with pytest.raises(SpecError, match=r"limits.job_bytes_max: found code .*--set limits.job_bytes_max=N"):
+    with pytest.raises(SpecError, match=r"code has .* but limits.job_bytes_max is .*raise that setting"):
         built(code=b"x" * 5_000_000)
     small = msgspec.structs.replace(Settings(), limits=LimitsSection(job_bytes_max=65_536))
     submit = built(sizes=range(1, 30_000), settings=small).submit
@@ -108,9 +108,9 @@ def test_log_holds_limited_code_and_only_short_plans() -> None:
 def test_too_many_tasks_are_rejected_naming_setting() -> None:
     """A split_bytes of 1 on a large file would exhaust the masters' memory."""
     settings = Settings(input=InputSection(split_bytes=1), limits=LimitsSection(tasks_max=10))
-    with pytest.raises(SpecError, match=r"input.split_bytes: .*250"):
+    with pytest.raises(SpecError, match=r"input.split_bytes = .*250"):
         built(settings=settings)
-    with pytest.raises(SpecError, match=r"reducers: found 11, allowed: at most 10"):
+    with pytest.raises(SpecError, match=r"reducers= asks for 11 .* at most 10"):
         built(reducers=11, sizes=(), settings=settings)
 
 

@@ -388,7 +388,7 @@ def test_invalid_limits_are_refused(arguments: dict[str, Any], word: str) -> Non
 def test_new_limits_keep_finished_work(make: Any) -> None:
     jobs = make()._graph.compiled(), make(concurrency=2, rate_limit=5)._graph.compiled()
     before, after = (JobCodeFingerprints(job, snapshot_of(job), pack_job(job)).stages for job in jobs)
-    assert before == after and not any(one.doubts for one in after.values())
+    assert before == after and not any(one.reuse_blockers for one in after.values())
 
 
 # --- setup_slot ------------------------------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from jobrunner.engine.runtime.user_code import UserCodeError
 from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.support.spec.plan_values import ShufflePlan
+from jobrunner.support.spec.scan_hints import ScanHints
 from tests.support.inline.map_fakes import mapped
 
 
@@ -66,6 +67,8 @@ def test_pairs_of_slow_record_report_progress(tmp_path: Path) -> None:
             yield "k", number
 
     (tmp_path / "in").write_text("1\n")
-    task: Any = SimpleNamespace(clock=lambda: 0.0, progress=lambda: told.append(1), split=None, counted=dict)
+    task: Any = SimpleNamespace(
+        clock=lambda: 0.0, progress=lambda: told.append(1), split=None, counted=dict, scan_hints=ScanHints()
+    )
     assert len(list(mapped(tmp_path / "in", slow, task).results())) == 40
     assert seen[-1] >= 4  # Fast steps double in size: 1, 2, 4, 8, 16 pairs.

@@ -12,7 +12,7 @@ from jobrunner.engine.functions.reducers import Count
 from jobrunner.engine.shuffle.files import merge as shuffle_merge
 from jobrunner.engine.shuffle.files.merge import merge_all, merge_batches
 from jobrunner.engine.shuffle.files.runs import FileRun, SortedRun
-from jobrunner.engine.shuffle.map_side.buffer import CHUNK, BadPair, chunks, take_some
+from jobrunner.engine.shuffle.map_side.buffer import CHUNK, BadPair, chunks, take_chunk
 from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.support.spec.plan_values import ShufflePlan
@@ -84,7 +84,7 @@ def test_chunks_shrink_when_large_values_follow_small_ones() -> None:
     for chunk in chunks(source()):
         sizes.append(sum(len(value) for _, value in chunk))
     assert max(sizes) <= 101 * len(LARGE) and taken == 9_999
-    assert len(take_some(iter([SMALL] * 5_000), CHUNK)) == CHUNK
+    assert len(take_chunk(iter([SMALL] * 5_000), CHUNK)) == CHUNK
 
 
 def test_block_file_records_peak_batch_size(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from jobrunner import SpecError, Sum
 from jobrunner.client.job import job_from_graph
-from jobrunner.engine.functions.decorators import stage_function
+from jobrunner.engine.functions.traits import stage_function
 from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.engine.shuffle.files.batch_blocks import StoredRuns
 from jobrunner.engine.shuffle.files.frames import is_flat
@@ -265,7 +265,7 @@ def test_reduce_stages_feed_shuffles_directly() -> None:
     assert run_inline(job, [[], [str(FACTOR)]]) == []
 
 
-@stage_function("groups", "partitioned")
+@stage_function("records", "partitioned")
 def sums_to_batches(groups: Iterator[Any]) -> Iterator[tuple[int, pa.RecordBatch]]:
     for key, numbers in groups:
         yield 1, pa.record_batch({"key": [key], "total": [sum(numbers)]})
@@ -288,9 +288,9 @@ def test_stage_must_take_what_its_parents_give() -> None:
     graph = GraphBuilder()
     batches = graph.read("batches", "a", parse)
     pairs = graph.read("pairs", "b", str.split)
-    with pytest.raises(SpecError, match="takes 'records' after batches, which gives 'partitioned'"):
+    with pytest.raises(SpecError, match="takes 'records', so it cannot read batches, which gives 'partitioned'"):
         graph.reduce("total", Sum(), batches)
-    with pytest.raises(SpecError, match="takes 'stored' after pairs, which gives 'records'"):
+    with pytest.raises(SpecError, match="takes 'stored', so it cannot read pairs, which gives 'records'"):
         graph.map("scaled", scale, pairs)
-    with pytest.raises(SpecError, match="which gives partitions"):
+    with pytest.raises(SpecError, match="it gives partitions"):
         graph.write(batches)

@@ -40,10 +40,10 @@ def test_file_keeps_its_name_unless_renamed() -> None:
 @pytest.mark.parametrize(
     ("files", "line"),
     [
-        (["none.txt"], "files: found 'none.txt'"),
-        (["s3://bucket/a"], "allowed: local files"),
-        (["data/a.txt", "./data/a.txt"], "files: found two named 'a.txt'"),
-        (["data/a.txt#../x"], "allowed: a relative path without .."),
+        (["none.txt"], "files= names 'none.txt'"),
+        (["s3://bucket/a"], "takes local files"),
+        (["data/a.txt", "./data/a.txt"], "files= has two files named 'a.txt'"),
+        (["data/a.txt#../x"], "must be a relative path without '..'"),
         (["large"], r"files: .*large: .* at least 9437184 bytes, .*limits.job_data_bytes_max"),
     ],
 )

@@ -1,0 +1,69 @@
+"""A slot's event loop. It has its own thread, so that calls in flight continue while a task runs other functions."""
+
+import asyncio
+import threading
+from collections.abc import Callable, Collection, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from jobrunner.engine.functions.rate_limit import CONCURRENCY_MAX
+
+Result = TypeVar("Result")
+_CANCEL_S = 5.0  # The time that cancelled coroutines get to clean up.
+
+
+class LoopThread:
+    """An event loop, and the thread that runs it. Any thread may call the methods."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.new_event_loop()
+        # The default size of the pool would cap the concurrency of a function that uses asyncio.to_thread().
+        self._loop.set_default_executor(ThreadPoolExecutor(CONCURRENCY_MAX + 1))
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._serve, name="jobrunner-async", daemon=True)
+        self._thread.start()
+
+    def _serve(self) -> None:
+        while not self._is_closed:
+            with suppress(KeyboardInterrupt, SystemExit):  # A coroutine has raised it, and its waiter gets it too.
+                self._loop.run_forever()
+        self._loop.close()
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Call a function in the loop, with a copy of the caller's context variables."""
+        self._loop.call_soon_threadsafe(callback)
+
+    def run(self, coroutine: Coroutine[object, object, Result]) -> Result:
+        """Run a coroutine in the loop, and wait for its result."""
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
+
+    def cancel(self, find_tasks: Callable[[], Collection[asyncio.Task[Any]]]) -> None:
+        """Cancel the tasks that a function, called in the loop, returns. Wait briefly for them to clean up."""
+        if not self._is_closed:
+            self._run_briefly(_cancel(find_tasks))
+
+    def close(self) -> None:
+        """Cancel all tasks, and end the thread."""
+        self.cancel(asyncio.all_tasks)
+        self._run_briefly(self._loop.shutdown_asyncgens())
+        self.call_soon(self._stop)
+        self._thread.join(_CANCEL_S)
+
+    def _stop(self) -> None:
+        self._is_closed = True
+        self._loop.stop()
+
+    def _run_briefly(self, coroutine: Coroutine[object, object, None]) -> None:
+        future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+        if threading.current_thread() is not self._thread:  # The garbage collector may run in any thread.
+            with suppress(TimeoutError):  # User code blocks the loop, or ignores its cancellation.
+                future.result(_CANCEL_S)
+
+
+async def _cancel(find_tasks: Callable[[], Collection[asyncio.Task[Any]]]) -> None:
+    tasks = set(find_tasks()) - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    if tasks:
+        await asyncio.wait(tasks, timeout=_CANCEL_S)

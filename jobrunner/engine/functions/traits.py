@@ -1,0 +1,102 @@
+"""How the runtime calls a function: how often, with which input, and for which kind of results.
+
+An ordinary function is called for each record, batch or key. A *stage function* is called once with its task's whole
+input, and returns an iterator. User modules import this module, so it must not import anything heavy.
+"""
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+if TYPE_CHECKING:
+    from jobrunner.support.spec.error_policy import ErrorPolicy
+
+_TRAITS = "__jobrunner__"
+
+Takes = Literal[
+    "records",  # Python values. In a reduce stage, each is (key, values).
+    "lists",  # Records in the lists that the reader produces.
+    "batches",  # Arrow record batches. Pairs are in the columns `key` and `value`.
+    "stored",  # A list of iterables of record batches, exactly as the parent stages stored them.
+]
+Gives = Literal[
+    "records",  # Python values: pairs, or rows for an output.
+    "tables",  # Arrow tables, which hold pairs if their columns are `key` and `value`, and otherwise rows.
+    "batches",  # Record batches of rows for an output, whatever their columns.
+    "partitioned",  # Tuples (partition, record batch) for later stages. The batches must not change afterwards.
+    "shuffle_rows",  # Pairs that are already encoded. See shuffle/kernels/columns.py.
+]
+Function = TypeVar("Function")
+
+
+class FunctionTraits(msgspec.Struct, frozen=True):
+    """What the runtime must know about a function. A decorator or a class puts it in the attribute `__jobrunner__`."""
+
+    takes: Takes = "records"
+    gives: Gives = "records"
+    is_stage_function: bool = False
+    runs_program: bool = False  # As in Streaming: it reads ahead, accepts any split, and gives plain columns of pairs.
+    functions: tuple[Any, ...] | None = None  # If it is a chain of a dataset's operators, the user's functions in it.
+    policies: "tuple[ErrorPolicy, ...]" = ()  # The error policies of `functions`.
+    stops_early: bool = False  # It ends each task after its first results, as for a dataset's `limit`.
+    takes_headers: bool = False  # The values of the key None go to every task of this reduce function, and come first.
+
+
+def traits_of(function: object) -> FunctionTraits:
+    traits = getattr(function, _TRAITS, None)
+    if isinstance(traits, FunctionTraits):  # A proxy or a mock has every attribute.
+        return traits
+    return FunctionTraits()
+
+
+def set_traits(function: Function, **changes: object) -> Function:
+    setattr(function, _TRAITS, replace(traits_of(function), **changes))
+    return function
+
+
+def stage_function(takes: Takes, gives: Gives, *, runs_program: bool = False) -> Callable[[Function], Function]:
+    """Mark one of jobrunner's own functions as a stage function."""
+    return partial(set_traits, takes=takes, gives=gives, is_stage_function=True, runs_program=runs_program)
+
+
+def is_stage_function(function: object) -> bool:
+    return traits_of(function).is_stage_function
+
+
+def is_batch(function: object) -> bool:
+    """Return whether a function is decorated with `@batch`."""
+    traits = traits_of(function)
+    return traits.gives == "tables" and not traits.runs_program
+
+
+def is_fused(function: object) -> bool:
+    """Return whether a stage's function is a chain of a dataset's operators."""
+    return traits_of(function).functions is not None
+
+
+def user_functions(function: object) -> tuple[Any, ...]:
+    """Return the user's functions that a stage's function calls: itself, unless it is a chain of fused functions."""
+    functions = traits_of(function).functions
+    if functions is None:
+        return (function,)
+    return functions
+
+
+def is_async(function: object) -> bool:
+    """Return whether a function, or the `__call__` method of a class or an object, is defined with `async def`."""
+    while isinstance(function, partial):
+        function = function.func
+    if callable(function) and not inspect.isroutine(function):
+        if not isinstance(function, type):
+            function = type(function)
+        function = function.__call__
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+
+def has_slot_setup(function: object) -> bool:
+    """Return whether this is a class or an object with a `setup_slot` method."""
+    return callable(getattr(function, "setup_slot", None))
