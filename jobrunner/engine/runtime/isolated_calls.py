@@ -59,7 +59,7 @@ class _Begin(msgspec.Struct, frozen=True):
     stream: int = 0  # Distinguishes the random numbers of a task's children.
 
 
-class _Request(msgspec.Struct, frozen=True):
+class _ChildRequest(msgspec.Struct, frozen=True):
     method: _Begin | str  # "call", "setup" or "close".
     argument: bytes
     split: SplitInfo | SharedSplit | None
@@ -73,7 +73,7 @@ class _Dependencies(msgspec.Struct, frozen=True):
     drawn: tuple[bool, bool, bool]
 
 
-class _Response(msgspec.Struct):
+class _ChildResponse(msgspec.Struct):
     """The outcome of a request. A child sends None instead to report progress."""
 
     value: bytes = b""
@@ -187,7 +187,7 @@ class _FunctionProxy:
 
     def _call_hook(self, method: _Begin | str, *, is_repeated: bool = False) -> Any:
         try:
-            response = self._exchange(_Request(method, b"", self._task.split), timeout_s=0)
+            response = self._exchange(_ChildRequest(method, b"", self._task.split), timeout_s=0)
         except _ProcessEndedError as ended:
             message = f"the function {ended} while it was being {'closed' if method == 'close' else 'set up'}"
             raise IsolatedError(FailureReport(EndCause.EXITED, message, "")) from None
@@ -198,7 +198,7 @@ class _FunctionProxy:
         return self._result_of(response)
 
     def _call(self, record: object) -> Any:
-        request = _Request("call", _dump(self._pickler, record), self._task.split)
+        request = _ChildRequest("call", _dump(self._pickler, record), self._task.split)
         deaths = 0
         while True:
             if self._key not in self._processes.children:
@@ -218,7 +218,7 @@ class _FunctionProxy:
             message += "; the record cannot be skipped or retried, because close() would miss the earlier ones"
         return IsolatedError(FailureReport(EndCause.EXCEPTION, message, ""), is_record_error=not self._function.close)
 
-    def _exchange(self, request: _Request, timeout_s: float) -> _Response:
+    def _exchange(self, request: _ChildRequest, timeout_s: float) -> _ChildResponse:
         """Send a request and wait for the response. Raises _ProcessEndedError if the child exits or times out."""
         forker = self._processes.forker
         pid, connection = self._processes.children[self._key]
@@ -230,7 +230,7 @@ class _FunctionProxy:
             began = time.monotonic()
             try:
                 if connection.poll(min(PROGRESS_S, timeout_s - waited_s) if timeout_s else PROGRESS_S):
-                    response: _Response | None = connection.recv()
+                    response: _ChildResponse | None = connection.recv()
                     self._task.progress()
                     if response is not None:
                         return response
@@ -249,7 +249,7 @@ class _FunctionProxy:
         cause = signal_name(-status) if status < 0 else f"status {status}"
         raise _ProcessEndedError(f"ended its process with {cause}")
 
-    def _result_of(self, response: _Response) -> Any:
+    def _result_of(self, response: _ChildResponse) -> Any:
         for name, amount in response.counters.items():
             self._task.counter(name).add(amount)
         for name, row in map(_load, response.named_rows):
@@ -291,7 +291,7 @@ class _FunctionServer:
     def serve(self) -> None:
         faulthandler.enable(file=2, all_threads=False)  # The attempt's log then shows the line that has crashed.
         while True:
-            request: _Request = self._connection.recv()
+            request: _ChildRequest = self._connection.recv()
             if isinstance(request.method, _Begin):
                 self._enter_task(request.method)
             task().split = request.split
@@ -300,11 +300,13 @@ class _FunctionServer:
                 with observer.observing(**self._observed), coroutines_awaited():
                     response = self._encoded(self._run(request))
             except BaseException as error:
-                response = _Response(failure=describe_failure(error), is_record_error=may_be_caused_by_record(error))
+                response = _ChildResponse(
+                    failure=describe_failure(error), is_record_error=may_be_caused_by_record(error)
+                )
             self._add_effects(response)
             self._send(response)
 
-    def _send(self, response: _Response | None = None) -> None:
+    def _send(self, response: _ChildResponse | None = None) -> None:
         with self._sending:
             if self._is_calling:
                 self._is_calling = response is None
@@ -326,7 +328,7 @@ class _FunctionServer:
         self._counted: dict[str, int] = {}
         self._dependencies: _Dependencies | None = None
 
-    def _run(self, request: _Request) -> object:
+    def _run(self, request: _ChildRequest) -> object:
         if isinstance(request.method, _Begin):
             begin = request.method
             if begin.resize_pools is not None:
@@ -338,21 +340,21 @@ class _FunctionServer:
             method = partial(method, _load(request.argument))
         return call_and_await(method) if self._function.is_async else method()
 
-    def _encoded(self, result: object) -> _Response:
+    def _encoded(self, result: object) -> _ChildResponse:
         """Pickle a result. An iterator is exhausted here, because advancing it runs the function's code."""
         if not isinstance(result, Iterator | ItemsView | KeysView | ValuesView) or hasattr(result, "read"):
-            return _Response(_dump(self._pickler, result))
+            return _ChildResponse(_dump(self._pickler, result))
         items = result if inspect.isgenerator(result) else until_exhausted(result)
         dumped: list[bytes] = []
         while True:
             try:
                 item = next(items)
             except StopIteration as end:
-                return _Response(_dump(self._pickler, end.value), dumped)
+                return _ChildResponse(_dump(self._pickler, end.value), dumped)
             dumped.append(_dump(self._pickler, item))
             task().progress()
 
-    def _add_effects(self, response: _Response) -> None:
+    def _add_effects(self, response: _ChildResponse) -> None:
         counted = {name: counter.value for name, counter in task().counters.items()}
         response.counters = {name: value - self._counted.get(name, 0) for name, value in counted.items()}
         self._counted = counted
