@@ -12,6 +12,13 @@ from benchmarks.tables.tpch.workloads import SQL, tables_of
 QUERIES = ["q1", "q3", "q5", "q8", "q9", "q17", "q18", "q21"]
 MEMORY_BYTES = 2 << 30
 
+# Daft rejects decimals whose type would have more than 38 digits.
+_DAFT_SPELLINGS = {
+    "l_extendedprice * (1 - l_discount) *": "cast(l_extendedprice * (1 - l_discount) as decimal(15, 4)) *",
+    "l_extendedprice * (1 - l_discount) as volume": "cast(l_extendedprice * (1 - l_discount) as double) as volume",
+    "l_extendedprice * (1 - l_discount) -": "cast(l_extendedprice * (1 - l_discount) as decimal(15, 4)) -",
+}
+
 
 def generate(directory: Path, orders: int) -> None:
     from benchmarks.tables.tpch.data import prepare
@@ -35,8 +42,9 @@ def with_daft(trial: Trial) -> None:
     os.environ.update(DO_NOT_TRACK="1", DAFT_PROGRESS_BAR="0", DAFT_MEMORY_LIMIT=str(MEMORY_BYTES))
     import daft
 
-    revenue = "l_extendedprice * (1 - l_discount)"  # Daft rejects a further product, whose type would be too wide.
-    query = SQL[trial.workload].replace(f"{revenue} *", f"cast({revenue} as decimal(15, 4)) *")
+    query = SQL[trial.workload]
+    for rejected, accepted in _DAFT_SPELLINGS.items():
+        query = query.replace(rejected, accepted)
     tables = {name: daft.read_parquet(f"{trial.data}/{name}/*.parquet") for name in tables_of(trial.workload)}
     daft.sql(query, **tables).write_parquet(str(trial.output))
 
@@ -57,7 +65,7 @@ BENCHMARK = Benchmark(
     sides=[
         Side("jobrunner", with_jobrunner),
         Side("DuckDB", with_duckdb, peers.DUCKDB),
-        Side("Daft", with_daft, peers.DAFT),
+        Side("Daft", with_daft, peers.DAFT, workloads=[query for query in QUERIES if query != "q21"]),
         Side("Spark", with_spark, peers.SPARK),
     ],
     unit="orders",
