@@ -44,6 +44,7 @@ from jobrunner.support.system.signals import EXTERNAL_SIGNALS, signal_name
 
 _DEATHS_MAX = 2  # A first crash may be the delayed effect of an earlier record, so the call is repeated once.
 _EXIT_POLL_S = 0.002
+_MUST_PICKLE = "its records and results must be picklable; merge the functions that exchange this value"
 
 
 class _Begin(msgspec.Struct, frozen=True):
@@ -100,17 +101,23 @@ def _dump(pickler: pickling.RowPickler, value: object) -> bytes:
     try:
         return pickler.dump(copy_if_table(value))  # The pickle of a slice would have all of its parent's data.
     except BadValue as error:
-        message = (
-            "after a crash, and with timeout=, a function runs in another process, so its records and results must be "
-            f"picklable; merge the functions that exchange this value: {error}"
-        )
-        # Reporting a crash makes the masters switch isolation off again for the next attempt.
-        raise IsolatedError(FailureReport(EndCause.EXCEPTION, message, "", is_crash=True)) from None
+        raise _cannot_isolate(f"{_MUST_PICKLE}: {error}") from None
 
 
 def _load(data: bytes) -> Any:
-    (value,) = pickling.load_rows(data)
+    try:
+        (value,) = pickling.load_rows(data)
+    except MemoryError:
+        raise
+    except Exception as error:  # It is not the function's error, so `on_error` must not skip the record.
+        raise _cannot_isolate(f"{_MUST_PICKLE}: {error}") from None
     return value
+
+
+def _cannot_isolate(requirement: str) -> IsolatedError:
+    message = f"after a crash, and with timeout=, a function runs in another process, so {requirement}"
+    # Reporting a crash makes the masters switch isolation off again for the next attempt.
+    return IsolatedError(FailureReport(EndCause.EXCEPTION, message, "", is_crash=True))
 
 
 # --- in the slot -----------------------------------------------------------------------------------------------------
@@ -276,7 +283,16 @@ def _replayed(items: list[bytes], returned: object) -> Generator[object, None, o
 def _prepare_filter(prepare: Callable[[Any], UserFunction], function: object) -> UserFunction:
     """Prepare a filter to return a bool, because a result such as a regular expression's match cannot be pickled."""
     prepared = prepare(function)
-    return replace(prepared, call=lambda record: bool(call_and_await(partial(prepared.call, record))))
+
+    def call(record: object) -> bool:
+        before = record.copy() if isinstance(record, dict) else {}
+        is_kept = bool(call_and_await(partial(prepared.call, record)))
+        after = record if isinstance(record, dict) else {}
+        if after.keys() != before.keys() or any(after[name] is not before[name] for name in after):
+            raise _cannot_isolate("a filter's changes to its row would be lost; make them in a map()")
+        return is_kept
+
+    return replace(prepared, call=call)
 
 
 class _FunctionServer:

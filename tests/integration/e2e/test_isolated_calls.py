@@ -231,3 +231,16 @@ def test_bad_records_are_kept_once_although_a_worker_and_the_leader_are_lost(tmp
     assert sorted(bad) == sorted([*range(500, 20_000, 1000), *range(3999, 20_000, 4000)])
     assert sorted([row["id"] for row in jr.open_output(tmp_path / "out")] + bad) == list(range(20_000))
     assert result.counters["calls"] == 19_975
+
+
+class Unloadable:
+    def __reduce__(self) -> tuple[object, ...]:
+        return int, ("not a number",)
+
+
+def test_what_would_be_lost_between_the_processes_fails_the_job(options) -> None:
+    rows = jr.from_items([{"n": 0}, {"n": 1}])
+    with pytest.raises(jr.TaskError, match="must be picklable"):
+        rows.map(lambda row: row["n"] or Unloadable(), timeout=60, on_error="skip").count(**options)
+    with pytest.raises(jr.TaskError, match="changes to its row would be lost"):
+        rows.filter(lambda row: row["n"] or row.setdefault("seen", True), timeout=60, on_error="skip").count(**options)
