@@ -77,10 +77,9 @@ class Step:
             raise _invalid("map", self.map, "a function of one record")
         if is_batch(self.map) and is_stage_function(self.map):
             raise SpecError("a map function cannot have both @batch and @whole_split")
-        if self.reduce is not None and not _can_reduce(self.reduce):
-            raise _invalid("reduce", self.reduce, "a function of key and values, a built-in reducer, or None")
-        if self.combine is not None and not _can_reduce(self.combine):
-            raise _invalid("combine", self.combine, "a function of key and values, a built-in reducer, or None")
+        for key, reducer in (("reduce", self.reduce), ("combine", self.combine)):
+            if reducer is not None and not callable(reducer) and not is_built_in_reducer(reducer):
+                raise _invalid(key, reducer, "a function of key and values, a built-in reducer, or None")
         if self.partition is not None and not callable(self.partition) and not isinstance(self.partition, TotalOrder):
             allowed = "a function of key and number of reducers, TotalOrder(), or None"
             raise _invalid("partition", self.partition, allowed)
@@ -518,10 +517,6 @@ def _source(urls: Urls, format: InputFormat | str, function: Callable[..., Any])
     if isinstance(format, str):
         return Source(urls, input_format(format), function, format_name=format)
     return Source(urls, input_format(format), function)
-
-
-def _can_reduce(value: object) -> bool:
-    return callable(value) or is_built_in_reducer(value)
 
 
 def _invalid(key: str, value: object, expected: str) -> SpecError:

@@ -47,7 +47,7 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
             raise SpecError(f"head: name a table, as in `jobrunner head TABLE --format 'database:url={address}'`")
         if format is None:
             output = _output_at(url)
-            if output is not None and not _is_scanned(output):
+            if output is not None and _format_name(output) not in _SCANNED_OUTPUTS:
                 return _table_of_output(output, count)
             format = _detect_format(url, output)
         resolved = input_format(format)
@@ -76,10 +76,6 @@ def _format_name(output: Output) -> str:
     if entry is None:
         return ""
     return entry.type
-
-
-def _is_scanned(output: Output) -> bool:
-    return _format_name(output) in _SCANNED_OUTPUTS
 
 
 def _table_of_output(output: Output, count: int) -> pa.Table:

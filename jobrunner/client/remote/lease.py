@@ -27,17 +27,11 @@ class Lease:
     def __init__(self, ttl_s: float, *, sent_at: float, grace_s: float) -> None:
         """`sent_at` is when the request that opened the session was first sent."""
         self.ttl_s = ttl_s
+        self.keepalive_s = ttl_s / KEEPALIVES_PER_TTL
+        self._safe_ttl_s = ttl_s * (1 - MARGIN)
         self._grace_s = grace_s
         self._until = sent_at + self._safe_ttl_s
         self._ended = False
-
-    @property
-    def _safe_ttl_s(self) -> float:
-        return self.ttl_s * (1 - MARGIN)
-
-    @property
-    def keepalive_s(self) -> float:
-        return self.ttl_s / KEEPALIVES_PER_TTL
 
     def state(self, now: float) -> LeaseState:
         if not self._ended and now >= self._until + self._grace_s:

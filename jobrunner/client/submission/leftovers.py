@@ -55,7 +55,9 @@ def clean_up_leftovers(
             else:
                 output = canonical_url(url)
             location = choose_committer(output, settings.output.commit).open_location(output)
-        _discard_killed(location, output)
+        for path, killed in killed_runs_of(output):
+            location.discard(killed.job)
+            forget_job(path)
         leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
         active = {leftover.job for leftover in leftovers if leftover.job and is_active(leftover.job)}
         others = [leftover.job for leftover in leftovers if leftover.job and leftover.job not in active]
@@ -73,12 +75,6 @@ def clean_up_leftovers(
         logger.warning("output %s: %s", shown, _describe(leftover, shlex.quote(shown)))
     if len(leftovers) > _NAMED_MAX:
         logger.warning("output %s: `jobrunner gc` lists %d more", shown, len(leftovers) - _NAMED_MAX)
-
-
-def _discard_killed(location: OutputLocation, output: str) -> None:
-    for path, killed in killed_runs_of(output):
-        location.discard(killed.job)
-        forget_job(path)
 
 
 def _delete_if_over(location: OutputLocation, job: JobId) -> bool:

@@ -155,14 +155,12 @@ def local_files(source: Input | Source, incremental: IncrementalOptions | None) 
     if not isinstance(source.format, FileInputFormat):
         return ()
     urls = parse_urls("input", source.urls)
-    are_files = all(is_local(url) and not pipe_name(url) for url in urls)
-    if are_files and incremental is not None:
+    if not all(is_local(url) and not pipe_name(url) for url in urls):
+        return ()
+    if incremental is not None:
         return incremental.files
-    if are_files:
-        listing = list_inputs(urls, may_be_empty=True)
-        if not listing.missing:
-            return listing.files
-    return ()
+    listing = list_inputs(urls, may_be_empty=True)
+    return () if listing.missing else listing.files
 
 
 def _has_few_items(node: ReadNode) -> bool:

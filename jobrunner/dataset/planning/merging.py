@@ -2,6 +2,8 @@
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from jobrunner.data.columns.types import NO_CATEGORY_ORDER, is_ordered_categorical
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.dataset.plan import CallSite, ProjectNode, is_selection, output_of
@@ -23,18 +25,14 @@ def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule, *, place
         else:
             converted.append(branch.then(NewRecords(rule)))
     new = stages.close_all(converted, ByMergeKey(rule), call)
-    search = stages.close(_reducing(new).then(Search(rule), _step(call, "search")))
-    decide = stages.close(_reducing((search, *new)).then(Decide(rule), _step(call, "decide")))
-    return _reducing((decide,)).then(Rewrite(), _step(call, "rewrite"))
+    search = stages.close(_reducing(new).then(Search(rule), replace(call, step="search")))
+    decide = stages.close(_reducing((search, *new)).then(Decide(rule), replace(call, step="decide")))
+    return _reducing((decide,)).then(Rewrite(), replace(call, step="rewrite"))
 
 
 def _reducing(parents: tuple[str, ...]) -> Branch:
     """Return a reduce stage that is never coalesced, because the number of a task selects its files."""
     return Branch(parents=parents, shuffle=ShuffleOptions(may_coalesce=False))
-
-
-def _step(call: CallSite, step: str) -> CallSite:
-    return CallSite(method=call.method, arguments=call.arguments, place=call.place, step=step)
 
 
 def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, must_be_known: bool) -> None:

@@ -245,10 +245,8 @@ class TablePlanner:
 
     def unordered(self, table: TypedBranches) -> TypedBranches:
         """Return a table for an operation that does not depend on the order of the rows."""
-        return self._without_hidden(replace(table, order=(), order_call=None))
-
-    def _without_hidden(self, table: TypedBranches) -> TypedBranches:
-        return self._keep(table, [name for name in table.types if not name.startswith(HIDDEN)])
+        visible = [name for name in table.types if not name.startswith(HIDDEN)]
+        return self._keep(replace(table, order=(), order_call=None), visible)
 
     def in_order(self, table: TypedBranches, *, in_one_task: bool = False) -> TypedBranches:
         """Return a table whose branches give the rows in order. `in_one_task` saves three stages, for few rows."""

@@ -313,10 +313,6 @@ class Aggregation(msgspec.Struct, frozen=True):
     __jobrunner__ = FunctionTraits(functions=())
 
     @property
-    def names(self) -> tuple[str, ...]:
-        return tuple(result.name for result in self.results)
-
-    @property
     def __name__(self) -> str:
         return "aggregate"
 
@@ -412,7 +408,7 @@ class FinishAggregation(Operator, frozen=True):
     is_tuple: bool
 
     def run(self, items: Iterator[Group]) -> Iterator[dict[str, object]]:
-        names = (*self.key_names, *self.aggregation.names)
+        names = (*self.key_names, *(result.name for result in self.aggregation.results))
         reduce = self.aggregation.reduce
         if not self.key_names:
             everything = (value for _, values in items for value in values)

@@ -102,7 +102,7 @@ class _RangeEvaluator:
             is_exact &= self._bounds(name).is_constant
         if not is_exact.any():
             return self._from_bounds(condition)
-        exact = self._at_lows(condition)
+        exact = self._evaluate(condition, [self._bounds(name).low for name in columns_in(condition)])
         if exact is None:
             return self._from_bounds(condition)
         if is_exact.all():
@@ -203,9 +203,6 @@ class _RangeEvaluator:
             return _Outcomes(true=np.zeros(self._blocks, bool), false=np.zeros(self._blocks, bool))
         is_known = numbers_of(values.is_valid()).astype(bool)
         return _Outcomes(true=outcomes.true & is_known, false=outcomes.false & is_known)
-
-    def _at_lows(self, condition: Expression) -> _Outcomes | None:
-        return self._evaluate(condition, [self._bounds(name).low for name in columns_in(condition)])
 
     def _evaluate(self, condition: Expression, columns: Sequence[pa.Array]) -> _Outcomes | None:
         """Evaluate a condition, or return None if it raises. The job then fails too if such a row reaches it."""

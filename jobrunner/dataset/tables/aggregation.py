@@ -21,6 +21,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Integers, array_of, batch_of, number_column, numbers_of, validity
 from jobrunner.data.columns.types import value_type
+from jobrunner.dataset.expressions.arrays import both_valid
 from jobrunner.dataset.expressions.evaluation import to_float64
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.plan import HIDDEN
@@ -301,7 +302,9 @@ class FoldRows(OnBatches, frozen=True):
         column = rows.column(state.source)
         if state.fold == "quantile":
             floats = _as_floats(column)
-            column = array_of(float_values(floats) + 0.0, pa.float64(), _are_numbers(floats))
+            numbers = float_values(floats) + 0.0
+            is_number = both_valid(~np.isnan(numbers), validity(floats), len(floats))
+            column = array_of(numbers, pa.float64(), is_number)
         else:
             column = comparable(column)
         values = with_columns(selected(rows, self.grouping.keys), {state.values_name: column})
@@ -309,14 +312,6 @@ class FoldRows(OnBatches, frozen=True):
         if valid is None:
             return values
         return where(values, valid)
-
-
-def _are_numbers(floats: pa.Array) -> npt.NDArray[np.bool_]:
-    are_numbers = ~np.isnan(float_values(floats))
-    valid = validity(floats)
-    if valid is None:
-        return are_numbers
-    return are_numbers & valid
 
 
 # --- the reduce side -------------------------------------------------------------------------------------------------
