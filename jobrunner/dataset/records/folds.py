@@ -103,20 +103,20 @@ def empty_result(fold: BuiltinReducer) -> object:
 
 
 class _CollectFold(BuiltinReducer, frozen=True):
-    def gather(self, values: list[object]) -> list[object]:
+    def _gather(self, values: list[object]) -> list[object]:
         return list(values)
 
-    def merge(self, left: list[object], right: list[object]) -> list[object]:
+    def _merge(self, left: list[object], right: list[object]) -> list[object]:
         left += right
         return left
 
 
 class _FloatMean(Mean, frozen=True):
-    def finish(self, partial: Any) -> Any:
+    def _finish(self, partial: Any) -> Any:
         total, count = partial
         if type(total) is int or type(total) is Decimal:
             return float(total) / count
-        return super().finish(partial)
+        return super()._finish(partial)
 
 
 class _ByInstant(BuiltinReducer, frozen=True):
@@ -124,15 +124,15 @@ class _ByInstant(BuiltinReducer, frozen=True):
 
     choice: BuiltinReducer
 
-    def gather(self, values: list[object]) -> object:
+    def _gather(self, values: list[object]) -> object:
         if any(issubclass(kind, datetime | tuple) for kind in set(map(type, values))):
             values = list(map(pinned, values))
-        return self.choice.gather(values)
+        return self.choice._gather(values)
 
-    def merge(self, left: object, right: object) -> object:
-        return self.choice.merge(left, right)
+    def _merge(self, left: object, right: object) -> object:
+        return self.choice._merge(left, right)
 
-    def finish(self, partial: Any) -> object:
+    def _finish(self, partial: Any) -> object:
         if isinstance(self.choice, TopK):
             return list(map(unpinned, partial))
         return unpinned(partial)
@@ -146,20 +146,20 @@ class _QuantileFold(BuiltinReducer, frozen=True):
 
     q: float
 
-    def gather(self, values: list[Any]) -> bytes:
+    def _gather(self, values: list[Any]) -> bytes:
         for kind in set(map(type, values)):
             if kind is bool or not issubclass(kind, Real | Decimal) or kind.__name__ == "timedelta64":
                 raise TypeError("a quantile needs numbers")
         numbers = [number + 0.0 for number in map(float, values) if number == number]  # The sum turns -0.0 into 0.0.
         return array("d", numbers).tobytes()
 
-    def merge(self, left: bytes | _SpillingNumbers, right: bytes) -> _SpillingNumbers:
+    def _merge(self, left: bytes | _SpillingNumbers, right: bytes) -> _SpillingNumbers:
         if isinstance(left, bytes):
             left = _SpillingNumbers(left)
         left.add(right)
         return left
 
-    def finish(self, partial: bytes | _SpillingNumbers) -> float:
+    def _finish(self, partial: bytes | _SpillingNumbers) -> float:
         if isinstance(partial, bytes):
             partial = _SpillingNumbers(partial)
         if not partial.count:
@@ -237,7 +237,7 @@ def _ordered_words(file: IO[bytes]) -> Iterator[Words]:
 class _DistinctSet(BuiltinReducer, frozen=True):
     """Distinct(). A partial result is a list of encoded values, because a pickled set differs between processes."""
 
-    def gather(self, values: list[object]) -> list[bytes]:
+    def _gather(self, values: list[object]) -> list[bytes]:
         from jobrunner.engine.functions.keys import UnsupportedKey, encode_keys
 
         try:
@@ -246,13 +246,13 @@ class _DistinctSet(BuiltinReducer, frozen=True):
             raise TypeError(str(error)) from error
         return list(dict.fromkeys(encoded.to_pylist()))
 
-    def merge(self, left: list[bytes] | _SpillingSet, right: list[bytes]) -> _SpillingSet:
+    def _merge(self, left: list[bytes] | _SpillingSet, right: list[bytes]) -> _SpillingSet:
         if not isinstance(left, _SpillingSet):
             left = _SpillingSet(left)
         left.update(right)
         return left
 
-    def finish(self, partial: list[bytes] | _SpillingSet) -> int:
+    def _finish(self, partial: list[bytes] | _SpillingSet) -> int:
         if isinstance(partial, _SpillingSet):
             return partial.count()
         return len(partial)

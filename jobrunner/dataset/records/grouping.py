@@ -334,7 +334,7 @@ class Aggregation(msgspec.Struct, frozen=True):
         finished = []
         for result, partial in zip(self.results, total, strict=True):
             if partial:
-                finished.append(result.fold.finish(*partial))
+                finished.append(result.fold._finish(*partial))
             else:
                 finished.append(empty_result(result.fold))
         return finished
@@ -363,7 +363,7 @@ class Aggregation(msgspec.Struct, frozen=True):
                 partials.append(())
                 continue
             try:
-                partials.append((result.fold.gather(column),))
+                partials.append((result.fold._gather(column),))
             except TypeError as error:
                 raise result.refuse(key, _first_refused(result.fold, column), error) from None
         return partials
@@ -373,7 +373,7 @@ class Aggregation(msgspec.Struct, frozen=True):
         for number, result in enumerate(self.results):
             if left[number] and right[number]:
                 try:
-                    left[number] = (result.fold.merge(*left[number], *right[number]),)
+                    left[number] = (result.fold._merge(*left[number], *right[number]),)
                 except TypeError as error:
                     raise result.refuse(key, right[number][0], error) from None
             elif right[number]:
@@ -394,7 +394,7 @@ def _field_values(values: list[object], *, keeps_none: bool) -> list[object]:
 def _first_refused(fold: BuiltinReducer, values: Sequence[object]) -> object:
     for value in values:
         try:
-            fold.gather([values[0], value])
+            fold._gather([values[0], value])
         except TypeError:
             return value
     return values[-1]

@@ -57,23 +57,23 @@ class FieldExpression(Protocol):
 class BuiltinReducer(msgspec.Struct, frozen=True):
     """A reducer that can combine partial results. Calling it reduces mapped values."""
 
-    def first(self, value: Any) -> Any:
+    def _first(self, value: Any) -> Any:
         """Return the partial result for one mapped value. Raises TypeError for an unsupported value."""
         return value
 
-    def merge(self, left: Any, right: Any) -> Any:
+    def _merge(self, left: Any, right: Any) -> Any:
         """Combine two partial results, where `left` is from earlier rows. Raises TypeError."""
         raise NotImplementedError
 
-    def fold(self, partials: list[Any]) -> Any:
+    def _fold(self, partials: list[Any]) -> Any:
         """Combine one or more partial results, in row order. Raises TypeError."""
-        return reduce(self.merge, partials)
+        return reduce(self._merge, partials)
 
-    def gather(self, values: list[Any]) -> Any:
+    def _gather(self, values: list[Any]) -> Any:
         """Return the partial result for one or more mapped values, in row order. Raises TypeError."""
-        return self.fold(list(map(self.first, values)))
+        return self._fold(list(map(self._first, values)))
 
-    def finish(self, partial: Any) -> Any:
+    def _finish(self, partial: Any) -> Any:
         """Convert a partial result to the final result."""
         return partial
 
@@ -83,23 +83,23 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
         total = None
         seen = False
         for value in values:
-            partial = self.start(key, value)
+            partial = self._start(key, value)
             try:
-                total = self.merge(total, partial) if seen else partial
+                total = self._merge(total, partial) if seen else partial
             except TypeError as error:
-                raise self.refuse(key, value, error) from error
+                raise self._refuse(key, value, error) from error
             seen = True
         if seen:
-            yield key, self.finish(total)
+            yield key, self._finish(total)
 
-    def start(self, key: object, value: object) -> Any:
-        """Return `first(value)`. Raises BadValue naming key and value."""
+    def _start(self, key: object, value: object) -> Any:
+        """Return `_first(value)`. Raises BadValue naming key and value."""
         try:
-            return self.first(value)
+            return self._first(value)
         except TypeError as error:
-            raise self.refuse(key, value, error) from error
+            raise self._refuse(key, value, error) from error
 
-    def refuse(self, key: object, value: object, error: Exception) -> BadValue:
+    def _refuse(self, key: object, value: object, error: Exception) -> BadValue:
         name = type(self).__name__
         shown = f"{value!r:.200} of type {type(value).__name__}"
         return BadValue(f"{name}() cannot take value {shown} of key {key!r:.200}: {error}", reducer=name, key=repr(key))
@@ -285,13 +285,13 @@ class Sum(FieldReducer, frozen=True):
         [{'total': 12}]
     """
 
-    def first(self, value: object) -> object:
+    def _first(self, value: object) -> object:
         return _number(value)
 
-    def merge(self, left: object, right: object) -> object:
+    def _merge(self, left: object, right: object) -> object:
         return _added(left, right)
 
-    def gather(self, values: list[object]) -> object:
+    def _gather(self, values: list[object]) -> object:
         return _total(values)
 
 
@@ -306,13 +306,13 @@ class Count(FieldReducer, frozen=True):
         [{'rows': 2, 'tips': 1}]
     """
 
-    def first(self, value: object) -> int:
+    def _first(self, value: object) -> int:
         return 1
 
-    def merge(self, left: int, right: int) -> int:
+    def _merge(self, left: int, right: int) -> int:
         return left + right
 
-    def gather(self, values: list[object]) -> int:
+    def _gather(self, values: list[object]) -> int:
         return len(values)
 
 
@@ -398,11 +398,11 @@ class Min(FieldReducer, frozen=True):
         [{'lowest': 5}]
     """
 
-    def fold(self, partials: list[object]) -> object:
+    def _fold(self, partials: list[object]) -> object:
         return _extreme(min, partials)
 
-    def merge(self, left: object, right: object) -> object:
-        return self.fold([left, right])
+    def _merge(self, left: object, right: object) -> object:
+        return self._fold([left, right])
 
 
 class Max(FieldReducer, frozen=True):
@@ -415,11 +415,11 @@ class Max(FieldReducer, frozen=True):
         [{'highest': 7}]
     """
 
-    def fold(self, partials: list[object]) -> object:
+    def _fold(self, partials: list[object]) -> object:
         return _extreme(max, partials)
 
-    def merge(self, left: object, right: object) -> object:
-        return self.fold([left, right])
+    def _merge(self, left: object, right: object) -> object:
+        return self._fold([left, right])
 
 
 class Mean(FieldReducer, frozen=True):
@@ -433,18 +433,18 @@ class Mean(FieldReducer, frozen=True):
         [{'mean': 6.5}]
     """
 
-    def first(self, value: object) -> tuple[object, int]:
+    def _first(self, value: object) -> tuple[object, int]:
         return _number(value), 1
 
-    def merge(self, left: tuple[object, int], right: tuple[object, int]) -> tuple[object, int]:
+    def _merge(self, left: tuple[object, int], right: tuple[object, int]) -> tuple[object, int]:
         left_total, left_count = left
         right_total, right_count = right
         return _added(left_total, right_total), left_count + right_count
 
-    def gather(self, values: list[object]) -> tuple[object, int]:
+    def _gather(self, values: list[object]) -> tuple[object, int]:
         return _total(values), len(values)
 
-    def finish(self, partial: Any) -> Any:
+    def _finish(self, partial: Any) -> Any:
         total, count = partial
         if type(total) is Decimal:
             digits = max(_DIGITS, len(total.as_tuple().digits))
@@ -465,14 +465,14 @@ class Std(FieldReducer, frozen=True):
         [{'spread': 2.0}]
     """
 
-    def first(self, value: object) -> tuple[float, ...]:
+    def _first(self, value: object) -> tuple[float, ...]:
         """Return the count, an origin, the mean's distance from it, and the sum of the squared deviations."""
         number = _number(value)
         if not isinstance(number, Real | Decimal):
             raise TypeError("a standard deviation needs numbers")
         return 1, float(number), 0.0, 0.0 * float(number)
 
-    def merge(self, left: tuple[float, ...], right: tuple[float, ...]) -> tuple[float, ...]:
+    def _merge(self, left: tuple[float, ...], right: tuple[float, ...]) -> tuple[float, ...]:
         count, origin, mean, squares = left
         right_count, right_origin, right_mean, right_squares = right
         distance = right_origin - origin + right_mean - mean
@@ -480,7 +480,7 @@ class Std(FieldReducer, frozen=True):
         squares += right_squares + distance * distance * count * share
         return count + right_count, origin, mean + distance * share, squares
 
-    def finish(self, partial: tuple[float, ...]) -> float | None:
+    def _finish(self, partial: tuple[float, ...]) -> float | None:
         count, _, _, squares = partial
         if count == 1:
             return None
@@ -498,7 +498,7 @@ class Distinct(FieldReducer, frozen=True):
         [{'users': 2}]
     """
 
-    def first(self, value: object) -> frozenset[bytes]:
+    def _first(self, value: object) -> frozenset[bytes]:
         from jobrunner.engine.functions.keys import UnsupportedKey, encode_key  # Lazy, because it imports pyarrow.
 
         try:
@@ -506,10 +506,10 @@ class Distinct(FieldReducer, frozen=True):
         except UnsupportedKey as error:
             raise TypeError(str(error)) from error
 
-    def merge(self, left: frozenset[bytes], right: frozenset[bytes]) -> frozenset[bytes]:
+    def _merge(self, left: frozenset[bytes], right: frozenset[bytes]) -> frozenset[bytes]:
         return left | right
 
-    def finish(self, partial: frozenset[bytes]) -> int:
+    def _finish(self, partial: frozenset[bytes]) -> int:
         return len(partial)
 
 
@@ -521,7 +521,7 @@ class First(FieldReducer, frozen=True):
         [{'entry': 'home'}]
     """
 
-    def merge(self, left: object, right: object) -> object:
+    def _merge(self, left: object, right: object) -> object:
         return left
 
 
@@ -544,19 +544,19 @@ class TopK(BuiltinReducer, frozen=True, repr_omit_defaults=True):
             raise SpecError(f'TopK() needs an integer count of at least 1, as in TopK(3, "cents"), not {self.count!r}')
         _check_field(self)
 
-    def first(self, value: object) -> list[object]:
+    def _first(self, value: object) -> list[object]:
         return [value]
 
-    def gather(self, values: list[object]) -> list[object]:
+    def _gather(self, values: list[object]) -> list[object]:
         comparable, key = _comparable(values)
         ordered = sorted(comparable, key=key, reverse=True)  # Stable even in reverse.
         return (ordered or values)[: self.count]
 
-    def fold(self, partials: list[list[object]]) -> list[object]:
-        return self.gather(list(chain.from_iterable(partials)))
+    def _fold(self, partials: list[list[object]]) -> list[object]:
+        return self._gather(list(chain.from_iterable(partials)))
 
-    def merge(self, left: list[object], right: list[object]) -> list[object]:
-        return self.gather(left + right)
+    def _merge(self, left: list[object], right: list[object]) -> list[object]:
+        return self._gather(left + right)
 
 
 class Each(msgspec.Struct, frozen=True):

@@ -78,7 +78,7 @@ def fold_sorted(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch
     if isinstance(reducer, First):
         return rows.take(number_column(firsts))
     if not vectorises(values, reducer):
-        return _fold_in_python(rows, firsts, reducer, reducer.fold)
+        return _fold_in_python(rows, firsts, reducer, reducer._fold)
     if is_mean(values) or (pa.types.is_float64(values.type) and isinstance(reducer, Sum)):
         # numpy does not add in row order. Arrow does, but does not preserve key order.
         return sort_rows(fold_rows(rows, reducer))
@@ -101,7 +101,7 @@ def gather_rows(rows: pa.RecordBatch, reducer: TopK) -> pa.RecordBatch:
     if len(rows) == 0:
         return rows
     rows = sort_rows(rows)
-    return _fold_in_python(rows, group_starts(rows.column("key")), reducer, reducer.gather)
+    return _fold_in_python(rows, group_starts(rows.column("key")), reducer, reducer._gather)
 
 
 def _fold_in_python(
@@ -122,7 +122,7 @@ def _fold_in_python(
             folded.append(fold(group))
         except TypeError as error:
             (key,) = keys.take(number_column(np.array([len(folded)]))).to_list()
-            raise reducer.refuse(key, _first_refused(group, fold), error) from error
+            raise reducer._refuse(key, _first_refused(group, fold), error) from error
     return keys.with_values(value_column(folded))
 
 

@@ -169,7 +169,7 @@ def partial_column(
         numbers = np.array(array("q", values))  # Treats bools as ints, as sum() does.
     except (TypeError, OverflowError):
         if countOf(map(type, values), float) < len(values):
-            return value_column(list(map(reducer.start, keys, values)))
+            return value_column(list(map(reducer._start, keys, values)))
         numbers = np.array(values, np.float64)
     return partial_numbers(numbers, reducer)
 
@@ -179,7 +179,7 @@ def partial_numbers(numbers: np.ndarray, reducer: BuiltinReducer | None) -> pa.A
     if numbers.dtype == np.float64 and isinstance(reducer, Sum | Mean):
         numbers += 0.0  # Normalizes -0.0 to 0.0, as these reducers' `first` does.
     if isinstance(reducer, Std):
-        return value_column(list(map(reducer.first, numbers.tolist())))
+        return value_column(list(map(reducer._first, numbers.tolist())))
     if isinstance(reducer, Mean):
         return mean_column(number_column(numbers))
     return number_column(numbers)
@@ -266,7 +266,7 @@ class _PairChunk:
             return None
         self._captured = CapturedValues()
         if isinstance(self._reducer, Sum | Mean | Std):
-            values = list(map(self._reducer.start, keys, values))
+            values = list(map(self._reducer._start, keys, values))
         self._captured.extend(values)
         return chain((pair,), pairs)
 
@@ -275,7 +275,7 @@ class _PairChunk:
         keys = self.keys
         start = None
         if isinstance(self._reducer, Sum | Mean | Std):
-            start = self._reducer.start
+            start = self._reducer._start
         for pair in pairs:
             if type(pair) is tuple and len(pair) == 2:
                 key, value = pair

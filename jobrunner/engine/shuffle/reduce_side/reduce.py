@@ -76,7 +76,7 @@ def _as_columns(rows: pa.RecordBatch) -> pa.RecordBatch:
 def gives_rows(reducer: object) -> bool:
     """Return True if the reducer's rows are its final output, with no need to convert them to Python values."""
     if isinstance(reducer, BuiltinReducer):
-        return type(reducer).finish is BuiltinReducer.finish and not isinstance(reducer, Distinct)
+        return type(reducer)._finish is BuiltinReducer._finish and not isinstance(reducer, Distinct)
     return isinstance(reducer, Each)
 
 
@@ -125,5 +125,5 @@ def _finish(batches: Iterator[pa.RecordBatch], reducer: BuiltinReducer) -> Itera
         reducer = Count()
     for rows in batches:
         keys = keys_of(rows).to_list()
-        results = map(reducer.finish, values_list(rows.column("value")))
+        results = map(reducer._finish, values_list(rows.column("value")))
         yield zip(keys, results, strict=True)
