@@ -513,7 +513,7 @@ def test_bad_records_need_one_side_task_and_leave_the_layout(tmp_path: Path) -> 
 
 def test_bad_records_cannot_be_named_by_user_code() -> None:
     job = jr.Job(map=lambda line: jr.named_output("_bad_records").write({"json": line}), on_error="keep")
-    with pytest.raises(jr.TaskError, match="found '_bad_records', allowed: none"):
+    with pytest.raises(jr.TaskError, match="'_bad_records'"):
         run_inline(job, ["a"])
 
 

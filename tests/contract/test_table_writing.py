@@ -455,8 +455,7 @@ def test_names_take_options() -> None:
 @pytest.mark.parametrize(
     ("fields", "options", "words"),
     [
-        ({}, {"mode": "overwrite"}, "--mode.*mode"),
-        ({}, {"mode": "error"}, "--mode.*mode"),
+        ({}, {"mode": "overwrite_all"}, "overwrite_partitions.*overwrite_all"),
         ({"outputs": {"rejects": "jsonl"}}, {}, "cannot have named outputs"),
         ({"outputs": {"rejects": "delta"}, "output_format": "jsonl"}, {}, "cannot have named outputs"),
         ({"reduce": jr.Sum()}, {}, "only rows"),

@@ -54,3 +54,25 @@ def test_run_options_explains_every_option() -> None:
 
 def test_help_of_count_is_short() -> None:
     assert len(pydoc.render_doc(jr.Dataset.count).splitlines()) <= 25
+
+
+def parameters_of(value: Any) -> list[str]:
+    if not callable(value) or (inspect.isclass(value) and issubclass(value, Exception | dict)):
+        return []
+    return [name for name in inspect.signature(value).parameters if name != "self"]
+
+
+def test_everything_public_has_a_docstring_and_no_private_parameter() -> None:
+    assert not [name for name, value in PUBLIC.items() if not inspect.getdoc(value)]
+    exported = [name for name in PUBLIC if name in jr.__all__ or "." in name]
+    assert not [name for name in exported for parameter in parameters_of(PUBLIC[name]) if parameter.startswith("_")]
+
+
+def test_sources_methods_reducers_and_expressions_explain_their_arguments_with_an_example() -> None:
+    missing = []
+    for name, value in PUBLIC.items():
+        module = getattr(value, "__module__", "")
+        if module.endswith(".reducers") or (inspect.isfunction(value) and module.startswith("jobrunner.dataset")):
+            words = re.findall(r"\w+|>>>", value.__doc__)
+            missing += [f"{name}: {word}" for word in (">>>", *parameters_of(value)) if word not in words]
+    assert not missing
