@@ -8,9 +8,9 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 __all__ = [
-    "arrow", "arrow_types", "avro_types", "compression", "conversion", "database_reading", "database_writer",
-    "fastavro", "inference", "json_columns", "lakehouse_scan", "lakehouse_writer", "np", "object_reuse", "pa", "pa_csv",
-    "pc", "pq", "row_values", "table_columns", "value_batches", "value_texts", "value_types",
+    "arrow", "arrow_types", "avro_types", "compression", "conversion", "fastavro", "inference", "json_columns", "np",
+    "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "table_columns", "value_batches", "value_texts",
+    "value_types",
 ]  # fmt: skip
 
 
@@ -36,10 +36,6 @@ if TYPE_CHECKING:
     from jobrunner.data.columns import arrow, conversion, inference, object_reuse
     from jobrunner.data.columns import rows as row_values
     from jobrunner.data.columns import types as arrow_types
-    from jobrunner.data.formats.database import reading as database_reading
-    from jobrunner.data.formats.database.writing import writer as database_writer
-    from jobrunner.data.formats.lakehouse import scan as lakehouse_scan
-    from jobrunner.data.formats.lakehouse import writer as lakehouse_writer
     from jobrunner.data.formats.tabular import avro_types
     from jobrunner.data.formats.values import batches as value_batches
     from jobrunner.data.formats.values import json_columns
@@ -65,9 +61,5 @@ else:
     value_texts = _LazyModule("jobrunner.data.formats.values.text_types")
     value_types = _LazyModule("jobrunner.data.formats.values.types")
     compression = _LazyModule("jobrunner.data.storage.compression")
-    database_writer = _LazyModule("jobrunner.data.formats.database.writing.writer")
-    database_reading = _LazyModule("jobrunner.data.formats.database.reading")
-    lakehouse_writer = _LazyModule("jobrunner.data.formats.lakehouse.writer")
-    lakehouse_scan = _LazyModule("jobrunner.data.formats.lakehouse.scan")
     table_columns = _LazyModule("jobrunner.data.formats.values.known_columns")
     avro_types = _LazyModule("jobrunner.data.formats.tabular.avro_types")

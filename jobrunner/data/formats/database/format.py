@@ -21,7 +21,7 @@ from jobrunner.data.formats.database.address import (
 from jobrunner.data.formats.database.output import DatabaseOutput
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget, Mode
 from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
-from jobrunner.data.formats.lazy_imports import database_reading, pa
+from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import check_choice, normalize_column_names
 from jobrunner.data.formats.outputs import OutputFormat, RowWriter
@@ -110,16 +110,20 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
         return ()
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
+        from jobrunner.data.formats.database import reading  # It imports pyarrow.
+
         relations = input_relations(self, urls)
         tasks = -(-context.tasks // len(relations))
         for relation in relations:
-            with database_reading.open_source(self.address, relation) as source:
+            with reading.open_source(self.address, relation) as source:
                 columns = source.columns(self.columns)
-                splits = database_reading.plan_splits(source, columns, partition_on=self.partition_on, tasks=tasks)
+                splits = reading.plan_splits(source, columns, partition_on=self.partition_on, tasks=tasks)
             yield from splits
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
-        return database_reading.read_split(self.address, split)
+        from jobrunner.data.formats.database import reading  # It imports pyarrow.
+
+        return reading.read_split(self.address, split)
 
     # --- output ---
 

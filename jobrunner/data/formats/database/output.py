@@ -8,7 +8,7 @@ import msgspec
 
 from jobrunner.data.formats.database.address import EXTRAS
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget
-from jobrunner.data.formats.lazy_imports import database_writer, pa
+from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat, RowWriter
 from jobrunner.support.extras import Extra
 
@@ -30,11 +30,17 @@ class DatabaseOutput(msgspec.Struct, OutputFormat, frozen=True):
         return "Database writes only rows"
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
-        database_writer.check_schema(schema, self.target)
+        from jobrunner.data.formats.database.writing.writer import check_schema  # It imports pyarrow.
+
+        check_schema(schema, self.target)
         return schema
 
     def _adapt_rows(self, rows: list[dict[str, Any]]) -> None:
-        database_writer.adapt_rows(rows, self.target)
+        from jobrunner.data.formats.database.writing.writer import adapt_rows  # It imports pyarrow.
+
+        adapt_rows(rows, self.target)
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        return database_writer.BlockWriter(stream, schema, self.target)
+        from jobrunner.data.formats.database.writing.writer import BlockWriter  # It imports pyarrow.
+
+        return BlockWriter(stream, schema, self.target)

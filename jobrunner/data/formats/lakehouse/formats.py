@@ -25,7 +25,7 @@ from jobrunner.data.formats.lakehouse.table import (
     TableSnapshot,
     table_errors,
 )
-from jobrunner.data.formats.lazy_imports import lakehouse_scan, pa
+from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import check_choice, normalize_column_names
 from jobrunner.data.formats.outputs import RowWriter
@@ -130,14 +130,18 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     # --- input ---
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
+        from jobrunner.data.formats.lakehouse.scan import plan_splits  # It imports pyarrow.
+
         addresses = input_addresses(self, urls)
         for address in addresses:
             snapshot, scan = scan_table(self, address, context)
             tasks = -(-context.tasks // len(addresses))
-            yield from lakehouse_scan.plan_splits(scan, f"version {snapshot.version}", context, tasks)
+            yield from plan_splits(scan, f"version {snapshot.version}", context, tasks)
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[pa.RecordBatch]:
-        return lakehouse_scan.read_split(split.data, context._hints)
+        from jobrunner.data.formats.lakehouse.scan import read_split  # It imports pyarrow.
+
+        return read_split(split.data, context._hints)
 
     # --- output ---
 

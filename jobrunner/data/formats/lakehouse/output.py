@@ -9,7 +9,7 @@ from typing import BinaryIO
 import msgspec
 
 from jobrunner.data.formats.lakehouse.table import EXTRAS, LakehouseTarget
-from jobrunner.data.formats.lazy_imports import lakehouse_writer, pa, table_columns
+from jobrunner.data.formats.lazy_imports import pa, table_columns
 from jobrunner.data.formats.outputs import OutputFormat, RowWriter
 
 _MERGED_FILE_BYTES = 64 << 20  # A later merge rewrites each file that holds one of its keys, so files must stay small.
@@ -44,7 +44,9 @@ class LakehouseOutput(msgspec.Struct, OutputFormat, frozen=True):
         return None if self.target.merge is None else _MERGED_FILE_BYTES
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        return lakehouse_writer.DataFileWriter(stream, schema, self.target)
+        from jobrunner.data.formats.lakehouse.writer import DataFileWriter  # It imports pyarrow.
+
+        return DataFileWriter(stream, schema, self.target)
 
 
 class DeltaOutput(LakehouseOutput, frozen=True):
@@ -64,4 +66,6 @@ class IcebergOutput(LakehouseOutput, frozen=True):
         return [f"{name}-{index}" if names.count(name) > 1 else name for index, name in enumerate(names)]
 
     def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        return lakehouse_writer.partition_values(batch, self.target.partition)
+        from jobrunner.data.formats.lakehouse.writer import partition_values  # It imports pyarrow.
+
+        return partition_values(batch, self.target.partition)
