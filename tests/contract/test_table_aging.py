@@ -297,6 +297,18 @@ def test_no_bounds_hide_nan(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None
     assert [row["n"] for row in lake.rows()] == [2.5]
 
 
+def test_nan_after_the_first_row_group_starts_a_file_without_bounds(lake: Lake) -> None:
+    scores = pa.table({"score": [1.5] * 200_000 + [float("nan")]})
+    settings = {"shuffle.buffer_bytes_max": 1 << 20}
+    jr.from_arrow(scores).write(lake.name, lake.format(), inline=True, mappers=1, settings=settings)
+    urls = [file.url for file in latest(lake).scan().files]
+    assert sorted(pq.read_metadata(url).row_group(0).column(0).is_stats_set for url in urls) == [False, True]
+    assert sum(pq.read_metadata(url).num_rows for url in urls) == len(scores)
+    lake.assert_clean()
+    lake.table().delete("score < 10")
+    assert len(lake.rows()) == 1
+
+
 @only_iceberg
 def test_compression_is_kept(lake: Lake) -> None:
     lake.write(ROWS)

@@ -484,6 +484,10 @@ def test_iceberg_files_partitioned_by_a_double_are_refused(iceberg: Lake) -> Non
     iceberg.table().update_spec().remove_field("rate").commit()
     with pytest.raises(jr.SpecError, match="partitioned by a double"):
         merge(iceberg, [{"id": 1}])
+    table = jr.read_iceberg(iceberg.name, catalog=iceberg.catalog)
+    table.write(iceberg.name, iceberg.format(mode="overwrite"), inline=True)
+    merge(iceberg, [{"id": 1}])
+    assert iceberg.rows() == [{"id": 1, "rate": None}, {"id": 2, "rate": 0.2}]
 
 
 @pytest.mark.parametrize("setting", ["delta.appendOnly", "delta.enableChangeDataFeed"])
@@ -506,6 +510,9 @@ def test_delta_file_with_a_deletion_vector_is_searched_but_not_rewritten(delta: 
     with pytest.raises(JobrunnerError, match=r"merge: .*a\.parquet has a deletion vector"):
         merge(delta, [{"id": 2}])
     assert delta.read() == [{"id": 1}, {"id": 2}]
+    jr.read_delta(delta.name).write_delta(delta.name, mode="overwrite", inline=True)
+    merge(delta, [{"id": 2, "gone": True}], delete_if="gone")
+    assert delta.read() == [{"id": 1}]
 
 
 @pytest.mark.extended
@@ -542,3 +549,14 @@ def test_delete_column_that_no_row_has_is_reported(delta: Lake, caplog: pytest.L
     assert "no new row has the field 'gone'" in caplog.text
     with pytest.raises(jr.SpecError, match="delete_if= names 'gone'"):
         merge(delta, new.select("id"), delete_if="gone")
+
+
+def test_advice_for_repeated_keys_leads_to_the_right_table(delta: Lake) -> None:
+    new = jr.from_items([{"id": 1, "seq": 5, "n": 1}, {"id": 1, "seq": 5, "n": 2}])
+    with pytest.raises(JobrunnerError, match=r"sequence_by=.*distinct"):
+        merge(delta, new)
+    assert counts(merge(delta, new.distinct("id"))) == (1, 0, 0)
+    with pytest.raises(JobrunnerError, match="tells them apart"):
+        merge(delta, new, sequence_by="seq")
+    merge(delta, new, sequence_by="n")
+    assert delta.rows() == [{"id": 1, "seq": 5, "n": 2}]

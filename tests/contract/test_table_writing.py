@@ -520,6 +520,9 @@ def test_iceberg_table_with_its_data_elsewhere_is_refused(name: str, tmp_path: P
     with pytest.raises(CommitRefused, match=name):
         job.publish()
     assert job.abort() == "withdrawn" and lake.read() == [{"n": 1}]
+    lake.table().transaction().remove_properties(name).commit_transaction()
+    lake.write([{"n": 2}])
+    assert lake.rows() == [{"n": 1}, {"n": 2}]
 
 
 def test_iceberg_table_with_only_its_metadata_elsewhere_is_written(tmp_path: Path) -> None:
@@ -566,3 +569,13 @@ def test_delta_in_commit_timestamps_keep_ascending(delta: Lake) -> None:
     entries = sorted(Path(delta.name, "_delta_log").glob("*.json"))
     first_actions = [json.loads(entry.read_text().splitlines()[0]) for entry in entries]
     assert [action["commitInfo"]["inCommitTimestamp"] - future_ms for action in first_actions] == [0, 1, 2, 3, 4]
+
+
+def test_advice_for_an_earlier_partitioning_keeps_other_partitions(iceberg: Lake) -> None:
+    iceberg.write([{"day": "a", "n": 1}, {"day": "b", "n": 2}])
+    iceberg.table().update_spec().add_identity("day").commit()
+    with pytest.raises(SpecError, match="write it back"):
+        iceberg.submit("overwrite_partitions")
+    iceberg.write(iceberg.read(), "overwrite", reads=True)
+    iceberg.write([{"day": "b", "n": 3}], "overwrite_partitions")
+    assert iceberg.rows() == [{"day": "a", "n": 1}, {"day": "b", "n": 3}]

@@ -284,7 +284,7 @@ def _check_changes(
         changed = differences[_ListingArguments.of(source)].changed
         if changed and source.incremental.on_changed == "fail":
             raise SpecError(
-                f"input: {_describe(changed, address)}; deliver corrections under a new name, or ignore changes with "
+                f"input: {_describe(changed, address)}; rename a file to load it as a new one, or ignore changes with "
                 'on_changed="skip" (--on-changed skip)'
             )
         skipped |= changed

@@ -59,8 +59,8 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import refuse_read_outside
 from jobrunner.support.spec.plan_values import (
     FileMode,
+    OpaqueSplit,
     PlannedInput,
-    files_among,
 )
 from jobrunner.support.spelling import option
 from jobrunner.support.system.portability import machine_bytes
@@ -155,7 +155,8 @@ def prepare(
     division = _divide_input(request, settings, planned_slots, spools)
 
     snapshot = snapshot_of(graph)
-    snapshot.data_urls = [target.url, *(file.url for file in files_among(division.files))]
+    snapshot.given_values = [target.url, *(file.url for file in division.files), *request.params.values()]
+    snapshot.given_splits = [split for split in division.files if isinstance(split, OpaqueSplit)]
     bundle = pack_job(graph, spools, snapshot=snapshot, in_place=in_place, bytes_max=settings.limits.job_bytes_max)
     has_user_classes = bool(snapshot.classes)  # Even without a function, a task may call the methods of items.
     is_small_query = request.is_small is not None and not has_user_classes and request.is_small(division.files)

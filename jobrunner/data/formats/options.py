@@ -28,7 +28,6 @@ class PlannerHints(msgspec.Struct, frozen=True, omit_defaults=True):
     typed_columns: tuple[tuple[str, str], ...] | None = None  # CSV: the name and type of each column to read.
     table_columns: tuple[str, ...] = ()  # CSV: the columns that the destination's `on_error` would cover.
     used_fields: tuple[str, ...] | None = None  # JSON: the reader may omit all other fields.
-    absent_fields: tuple[str, ...] = ()  # JSON: the fields to add as None, because the new files lack them.
     path_types: dict[str, str] = {}  # JSON: the destination's types for partition columns.
     wants_long_lists: bool = False  # JSON: each list of records, or of JsonStructs, will be converted to a batch.
     checked_columns: tuple[str, ...] | None = ()  # Tables: the columns that data checks read, or None for all.

@@ -400,6 +400,9 @@ class PartWriter:
         self._writer.write_batch(batch)
         self.records += len(batch)
 
+    def needs_new_file(self, batch: pa.RecordBatch) -> bool:
+        return hasattr(self._writer, "needs_new_file") and bool(self._writer.needs_new_file(batch))
+
     def write_pairs(self, pairs: Iterable[Any]) -> None:
         """Write (key, value) pairs (tuples or lists). Raises BadOutput, OSError."""
         if self.copies is not None:

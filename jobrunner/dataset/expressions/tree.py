@@ -335,6 +335,10 @@ class Literal(Expression, frozen=True, eq=False):
     def __str__(self) -> str:
         return f"lit({shown_value(self.value)})"
 
+    def _shipped_constants(self) -> list[object]:
+        """Return the values that must reach tasks unchanged, even if they are paths into a shipped package."""
+        return [self.value]
+
 
 class Call(Expression, frozen=True, eq=False):
     """An operator or a method. `name` is a symbol such as "<=", "negate", or a name such as "str.contains".
@@ -345,6 +349,9 @@ class Call(Expression, frozen=True, eq=False):
     name: str
     operands: tuple[Expression, ...]
     options: dict[str, Any] = {}
+
+    def _shipped_constants(self) -> Iterable[object]:
+        return list(self.options["other"] if self.name == "is_in" else self.options.values())
 
     def __str__(self) -> str:
         texts: list[str] = []

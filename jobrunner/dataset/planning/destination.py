@@ -7,6 +7,7 @@ take the table's types, unless an operation could observe the difference, and a 
 from __future__ import annotations
 
 import dataclasses
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import chain, islice
@@ -33,6 +34,7 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import columns_in
 from jobrunner.dataset.plan import (
     AggregateNode,
@@ -52,11 +54,12 @@ from jobrunner.dataset.plan import (
 )
 from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
-from jobrunner.dataset.scans.interface import warn_of_absent
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import InputFile
+
+logger = logging.getLogger(__name__)
 
 # For the columns of a node, the type of the output's column that each is carried to, or None if an operation reads it.
 Targets = dict[str, "pa.DataType | None"]
@@ -219,9 +222,9 @@ def _json_with_expected(node: ReadNode, format: JsonLines, expected: ExpectedCol
     """Return a format that applies `expected` itself, since JSON may have no scan. Raises SpecError."""
     files = node.incremental.files if node.incremental else ()
     if files and format.schema is None:
-        absent = _absent_fields(format, files, {*expected.optional, *format.types})
-        warn_of_absent(parse_urls("input", node.source.urls)[0], absent)
-        format = with_hints(format, absent_fields=tuple(absent))
+        url = shown_url(parse_urls("input", node.source.urls)[0])
+        for name in _absent_fields(format, files, {*expected.optional, *format.types}):
+            logger.warning("%s: the first new records lack the column %r; it is None where it is missing", url, name)
     if format.has_schema:
         return format
     for name in expected.sequences.difference(format.types):
@@ -232,7 +235,7 @@ def _json_with_expected(node: ReadNode, format: JsonLines, expected: ExpectedCol
 
 
 def _absent_fields(format: JsonLines, files: Sequence[InputFile], names: set[str]) -> list[str]:
-    """Return the names that no record at the start of a file has."""
+    """Return the names that no record at the start of a file has. This is a sample, so it only serves to warn."""
     absent = names.intersection(format.columns or names) - {format._hints.path_column}
     context = ReadContext(skip_record=ignore_record)
     plain = JsonLines(encoding=format.encoding)

@@ -81,7 +81,10 @@ def _is_made_by_function(node: Node) -> bool:
 def _step_of(node: Node) -> FieldStep:
     match node:
         case nodes.ReadNode() if isinstance(node.source.format, JsonLines):
-            return FieldStep(keeps_others=False, added=node.source.format.columns)
+            known = node.source.format.columns
+            if node.incremental and node.expected and not known:  # The files of one run may lack these.
+                known = sorted({*node.expected.optional, *node.source.format.types})
+            return FieldStep(keeps_others=False, added=known)
         case nodes.AggregateNode():
             return FieldStep(keeps_others=False, added=(*node.key.names, *node.reducers))
         case nodes.ProjectNode(projection=projection):

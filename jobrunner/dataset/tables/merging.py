@@ -44,7 +44,7 @@ from jobrunner.data.formats.lakehouse.merging import (
     united,
 )
 from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, read_scan, without_rows
-from jobrunner.data.formats.lakehouse.table import Footprint, Interval, KeyRanges
+from jobrunner.data.formats.lakehouse.table import REWRITE_FIX, Footprint, Interval, KeyRanges
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.tabular.value_ranges import bounds_of
 from jobrunner.data.formats.values.known_columns import KnownColumns
@@ -392,7 +392,7 @@ def _check_replaceable(locations: pa.RecordBatch, files: Sequence[ScanFile]) -> 
         if files[number].deletion_vector:
             raise Fatal(
                 f"merge: {shown_url(files[number].url)} has a deletion vector, so deltalake cannot replace it; run "
-                "REORG TABLE ... APPLY (PURGE) in Spark first"
+                f"REORG TABLE ... APPLY (PURGE) in Spark, or {REWRITE_FIX}"
             )
 
 

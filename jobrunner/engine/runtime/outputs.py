@@ -398,7 +398,7 @@ class FinalOutputs:
             for number, (directory, suffix, division) in enumerate(files):
                 file = self._create(name, directory, suffix + output.extension)
                 with writing_rows(output, cast("BinaryIO", file), schema) as writer:
-                    for batch in division.batches(file.tell):
+                    for batch in division.batches(file.tell, writer.needs_new_file):
                         writer.write_batch(batch)
                 file.records = writer.records
                 # The first part has the types of all the attempt's parts. Reserved outputs have none to agree on.

@@ -182,6 +182,18 @@ def test_copy_is_read_only_and_keys_keep_their_paths(project: Project) -> None:
     assert project.run(job, "--param", f"path={project.directory}/pets/cat.png") == ["cat\t0"]
 
 
+@pytest.mark.extended
+def test_paths_in_items_match_those_in_globals(project: Project) -> None:
+    project.write("pets/__init__.py", "IMAGES = [__path__[0] + '/cat.png']")
+    project.write("pets/cat.png", "")
+    program = (
+        "import pets, jobrunner as jr\n"
+        "counts = jr.from_items(pets.IMAGES).map(lambda path: pets.IMAGES.count(path))\n"
+        f"assert counts.collect(cluster={str(project.cluster.directory)!r}) == [1]"
+    )
+    subprocess.run([sys.executable, "-c", program], cwd=project.directory, check=True)
+
+
 def test_status_shows_installation_and_kill_ends_it(project: Project) -> None:
     with socket.create_server(("127.0.0.1", 0)) as index:
         index.settimeout(120)

@@ -214,6 +214,13 @@ def test_new_files_may_lack_columns(load, kind, caplog):
     assert "lack the column 'coupon'" in caplog.text
 
 
+def test_destination_adds_no_field_to_json_records(load):
+    load(jr.from_items([{"id": 1, "coupon": "TEA"}]))
+    put("in/a.json", {"id": 2})
+    plain = jr.read_json("in", incremental=True).filter(lambda row: "coupon" not in row)
+    assert load(plain.select("id", "coupon"))[1:] == [{"id": 2, "coupon": None}]
+
+
 @pytest.mark.parametrize("options", [{}, {"mode": "merge", "on": "id"}])
 def test_empty_fields_wait_for_a_value(load, options):
     empty = {"tags": [], "context": {}, "deep": {"a": [{}], "b": None}}

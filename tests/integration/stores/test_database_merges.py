@@ -3,6 +3,7 @@
 import math
 import os
 import random
+import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date, datetime, time
@@ -265,6 +266,11 @@ def test_tables_that_inherit_stay_and_rules_are_refused(db: Db) -> None:
     db.run("CREATE RULE audit AS ON UPDATE TO t DO ALSO INSERT INTO history VALUES (old.*)")
     with pytest.raises(SpecError, match="the rule audit"):
         merge(db, {"id": [1], "n": [6]})
+    body = "BEGIN INSERT INTO history VALUES (old.*); RETURN NULL; END"
+    db.run("DROP RULE audit ON t", f"CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS '{body}'")
+    db.run("CREATE TRIGGER audit AFTER UPDATE ON t FOR EACH ROW EXECUTE FUNCTION audit()")
+    assert merge(db, {"id": [1], "n": [6]}) == (0, 1, 0)
+    assert db.run("SELECT n FROM t WHERE id = 1 ORDER BY n") == [(0,), (5,), (6,)]
 
 
 @only_postgresql
@@ -274,3 +280,27 @@ def test_keys_are_compared_in_the_collation_of_the_index(db: Db) -> None:
     db.run('CREATE UNIQUE INDEX ON t (id COLLATE "C") INCLUDE (n)')
     assert merge(db, {"id": ["a", "b", "B"], "n": [1, 2, 3]}) == (2, 1, 0)
     assert merge(db, {"id": ["b"], "gone": [True]}, delete_if="gone") == (0, 0, 1)
+
+
+def test_advice_of_each_error_leads_to_the_right_table(db: Db) -> None:
+    db.run("CREATE TABLE t (id int, seq int)")
+    new = jr.from_items([{"id": 1, "seq": 5, "n": 1}, {"id": 1, "seq": 5, "n": 2}, {"id": None, "seq": 5, "n": 3}])
+    with pytest.raises(SpecError, match="CREATE UNIQUE INDEX") as refusal:
+        merge(db, {"id": [1]})
+    db.run(re.findall("CREATE UNIQUE INDEX[^;]*", str(refusal.value))[0])
+    with pytest.raises(SpecError, match=r"select\(\)"):
+        merge(db, new)
+    new = new.select("id", "seq", "n")
+    with pytest.raises(JobrunnerError, match="add the column"):
+        merge(db, new.limit(1))
+    db.run("ALTER TABLE t ADD n int")
+    with pytest.raises(JobrunnerError, match="None for the key"):
+        merge(db, new)
+    new = new.filter(jr.col("id").is_not_null())
+    with pytest.raises(JobrunnerError, match=r"sequence_by=.*distinct"):
+        merge(db, new)
+    assert merge(db, new.distinct("id")) == (1, 0, 0)
+    with pytest.raises(JobrunnerError, match="tells them apart"):
+        merge(db, new, sequence_by="seq")
+    merge(db, new, sequence_by="n")
+    assert db.run("SELECT * FROM t") == [(1, 5, 2)]

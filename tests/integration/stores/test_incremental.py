@@ -622,3 +622,22 @@ def test_emptied_table_is_reported(site: Site, caplog: pytest.LogCaptureFixture)
     assert "is empty" in caplog.text and 'mode="overwrite"' in caplog.text
     site.load("overwrite")
     assert site.numbers() == [1]
+
+
+def test_advice_for_a_changed_file_loads_the_correction(site: Site) -> None:
+    site.deliver(1)
+    site.load()
+    site.put("1.json", '{"n": 22}\n')
+    with pytest.raises(SpecError, match="rename"):
+        site.load()
+    Path(site.landing, "1.json").rename(Path(site.landing, "corrected.json"))
+    assert site.load() == "committed" and site.numbers() == [1, 22]
+
+
+def test_advice_for_two_incremental_sides_joins_rows_of_different_runs(site: Site, tmp_path: Path) -> None:
+    site.put("orders.json", '{"n": 1}\n{"n": 2}\n')
+    for number in (1, 2):
+        site.put(f"payments{number}.json", json.dumps({"n": number}))
+        site.source("orders*").write_delta(tmp_path / "orders", mode="append", inline=True)
+        site.write(site.source("payments*").join(jr.read_delta(tmp_path / "orders"), on="n"))
+    assert site.numbers() == [1, 2]

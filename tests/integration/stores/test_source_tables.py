@@ -224,6 +224,9 @@ def test_moved_table_is_known_but_a_diverged_copy_is_not(tmp_path: Path) -> None
         chain.append(number)
     with pytest.raises(SpecError, match="has the id of"):
         chain.write(moved.union(chain.source()), "overwrite")
+    chain.source(incremental=False).write_delta(tmp_path / "new", inline=True)
+    both = moved.union(jr.read_delta(tmp_path / "new", incremental=True))
+    assert chain.write(both, "overwrite") == chain.write(both) == [1, 1, 2, 2, 3, 4, 5, 6]
 
 
 def test_of_two_runs_with_the_same_rows_one_commits(chain: Chain, tmp_path: Path) -> None:

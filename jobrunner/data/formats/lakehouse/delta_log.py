@@ -44,6 +44,7 @@ from jobrunner.data.formats.lakehouse.scan import (
 from jobrunner.data.formats.lakehouse.schemas import encode_schema, rebuild, walk, with_only_ids
 from jobrunner.data.formats.lakehouse.table import (
     REMOVING,
+    REWRITE_FIX,
     VERSION_PREFIX,
     FilePartition,
     HistoryEntry,
@@ -357,7 +358,7 @@ class _DeltaSnapshot(TableSnapshot):
             if not _is_removable(path):
                 raise SpecError(
                     f"{self._address} lists the file {path} in a spelling that deltalake cannot remove: overwrite it "
-                    "with the engine that wrote it, or use mode append"
+                    "with the engine that wrote it first"
                 )
 
     def outcome(self, job: JobId) -> JobOutcome | None:
@@ -467,7 +468,7 @@ class _DeltaSnapshot(TableSnapshot):
         if marked := [action["path"] for action in old if action["has_deletions"]]:
             raise SpecError(
                 f"{self._address} has a deletion vector for {marked[0]}, so deltalake cannot remove that file alone: "
-                "purge the deletion vectors, or use mode overwrite"
+                f"{REWRITE_FIX}"
             )
         now_ms = time.time_ns() // 1_000_000
         return [

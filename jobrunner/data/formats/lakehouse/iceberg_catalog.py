@@ -63,6 +63,7 @@ from jobrunner.data.formats.lakehouse.schemas import encode_schema, field_id, mi
 from jobrunner.data.formats.lakehouse.table import (
     OVERWRITING,
     REMOVING,
+    REWRITE_FIX,
     VERSION_PREFIX,
     DataFile,
     FilePartition,
@@ -518,19 +519,19 @@ class _IcebergSnapshot(TableSnapshot):
             if field.source_id not in table.schema().field_ids:
                 raise SpecError(
                     f"{self._address} has files that are partitioned by a dropped column ({field.name}), which "
-                    "pyiceberg cannot remove: rewrite those files, or use mode append"
+                    "pyiceberg cannot remove: rewrite those files with another engine first"
                 )
             # See findings/iceberg_doubles_read_as_floats.sh. A merge writes the entries of the other files again.
             is_double = isinstance(table.schema().find_type(field.source_id), DoubleType)
             if mode == "merge" and is_double and isinstance(field.transform, IdentityTransform):
                 raise SpecError(
                     f"{self._address} has files that are partitioned by a double ({field.name}), whose values "
-                    "pyiceberg would round to 32 bits: rewrite those files, or use mode append"
+                    f"pyiceberg would round to 32 bits: {REWRITE_FIX}"
                 )
         if mode == "overwrite_partitions" and earlier:
             raise SpecError(
                 f"{self._address} has files from an earlier partitioning, whose rows overwrite_partitions would miss: "
-                "rewrite those files, or use mode overwrite"
+                f"{REWRITE_FIX}"
             )
 
     def outcome(self, job: JobId) -> JobOutcome | None:

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan
     from jobrunner.data.formats.tabular.value_ranges import ValueRange
 
+REWRITE_FIX = 'first read the whole table and write it back with mode="overwrite"'
+
 Kind = Literal["delta", "iceberg"]
 Mode = Literal["error", "append", "overwrite", "overwrite_partitions", "merge"]
 SchemaMode = Literal["merge", "overwrite"]

@@ -165,6 +165,10 @@ class DataFileWriter(ParquetRowWriter):
             self._statistics = sorted({leaf.path for leaf in leaves} - float_leaves(leaves, self._with_nan))
         super().write_batch(batch)
 
+    def needs_new_file(self, batch: pa.RecordBatch) -> bool:
+        """Return whether a later batch has NaN in a column with bounds, which an open file cannot turn off."""
+        return any(_has_nan(batch.column(name)) for name in batch.schema.names if name not in self._with_nan)
+
     def note_nan(self, batch: pa.RecordBatch) -> None:
         """Record the columns with NaN. Those known at the first write get no bounds, or Spark would skip NaN rows."""
         self._with_nan.update(name for name in batch.schema.names if _has_nan(batch.column(name)))

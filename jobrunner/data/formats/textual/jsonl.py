@@ -221,7 +221,7 @@ class JsonReader(LineReader):
         """The values of the fields that an object lacks."""
         options = self.options
         file = self._range.file
-        defaults: dict[str, object] = dict.fromkeys([*options.columns, *self._hints.absent_fields])
+        defaults: dict[str, object] = dict.fromkeys(options.columns)
         if not self._range.context.partitioned:
             return defaults
         for name, recorded in ColumnOptions.partition_columns(options, file).items():

@@ -13,7 +13,7 @@ _FOOTER_SHARE = 4  # The metadata of a row group takes at most this many times a
 
 
 class FileDivision:
-    """The batches of a part, for one file after another. Without `bytes_max`, there is one file.
+    """The batches of a part, for one file after another. Without `bytes_max`, only the writer can end a file.
 
     The size of encoded rows is known only once they are written, so their size in memory stands in for it until then.
     """
@@ -25,16 +25,15 @@ class FileDivision:
 
     def suffixes(self) -> Iterator[str]:
         """Yield what follows the part number in the name of each file. Exhaust `batches` for each. Raises BadOutput."""
-        if self._bytes_max is None:
-            yield ""
-            return
         for number in range(_FILES_MAX):
-            yield f"-{number:05d}"
+            yield f"-{number:05d}" if number or self._bytes_max else ""
             if self._left_over is None:
                 return
         raise BadOutput(f"max_file_bytes: a task would write more than {_FILES_MAX} files; raise the limit")
 
-    def batches(self, written_bytes: Callable[[], int]) -> Iterator[pa.RecordBatch]:
+    def batches(
+        self, written_bytes: Callable[[], int], needs_new_file: Callable[[pa.RecordBatch], bool]
+    ) -> Iterator[pa.RecordBatch]:
         """Yield the batches of the current file. Each must be written before the next one is requested."""
         count = 0
         if self._left_over is not None:
@@ -42,6 +41,9 @@ class FileDivision:
             self._left_over = None
             count += 1
         for piece in self._pieces:
+            if count and needs_new_file(piece):
+                self._left_over = piece
+                return
             if count and self._bytes_max is not None:
                 footer_bytes = (count + 2) * _FOOTER_SHARE * piece.schema.serialize().size
                 if written_bytes() + size_of(piece) + footer_bytes > self._bytes_max:

@@ -31,6 +31,7 @@ from jobrunner.engine.shipping.bundle import (
 )
 from jobrunner.engine.shipping.distributions import versions_of
 from jobrunner.engine.shipping.loading.importing import is_installed
+from jobrunner.engine.shipping.packing.compared_paths import compares_paths_in
 from jobrunner.engine.shipping.packing.isolation import refuse_leftover_state
 from jobrunner.engine.shipping.packing.local_modules import find_modules, import_root
 from jobrunner.engine.shipping.packing.package_files import read_packages
@@ -77,7 +78,7 @@ def pack_job(
         projects = reader.directories
         versions = {name: version for name, version in versions.items() if name not in reader.pins}
     packages = None if in_place else read_packages(modules, projects, spools)
-    if packages and not snapshot.compares_paths_in(packages.roots):
+    if packages and not compares_paths_in(snapshot, packages.roots):
         snapshot.package_roots = tuple(packages.roots)
     texts = _function_sources(snapshot.codes, modules)
     bundle = Bundle(

@@ -22,7 +22,7 @@ from abc import ABCMeta
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum, EnumType
 from functools import lru_cache, partial
-from itertools import accumulate, chain
+from itertools import accumulate
 from pathlib import PosixPath
 from types import (
     CellType,
@@ -75,6 +75,7 @@ from jobrunner.engine.shipping.packing.local_modules import (
 )
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ray_objects import refuse_ray_object
+from jobrunner.support.spec.plan_values import OpaqueSplit
 
 READS_ANY_ATTRIBUTE = frozenset(
     {"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "methodcaller", "getmembers"}
@@ -123,9 +124,10 @@ class JobSnapshot(Fingerprinter):
         self.used: set[str] = set()  # Modules reachable from the roots, which may exclude `home`.
         self.roots = roots
         self.home = home
-        self.data_urls: Iterable[str] = ()  # The job's input files and output.
+        self.given_values: Iterable[object] = ()  # The URLs of the job's input files and output, and its parameters.
+        self.given_splits: Iterable[OpaqueSplit] = ()  # Its other input, such as items.
         self.package_roots: tuple[str, ...] = ()  # Paths into these are pickled as paths into a worker's copy.
-        self._lookups: list[Iterable[object]] = []  # The dicts and sets that the roots can reach.
+        self.lookups: list[Iterable[object]] = []  # The reachable dicts, sets and constants of expressions.
         self._reading: ReachedValue | None = None
         self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()
@@ -156,14 +158,18 @@ class JobSnapshot(Fingerprinter):
         """Return the installed modules that the roots can reach, directly or through a function or class."""
         return {name for name, is_own in self._own.items() if name and name in sys.modules and not is_own}
 
-    def compares_paths_in(self, directories: Iterable[str]) -> bool:
-        """Return whether the job's data, or a key of a dict or set, is in one of these directories.
-
-        Records may then hold such paths too, so the functions' paths must not be redirected to a worker's copy.
-        """
-        prefixes = tuple(directory + os.sep for directory in directories)
-        paths = (key for key in chain(self.data_urls, *self._lookups) if type(key) in (str, PosixPath))
-        return any(str(path).startswith(prefixes) for path in paths)
+    def values_named(self, names: set[str]) -> list[object]:
+        """Return the values of the reachable variables and attributes that have these names."""
+        values = [reached.value for reached in self._values.values() for _, name in reached.places if name in names]
+        for namespace in self.lookups:
+            if isinstance(namespace, dict):
+                values += [namespace[name] for name in namespace.keys() & names]
+        for function in self._functions.values():
+            for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+                if name in names:
+                    with contextlib.suppress(ValueError):  # The cell is empty.
+                        values.append(cell.cell_contents)
+        return values
 
     # --- reachability ------------------------------------------------------------------------------------------------
 
@@ -172,7 +178,9 @@ class JobSnapshot(Fingerprinter):
         if self._reading and issubclass(kind, type | ModuleType | FunctionType):
             self._reading.code.append(value)
         if kind in (dict, set, frozenset):
-            self._lookups.append(value)
+            self.lookups.append(value)
+        elif "_shipped_constants" in vars(kind):  # An expression of a dataset.
+            self.lookups.append(value._shipped_constants())
         if issubclass(kind, type):
             self._add_class(value)
             return

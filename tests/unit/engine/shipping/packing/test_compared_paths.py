@@ -1,0 +1,45 @@
+"""Paths that a job compares must not be redirected to the worker's copy of their package."""
+
+from pathlib import Path
+
+import pytest
+
+import jobrunner as jr
+from jobrunner.engine.shipping.packing.compared_paths import compares_paths_in
+from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+
+PETS = Path("/project/pets")
+CAT = "/project/pets/cat.png"
+IMAGES = [CAT]
+
+
+class Matcher:
+    def __init__(self) -> None:
+        self.wanted = CAT
+
+    def __call__(self, path: str) -> bool:
+        return path == self.wanted
+
+
+def other_than(skipped: str):
+    return lambda path: path != skipped
+
+
+@pytest.mark.parametrize(
+    ("function", "compares"),
+    [
+        (lambda row: row["path"] in IMAGES, True),
+        (lambda path: path == CAT, True),
+        (lambda path: path == str(PETS / "cat.png"), True),
+        (lambda path: path.startswith(f"{PETS}/cats"), True),
+        (Matcher(), True),
+        (other_than(CAT), True),
+        (jr.col("path") == CAT, True),
+        (jr.col("path").is_in(IMAGES), True),
+        (lambda word: word in Path(CAT).read_text(), False),
+        (lambda word: CAT is not None and word == PETS.name, False),
+        (lambda _: list(map(open, IMAGES)), False),
+    ],
+)
+def test_comparing_differs_from_opening(function, compares: bool) -> None:
+    assert compares_paths_in(JobSnapshot(function, None), [str(PETS)]) == compares
