@@ -49,6 +49,11 @@ def metadata_of(schema: pa.Schema) -> dict[str, ColumnMetadata]:
     return columns
 
 
+def has_meaning(column: ColumnMetadata) -> bool:
+    """Return whether a column's values cannot be interpreted without its metadata."""
+    return any(key in _MEANINGS for _, key in column)
+
+
 def _inner_fields(field: pa.Field, path: FieldPath) -> Iterator[tuple[pa.Field, FieldPath]]:
     for position, child in enumerate(children(field.type)):
         yield child, (*path, child.name if pa.types.is_struct(field.type) else position)

@@ -8,7 +8,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 __all__ = [
-    "arrow", "arrow_types", "avro_types", "compression", "conversion", "fastavro", "inference", "json_columns", "np",
+    "arrow", "arrow_types", "compression", "conversion", "fastavro", "inference", "json_columns", "np",
     "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "table_columns", "value_batches", "value_texts",
     "value_types",
 ]  # fmt: skip
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from jobrunner.data.columns import arrow, conversion, inference, object_reuse
     from jobrunner.data.columns import rows as row_values
     from jobrunner.data.columns import types as arrow_types
-    from jobrunner.data.formats.tabular import avro_types
     from jobrunner.data.formats.values import batches as value_batches
     from jobrunner.data.formats.values import json_columns
     from jobrunner.data.formats.values import known_columns as table_columns
@@ -62,4 +61,3 @@ else:
     value_types = _LazyModule("jobrunner.data.formats.values.types")
     compression = _LazyModule("jobrunner.data.storage.compression")
     table_columns = _LazyModule("jobrunner.data.formats.values.known_columns")
-    avro_types = _LazyModule("jobrunner.data.formats.tabular.avro_types")

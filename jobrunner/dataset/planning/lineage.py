@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 import pyarrow as pa
 
-from jobrunner.data.columns.metadata import ColumnMetadata, common_metadata, metadata_of
+from jobrunner.data.columns.metadata import ColumnMetadata, common_metadata, has_meaning, metadata_of
 from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.scans.interface import Scan
 from jobrunner.engine.functions.reducers import First, Max, Min
@@ -27,6 +27,12 @@ def result_metadata(root: nodes.Node, schemas: _Schemas, scans: Mapping[nodes.No
             found[node] = _carried(schemas, node, inputs)
         elif len(inputs) > 1 and (lost := [name for side in inputs for name in side if side[name]]):
             message = "%s: the columns %s lose their metadata, because the other side has no schema; declare one"
+            logging.getLogger(__name__).warning(message, node.call, lost)
+        elif node.functions and (lost := [name for side in inputs for name in side if has_meaning(side[name])]):
+            message = (
+                "%s: the columns %s lose their classes, shapes or coordinate systems in this function; "
+                "to keep them, pass schema=, such as schema=dataset.schema"
+            )
             logging.getLogger(__name__).warning(message, node.call, lost)
     return found.get(nodes.output_of(root), {})
 

@@ -73,6 +73,8 @@ def test_lost_metadata_is_reported(caplog):
     assert "'label' loses" in caplog.text
     rows.join(jr.from_items([{"id": 1}]), on="id").write_parquet("out", inline=True)
     assert "['label'] lose" in caplog.text
+    annotated().select("id", "tensor").map(dict).write_parquet("mapped", inline=True)
+    assert "['tensor'] lose" in caplog.text
 
 
 @pytest.mark.parametrize(("column", "change"), [("label", {"classes": ["dog", "cat"]}), ("place", {"epsg": 25832})])

@@ -22,7 +22,7 @@ from uuid import UUID
 
 from jobrunner.data.formats.detection import require_magic
 from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
-from jobrunner.data.formats.lazy_imports import avro_types, compression, fastavro, pa, value_types
+from jobrunner.data.formats.lazy_imports import compression, fastavro, pa, value_types
 from jobrunner.data.formats.markers import find_marker
 from jobrunner.data.formats.outputs import (
     BadOutput,
@@ -84,6 +84,8 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         return AvroReader(stream, byte_range, self, wanted)
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        from jobrunner.data.formats.tabular import avro_types  # It imports pyarrow.
+
         try:
             return super().table_schema(files, context)
         except BadInput as error:
@@ -148,6 +150,8 @@ class AvroReader(ColumnarReader):
         return self._declared_batches()
 
     def _declared_batches(self) -> Iterator[pa.RecordBatch]:
+        from jobrunner.data.formats.tabular import avro_types  # It imports pyarrow.
+
         schema, _ = self._stored_columns()
         self._stream.seek(0)
         for records in self:
@@ -159,6 +163,8 @@ class AvroReader(ColumnarReader):
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
         """Return only the columns to read, because the others may have no Arrow type."""
+        from jobrunner.data.formats.tabular import avro_types  # It imports pyarrow.
+
         names = self._options.columns or None
         if self._wanted is not None:
             names = self._wanted.names
