@@ -74,7 +74,8 @@ class RowGroupReader:
         schema = source.schema_arrow
         paths = list(leaf_paths(list(schema)))
         self.leaves = [index for index, path in enumerate(paths) if columns is None or path[0] in columns]
-        texts = {field.name: field for field in schema if field.type in _byte_string_types()}
+        byte_strings = (pa.string(), pa.binary(), pa.large_string(), pa.large_binary())
+        texts = {field.name: field for field in schema if field.type in byte_strings}
         unique = {name for name in texts if schema.get_field_index(name) >= 0}
         self._texts = {leaf: texts[paths[leaf][0]] for leaf in self.leaves if paths[leaf][0] in unique}
 
@@ -186,10 +187,6 @@ def _value_bytes(chunk: pq.ColumnChunkMetaData) -> int:
     if statistics is not None and statistics.logical_type.type == "DECIMAL":
         return _DECIMAL_BYTES
     return _VALUE_BYTES[chunk.physical_type]
-
-
-def _byte_string_types() -> tuple[pa.DataType, ...]:
-    return pa.string(), pa.binary(), pa.large_string(), pa.large_binary()
 
 
 def _is_text_dictionary(chunk: pq.ColumnChunkMetaData) -> bool:
