@@ -130,7 +130,7 @@ def frozen(value: Any) -> object:
     if isinstance(value, list):
         return ("list", *map(frozen, value))
     if isinstance(value, set | frozenset):
-        return ("set", *_in_key_order(list(map(frozen, value))))
+        return ("set", *sorted(map(frozen, value), key=sort_encoder(False)))
     if hasattr(type(value), "__pydantic_fields__"):  # Models differ even in the fields that they do not write.
         return _frozen_row(f"class {type(value).__qualname__}", dict(value))
     row = as_row(value)
@@ -166,7 +166,3 @@ def _frozen_row(kind: str, row: Mapping[object, object]) -> tuple[object, ...]:
 @lru_cache(maxsize=1024)
 def _descending_name(name: object) -> bytes:
     return sort_encoder(True)(frozen(name))
-
-
-def _in_key_order(keys: list[object]) -> list[object]:
-    return sorted(keys, key=sort_encoder(False))

@@ -44,6 +44,7 @@ from jobrunner.dataset.scans.factory import may_know_columns
 from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_cluster, scanned_bytes, unscanned_bytes
 from jobrunner.engine.runtime.user_code import describe_failure
+from jobrunner.engine.shipping.bundle import MAIN_ALIAS
 from jobrunner.protocol.client import NO_ACCESS_ERROR
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
 from jobrunner.protocol.run_options import (
@@ -309,7 +310,6 @@ def _scan_here(plan: ResolvedPlan) -> pa.Table:
 def _unpickle(job: Job, writer: str | None, lines: list[str]) -> list[Any]:
     """Decode the lines of ToPickles. The class order of a resumed job also holds for the parts that it has reused."""
     from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
-    from jobrunner.engine.shipping.bundle import MAIN_ALIAS
     from jobrunner.engine.shipping.packing.pickling import snapshot_of
 
     if not lines:

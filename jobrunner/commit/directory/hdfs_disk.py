@@ -20,7 +20,7 @@ import stat
 import uuid
 
 from jobrunner.commit.directory.disk import WritableFile, fill
-from jobrunner.data.storage.hdfs import FileStatus, FileTree, RenameResult, rename_and_check
+from jobrunner.data.storage.hdfs import FileTree, RenameResult, rename_and_check
 from jobrunner.data.storage.object_store import os_errors
 from jobrunner.support.errors import CommitRefused
 
@@ -105,7 +105,7 @@ class RenameDisk:
         entry = self._tree.info(path)
         if entry is None:
             return None
-        return _stat_result(entry)
+        return os.stat_result((_MODES[entry.is_directory], 0, 0, 1, 0, 0, entry.bytes, 0, 0, 0))
 
     def sync_directory(self, path: str) -> None:
         if self._tree.info(path) is None:
@@ -163,7 +163,3 @@ class TreeSink:
     def close(self) -> None:
         with os_errors(self._path):
             self._file.close()
-
-
-def _stat_result(entry: FileStatus) -> os.stat_result:
-    return os.stat_result((_MODES[entry.is_directory], 0, 0, 1, 0, 0, entry.bytes, 0, 0, 0))

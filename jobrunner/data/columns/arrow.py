@@ -368,6 +368,13 @@ def in_microseconds(kind: pa.DataType) -> pa.DataType:
     return kind
 
 
+def as_array(column: pa.ChunkedArray) -> pa.Array:
+    """Return a table column as a single array."""
+    if column.num_chunks == 1:  # `combine_chunks` would copy it.
+        return column.chunk(0)
+    return column.combine_chunks()
+
+
 def numbers_of(column: pa.Array | pa.ChunkedArray) -> np.ndarray:
     """Return a column without nulls as a numpy array: zero-copy for numbers, and as uint8 for booleans."""
     if isinstance(column, pa.ChunkedArray):

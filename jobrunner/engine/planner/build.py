@@ -38,6 +38,7 @@ from jobrunner.protocol.secret_masking import mask_params
 from jobrunner.protocol.status import limit_note
 from jobrunner.protocol.values import DEFAULT_QUEUE, MAIN_OUTPUT, Priority, ResourceRequest, TaskKind
 from jobrunner.support.encoding.integers import divide_up
+from jobrunner.support.error_text import shorten
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import Hash, StageName
 from jobrunner.support.settings.structs import InputSection, LimitsSection, Settings, ShuffleSection
@@ -585,9 +586,7 @@ def _retention(plan: JobPlan) -> WorkRetention | None:
 
 def _shortened(label: str) -> str:
     label = label.encode(errors="replace").decode()  # A file name may be in any encoding.
-    if len(label) <= _LABEL_CHARS_MAX:
-        return label
-    return f"{label[: _LABEL_CHARS_MAX - 3]}..."
+    return shorten(label, _LABEL_CHARS_MAX)
 
 
 def _host_rules(plan: JobPlan, settings: Settings) -> HostRules:

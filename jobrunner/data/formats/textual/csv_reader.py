@@ -478,7 +478,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             texts = {name: arrow.text_column(column) for name, column in fields.items()}
         else:
             rows = len(table)
-            texts = {name: _one_array(table[name]) for name in table.column_names}
+            texts = {name: arrow.as_array(table[name]) for name in table.column_names}
             if self._empty_is_null and not minds_quotes:
                 texts = {name: value_texts.blank_as_null(column) for name, column in texts.items()}
             elif minds_quotes and self.options.null_values:
@@ -534,12 +534,6 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
         progress.skipped = int(progress.is_header_due)
         progress.is_header_due = False
         return table
-
-
-def _one_array(column: pa.ChunkedArray) -> pa.Array:
-    if column.num_chunks == 1:  # `combine_chunks` would copy it.
-        return column.chunk(0)
-    return column.combine_chunks()
 
 
 def _split_columns(text: str, delimiter: str, width: int) -> list[list[str]] | None:

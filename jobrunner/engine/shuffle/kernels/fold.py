@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import Integers, aggregate, number_column, numbers_of
+from jobrunner.data.columns.arrow import Integers, aggregate, as_array, number_column, numbers_of
 from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Distinct, First, Max, Min, Sum, TopK
 from jobrunner.engine.shuffle.kernels.columns import (
     KeyColumns,
@@ -24,7 +24,7 @@ from jobrunner.engine.shuffle.kernels.columns import (
     value_column,
     values_list,
 )
-from jobrunner.engine.shuffle.kernels.key_counts import as_array, count_rows
+from jobrunner.engine.shuffle.kernels.key_counts import count_rows
 from jobrunner.engine.shuffle.kernels.sorting import sort_rows
 
 _DECODED_ROWS = 4_096

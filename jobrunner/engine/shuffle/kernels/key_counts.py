@@ -23,6 +23,7 @@ from jobrunner.data.columns.arrow import (
     Integers,
     Words,
     aggregate,
+    as_array,
     binary_column,
     binary_scalar,
     number_column,
@@ -128,13 +129,6 @@ def add_prefix(column: pa.Array, head: bytes) -> pa.Array:
     if not head:
         return column
     return pc.binary_join_element_wise(binary_scalar(head), column, binary_scalar(b""))
-
-
-def as_array(column: pa.ChunkedArray) -> pa.Array:
-    """Return a table column as a single array."""
-    if column.num_chunks == 1:
-        return column.chunk(0)
-    return column.combine_chunks()
 
 
 _LONG_BYTES_MAX = 1 << 23  # Pending long strings are grouped once they reach this size.
