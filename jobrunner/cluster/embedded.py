@@ -32,20 +32,8 @@ from typing import TYPE_CHECKING, Self
 
 import msgspec
 
+from jobrunner.cluster import run_directory
 from jobrunner.cluster.prefork import import_for_all, take_fork_server
-from jobrunner.cluster.run_directory import (
-    PREFIX,
-    delete_if_idle,
-    delete_killed_run,
-    finished_directories,
-    forget_job,
-    hold,
-    killed_runs,
-    mark_kept,
-    mark_temporary,
-    record_job,
-    save_finished,
-)
 from jobrunner.engine.resume.retention import cache_store, expire
 from jobrunner.protocol.rpc.address import split_address
 from jobrunner.support.errors import JobrunnerError, Unavailable
@@ -158,12 +146,12 @@ class EmbeddedCluster:
     def keep(self) -> None:
         """Keep the directory and its logs for debugging after the cluster stops."""
         self._kept = True
-        mark_kept(self.directory)
+        run_directory.mark_kept(self.directory)
 
     def begin_job(self, job: JobId, output: str) -> None:
         """Record the job in case this run is killed, and start cleaning up after earlier killed runs."""
         self._is_between_jobs = False
-        record_job(self.directory, job, output)
+        run_directory.record_job(self.directory, job, output)
         self._jobs += 1
         self._limits = self.settings.resume
         threading.Thread(target=_delete_killed_runs, args=(self._limits,), name="killed-runs", daemon=True).start()
@@ -215,7 +203,7 @@ class EmbeddedCluster:
     def end_job(self) -> None:
         """Clean up after a committed job as `stop` does, but keep the cluster running."""
         self._save_or_delete_finished_work()
-        forget_job(self.directory)
+        run_directory.forget_job(self.directory)
         self._committed_lineage = ""
         self._limits = None
         self._abort = None
@@ -250,7 +238,7 @@ class EmbeddedCluster:
                 for lineage in cache_store().superseded_by(self._committed_lineage):
                     cache_store().delete(lineage)
         elif self._limits is not None:
-            save_finished(self.directory, self._limits)
+            run_directory.save_finished(self.directory, self._limits)
 
 
 def _is_listening(address: str) -> bool:
@@ -277,8 +265,8 @@ class EmbeddedLauncher:
         """
         from jobrunner.cluster.directory import create_cluster_dir
 
-        path = Path(tempfile.mkdtemp(prefix=PREFIX))
-        directory_lock = hold(path)
+        path = Path(tempfile.mkdtemp(prefix=run_directory.PREFIX))
+        directory_lock = run_directory.hold(path)
         try:
             section = msgspec.structs.replace(settings.cluster, masters=masters or settings.cluster.masters)
             settings = msgspec.structs.replace(settings, cluster=section)
@@ -290,7 +278,7 @@ class EmbeddedLauncher:
             directory = create_cluster_dir(path, settings, workers=workers, slots=slots)
             for master_id in range(section.masters):
                 directory.init_master(master_id)
-            mark_temporary(path)
+            run_directory.mark_temporary(path)
             self._supervisor.sendall(str(path).encode() + b"\n")
             cluster = EmbeddedCluster(directory, self._supervisor, self._pids, directory_lock)
             if ray is not None:
@@ -314,8 +302,8 @@ class EmbeddedLauncher:
 
 def _delete_killed_runs(limits: ResumeSection) -> None:
     """Delete killed runs and expired work while the job runs. If this run exits first, the next one continues."""
-    for path in killed_runs():
-        if delete_killed_run(path, keep_record=True):
+    for path in run_directory.killed_runs():
+        if run_directory.delete_killed_run(path, keep_record=True):
             logger.info("deleted %s, left by a killed run", path)
     expire(cache_store().url, limits)
 
@@ -418,7 +406,7 @@ class _Supervisor:
             if self._fork_server is not None:
                 self._fork_server.close()
         if self._children:  # A program that is killed between two runs cannot do this itself.
-            delete_if_idle(self._path)
+            run_directory.delete_if_idle(self._path)
         return 0
 
     def _start(self, path: Path) -> None:
@@ -426,13 +414,13 @@ class _Supervisor:
         from jobrunner.cluster.directory import ClusterDir
 
         self._path = path
-        hold(path)  # Children inherit the lock, so the directory is in use while any of them is alive.
+        run_directory.hold(path)  # Children inherit the lock, so the directory is in use while any of them is alive.
         directory = ClusterDir.read(path)
         settings = directory.settings()  # The children inherit the parsed file.
         if len(directory.file.workers) > 1 or settings.notify or settings.web.listen:
             import_http()  # Once for all children. Other clusters rarely get or make an HTTP request.
         if settings.resume.bytes_max:
-            self._finished = finished_directories(path)
+            self._finished = run_directory.finished_directories(path)
         for daemon in directory.file.masters:
             self._children.append(_Child(f"master-{daemon.id}", partial(self._master, directory, daemon.id)))
         for daemon in directory.file.workers:

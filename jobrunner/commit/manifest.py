@@ -20,6 +20,7 @@ from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT, RESERVED_OUTPUTS
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.ids import JobId, parse_job_id
+from jobrunner.support.spec import plan_values
 from jobrunner.support.spec.column_types import (
     NO_PAIRS,
     WHOLE_ROW,
@@ -29,16 +30,6 @@ from jobrunner.support.spec.column_types import (
     merge_text_types,
 )
 from jobrunner.support.spec.job_key import JobKey, is_same_key
-from jobrunner.support.spec.plan_values import (
-    UNSIZED,
-    CommitPlan,
-    EarlierCode,
-    FileMode,
-    FormatEntry,
-    NewFiles,
-    OpaqueSplit,
-    PlannedInput,
-)
 
 
 class InputEntry(msgspec.Struct, frozen=True):
@@ -55,17 +46,17 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     job: JobId
     output: str
-    mode: FileMode
+    mode: plan_values.FileMode
     winners: list[Winner]
     counters: dict[str, int]
     inputs: list[InputEntry]
     commit: str = "directory"  # The name of the committer.
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that this store lacks.
-    formats: list[FormatEntry] = []
+    formats: list[plan_values.FormatEntry] = []
     limit: int = 0
-    earlier_code: list[EarlierCode] = []
+    earlier_code: list[plan_values.EarlierCode] = []
     key: JobKey | None = None
-    new_files: NewFiles | None = None
+    new_files: plan_values.NewFiles | None = None
 
 
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -114,10 +105,10 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     not_promised: list[str] = []  # The guarantees that the output's store lacks.
     bad_records: list[Part] = []  # Files of skipped records, which are not part of the result.
     named_parts: list[Part] = []  # The parts of all outputs other than the main one.
-    formats: list[FormatEntry] = []  # One per output.
+    formats: list[plan_values.FormatEntry] = []  # One per output.
     row_schemas: list[RowSchema] = []  # One per output that has rows instead of pairs.
     limit: int = 0  # The job was a trial, which read only this many records of each input.
-    earlier_code: list[EarlierCode] = []  # The job was resumed with `ignore_code_changes`.
+    earlier_code: list[plan_values.EarlierCode] = []  # The job was resumed with `ignore_code_changes`.
     key: JobKey | None = None  # The job had a `job_id`.
 
     @property
@@ -135,7 +126,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
         """The parts of all outputs."""
         return [*self.parts, *self.named_parts]
 
-    def format_of(self, output: str) -> FormatEntry | None:
+    def format_of(self, output: str) -> plan_values.FormatEntry | None:
         """Return the recorded format of an output, or None if there is none."""
         return next((entry for entry in self.formats if entry.output == output), None)
 
@@ -150,13 +141,13 @@ _record_decoder = msgspec.json.Decoder(CommitRecord)
 _manifest_decoder = msgspec.json.Decoder(Manifest)
 
 
-def _input_entry(planned: PlannedInput) -> InputEntry:
-    if isinstance(planned, OpaqueSplit):
-        return InputEntry(shown_url(planned.url), UNSIZED, -1, "")
+def _input_entry(planned: plan_values.PlannedInput) -> InputEntry:
+    if isinstance(planned, plan_values.OpaqueSplit):
+        return InputEntry(shown_url(planned.url), plan_values.UNSIZED, -1, "")
     return InputEntry(shown_url(planned.url), planned.bytes, planned.mtime_ns, planned.etag)
 
 
-def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
+def record_of(plan: plan_values.CommitPlan, winners: Winners) -> CommitRecord:
     """Return the commit record for a plan and its winners. Raises CorruptData if the winners conflict."""
     kept = _without_columnless_parts(winners.winners, plan.output.formats)
     check_files(kept, where=f"the winners of {plan.job}")
@@ -200,7 +191,7 @@ def refuse_same_key(record: CommitRecord, current: Manifest | None) -> None:
         raise CommitRefused(message, url=record.output)
 
 
-def _without_columnless_parts(winners: Sequence[Winner], formats: Sequence[FormatEntry]) -> list[Winner]:
+def _without_columnless_parts(winners: Sequence[Winner], formats: Sequence[plan_values.FormatEntry]) -> list[Winner]:
     """Omit the parts of an output that has neither records nor a schema, unless the job writes pairs.
 
     Such parts have the placeholder columns `key` and `value`, because most readers refuse a file without columns.

@@ -19,35 +19,10 @@ from jobrunner.data.formats.schemas import SchemaLike, declared_schema
 from jobrunner.data.formats.tabular.parquet import Compression, Parquet
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.dataset import plan as nodes
 from jobrunner.dataset import results
 from jobrunner.dataset.expressions.tree import Column, Expression, col, functions_in, is_method_of_expression, lit
-from jobrunner.dataset.plan import (
-    AggregateNode,
-    BatchFormat,
-    CallSite,
-    CheckedNode,
-    Directions,
-    DistinctNode,
-    ExplodeNode,
-    FilterNode,
-    How,
-    JoinNode,
-    JoinSpec,
-    Key,
-    LimitNode,
-    MapGroupsNode,
-    MapNode,
-    Node,
-    Projection,
-    ProjectNode,
-    SampleNode,
-    ShuffleNode,
-    SortNode,
-    UnionNode,
-    called,
-    parse_key,
-    summary,
-)
+from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, no_attribute
@@ -140,7 +115,7 @@ class Dataset(Generic[T]):
         self._runs = results.Runs(node)
 
     def __repr__(self) -> str:
-        return f"<Dataset: {summary(self._node)}>"
+        return f"<Dataset: {nodes.summary(self._node)}>"
 
     def _repr_html_(self) -> str:
         """Render the schema and the plan for a notebook, and the first rows if that calls none of your functions."""
@@ -331,14 +306,14 @@ class Dataset(Generic[T]):
             return self._apply("filter", fn, concurrency, rate_limit, policy=policy, retry_delay_s=delay_s)
         refuse_policy(policy, "with an expression, which calls no function for each record")
         check_call_limits(concurrency, rate_limit, [])
-        return Dataset(FilterNode(_called_with("filter", str(fn), [fn]), (self._node,), fn))
+        return Dataset(nodes.FilterNode(_called_with("filter", str(fn), [fn]), (self._node,), fn))
 
     def map_batches(
         self,
         fn: Callable[..., Any],
         batch_size: int | None = None,
         *,
-        batch_format: BatchFormat = "arrow",
+        batch_format: nodes.BatchFormat = "arrow",
         schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
@@ -383,7 +358,7 @@ class Dataset(Generic[T]):
         """
         if batch_size is not None:
             _check_count("batch_size=", batch_size, least=1)
-        if batch_format not in get_args(BatchFormat):
+        if batch_format not in get_args(nodes.BatchFormat):
             raise SpecError(f"map_batches: batch_format= must be 'arrow', 'pandas' or 'numpy', not {batch_format!r}")
         if batch_format == "pandas":
             _check_pandas("map_batches")
@@ -416,8 +391,8 @@ class Dataset(Generic[T]):
             in_threads=(concurrency or 1) > 1 and not is_async(fn),
             retry_delay_s=retry_delay_s,
         )
-        call = called(method, short_name(fn), short_name(fn))
-        return Dataset(MapNode(call, (self._node,), method, fn, limits, schema, policy, **options))
+        call = nodes.called(method, short_name(fn), short_name(fn))
+        return Dataset(nodes.MapNode(call, (self._node,), method, fn, limits, schema, policy, **options))
 
     # --- columns -----------------------------------------------------------------------------------------------------
 
@@ -434,7 +409,7 @@ class Dataset(Generic[T]):
         columns = [(name, col(name)) for name in kept] + _named_expressions("select", expressions)
         _column_names("select", [name for name, _ in columns], least=1)
         arguments = [*map(repr, kept), *(f"{name}={expression}" for name, expression in columns[len(kept) :])]
-        return self._project(Projection(dict(columns), keeps_others=False), "select", ", ".join(arguments))
+        return self._project(nodes.Projection(dict(columns), keeps_others=False), "select", ", ".join(arguments))
 
     def with_columns(self, /, **expressions: Expression | str) -> "Dataset[Row]":
         """Return a dataset with the named `expressions` as new or replaced columns. All of them see the original row.
@@ -445,7 +420,7 @@ class Dataset(Generic[T]):
         """
         columns = _named_expressions("with_columns", expressions)
         arguments = ", ".join(f"{name}={expression}" for name, expression in columns)
-        return self._project(Projection(dict(columns)), "with_columns", arguments)
+        return self._project(nodes.Projection(dict(columns)), "with_columns", arguments)
 
     def drop(self, *names: str) -> "Dataset[Row]":
         """Return a dataset without the columns `names`, which must exist.
@@ -455,7 +430,7 @@ class Dataset(Generic[T]):
             [{'b': 2}]
         """
         dropped = _column_names("drop", names)
-        return self._project(Projection(dropped=dropped), "drop", ", ".join(map(repr, dropped)))
+        return self._project(nodes.Projection(dropped=dropped), "drop", ", ".join(map(repr, dropped)))
 
     def rename(self, names: Mapping[str, str]) -> "Dataset[Row]":
         """Return a dataset with renamed columns, in the same order. `names` maps each old name to its new one.
@@ -467,7 +442,7 @@ class Dataset(Generic[T]):
         if not isinstance(names, Mapping):
             raise SpecError(f"rename() takes a dict such as {{'old': 'new'}}, not {names!r:.200}")
         pairs = zip(_column_names("rename", list(names)), _column_names("rename", list(names.values())), strict=True)
-        return self._project(Projection(renamed=dict(pairs)), "rename", repr(dict(names)))
+        return self._project(nodes.Projection(renamed=dict(pairs)), "rename", repr(dict(names)))
 
     def explode(self, name: str) -> "Dataset[Row]":
         """Return a dataset with a row for each item of the list column `name`. An empty list or None gives no row.
@@ -477,7 +452,7 @@ class Dataset(Generic[T]):
             [{'id': 1, 'tag': 'a'}, {'id': 1, 'tag': 'b'}]
         """
         (name,) = _column_names("explode", [name])
-        return Dataset(ExplodeNode(called("explode", repr(name)), (self._node,), name))
+        return Dataset(nodes.ExplodeNode(nodes.called("explode", repr(name)), (self._node,), name))
 
     def unnest(self, name: str) -> "Dataset[Row]":
         """Return a dataset in which the fields of the struct or dict `name` are columns. Their names must be unused.
@@ -487,11 +462,11 @@ class Dataset(Generic[T]):
             [{'id': 1, 'x': 2, 'y': 3}]
         """
         names = _column_names("unnest", [name])
-        return self._project(Projection(unnested=names), "unnest", repr(names[0]))
+        return self._project(nodes.Projection(unnested=names), "unnest", repr(names[0]))
 
-    def _project(self, projection: Projection, method: str, arguments: str) -> "Dataset[Row]":
+    def _project(self, projection: nodes.Projection, method: str, arguments: str) -> "Dataset[Row]":
         call = _called_with(method, arguments, projection.computed.values())
-        return Dataset(ProjectNode(call, (self._node,), projection))
+        return Dataset(nodes.ProjectNode(call, (self._node,), projection))
 
     # --- with a shuffle ----------------------------------------------------------------------------------------------
 
@@ -507,8 +482,8 @@ class Dataset(Generic[T]):
             [{'day': 1, 'orders': 2}]
         """
         if more:
-            return GroupedDataset(self._node, parse_key("groupby", [key, *more]))
-        return GroupedDataset(self._node, parse_key("groupby", key))
+            return GroupedDataset(self._node, nodes.parse_key("groupby", [key, *more]))
+        return GroupedDataset(self._node, nodes.parse_key("groupby", key))
 
     def aggregate(self, /, **reducers: Reducer) -> "Dataset[Row]":
         """Return a dataset of exactly one row, with the named `reducers` applied to all records.
@@ -521,14 +496,14 @@ class Dataset(Generic[T]):
         """
         if not reducers:
             raise SpecError('aggregate() needs at least one reducer, such as total=Sum("cents")')
-        return GroupedDataset[T](self._node, Key("aggregate")).aggregate(**reducers)
+        return GroupedDataset[T](self._node, nodes.Key("aggregate")).aggregate(**reducers)
 
     def join(
         self,
         other: "Dataset[U]",
         on: KeyOf[T],
         right_on: KeyOf[U] | None = None,
-        how: How = "inner",
+        how: nodes.How = "inner",
         *,
         broadcast: bool | None = None,
         suffix: str | None = None,
@@ -560,21 +535,21 @@ class Dataset(Generic[T]):
             [{'id': 1, 'cents': 5, 'name': 'Ada'}]
         """
         _check_dataset("join", other)
-        left = parse_key("join", on)
+        left = nodes.parse_key("join", on)
         right = left
         if right_on is not None:
-            right = parse_key("join", right_on)
+            right = nodes.parse_key("join", right_on)
         if left.fields and right.fields and len(left.fields) != len(right.fields):
             raise SpecError(f"join: on={left} and right_on={right} must have the same number of fields")
         _check_join_options(how=how, broadcast=broadcast, suffix=suffix)
         keys = f"on={left}"
         if str(right) != str(left):
             keys += f", right_on={right}"
-        call = called("join", f"{keys}, how={how!r}")
+        call = nodes.called("join", f"{keys}, how={how!r}")
         if left.function is None and right.function is None:  # "id" matches ["id"].
             left = replace(left, is_tuple=len(left.fields) > 1)
             right = replace(right, is_tuple=len(right.fields) > 1)
-        spec = JoinSpec(
+        spec = nodes.JoinSpec(
             left=replace(left, method="join, left side"),
             right=replace(right, method="join, right side"),
             how=how,
@@ -582,7 +557,7 @@ class Dataset(Generic[T]):
             left_fields=_field_names("left_fields", left_fields),
             right_fields=_field_names("right_fields", right_fields),
         )
-        return Dataset(JoinNode(call, (self._node, other._node), spec, broadcast))
+        return Dataset(nodes.JoinNode(call, (self._node, other._node), spec, broadcast))
 
     def distinct(self, key: KeyOf[T] | None = None, *more: str | Expression) -> "Dataset[T]":
         """Return a dataset with only the first record for each key.
@@ -596,12 +571,12 @@ class Dataset(Generic[T]):
             [{'id': 1, 'n': 5}]
         """
         if more:
-            parsed = parse_key("distinct", [key, *more])
+            parsed = nodes.parse_key("distinct", [key, *more])
         elif key is None:
             parsed = _whole_record("distinct")
         else:
-            parsed = parse_key("distinct", key)
-        return Dataset(DistinctNode(called("distinct", str(parsed)), (self._node,), parsed))
+            parsed = nodes.parse_key("distinct", key)
+        return Dataset(nodes.DistinctNode(nodes.called("distinct", str(parsed)), (self._node,), parsed))
 
     def sort(self, key: KeyOf[T] | None = None, descending: bool | Sequence[bool] = False) -> "Dataset[T]":
         """Return a dataset that is sorted by a key. The sort is stable, and None is always last.
@@ -617,9 +592,9 @@ class Dataset(Generic[T]):
         if key is None:
             parsed = _whole_record("sort")
         else:
-            parsed = parse_key("sort", key)
+            parsed = nodes.parse_key("sort", key)
         descending = _directions("sort", descending, parsed)
-        return Dataset(SortNode(called("sort", str(parsed)), (self._node,), parsed, descending))
+        return Dataset(nodes.SortNode(nodes.called("sort", str(parsed)), (self._node,), parsed, descending))
 
     def shuffle(self, seed: int | None = None) -> "Dataset[T]":
         """Put all records in a random order.
@@ -640,7 +615,7 @@ class Dataset(Generic[T]):
         """
         if seed is not None:
             _check_count("seed", seed, least=0)
-        return Dataset(ShuffleNode(called("shuffle", f"seed={seed}"), (self._node,), seed))
+        return Dataset(nodes.ShuffleNode(nodes.called("shuffle", f"seed={seed}"), (self._node,), seed))
 
     # --- others ------------------------------------------------------------------------------------------------------
 
@@ -652,7 +627,7 @@ class Dataset(Generic[T]):
             [1, 2, 2]
         """
         _check_dataset("union", other)
-        return Dataset(UnionNode(called("union"), (self._node, other._node)))
+        return Dataset(nodes.UnionNode(nodes.called("union"), (self._node, other._node)))
 
     def limit(self, n: int, offset: int = 0) -> "Dataset[T]":
         """Return a dataset of the `n` records after the first `offset`, however many tasks read them.
@@ -667,11 +642,11 @@ class Dataset(Generic[T]):
         _check_count("offset=", offset, least=0)
         return Dataset(self._limited(min(n, sys.maxsize - offset), offset))
 
-    def _limited(self, n: int, offset: int = 0) -> LimitNode:
+    def _limited(self, n: int, offset: int = 0) -> nodes.LimitNode:
         arguments = str(n)
         if offset:
             arguments += f", offset={offset}"
-        return LimitNode(called("limit", arguments), (self._node,), n, offset)
+        return nodes.LimitNode(nodes.called("limit", arguments), (self._node,), n, offset)
 
     def sample(self, fraction: float, seed: int = 0) -> "Dataset[T]":
         """Return a dataset that keeps each record with the probability `fraction`, from 0 to 1.
@@ -686,7 +661,9 @@ class Dataset(Generic[T]):
         if isinstance(fraction, bool) or not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
             raise SpecError(f"sample() takes a fraction from 0 to 1, not {fraction!r}; for a count, add limit()")
         _check_count("seed=", seed, least=0)
-        return Dataset(SampleNode(called("sample", f"{fraction}, seed={seed}"), (self._node,), float(fraction), seed))
+        return Dataset(
+            nodes.SampleNode(nodes.called("sample", f"{fraction}, seed={seed}"), (self._node,), float(fraction), seed)
+        )
 
     def explain(self) -> str:
         """Return a description of the job's stages, with the functions in each.
@@ -730,7 +707,7 @@ class Dataset(Generic[T]):
                         f"but it has {name!r:.200}: {check!r:.200}"
                     )
             inputs = (root, *(check._node for check in checks.values()))
-            root = CheckedNode(called("checks", ", ".join(map(repr, checks))), inputs, tuple(checks))
+            root = nodes.CheckedNode(nodes.called("checks", ", ".join(map(repr, checks))), inputs, tuple(checks))
         return DeferredPlan(root, min_rows=min_rows or 0, compression=compression)
 
     # --- running the job ---------------------------------------------------------------------------------------------
@@ -1166,7 +1143,7 @@ class Dataset(Generic[T]):
 class GroupedDataset(Generic[T]):
     """The result of `Dataset.groupby`. Within a group, the records are in the order of the dataset."""
 
-    def __init__(self, node: Node, key: Key) -> None:
+    def __init__(self, node: Node, key: nodes.Key) -> None:
         self._node = node
         self._key = key
 
@@ -1207,7 +1184,9 @@ class GroupedDataset(Generic[T]):
         arguments = [f"{name}={reducer}" for name, reducer in reducers.items()]
         if key_names:
             arguments.insert(0, f"by {self._key}")
-        return Dataset(AggregateNode(called("aggregate", ", ".join(arguments)), (self._node,), self._key, reducers))
+        return Dataset(
+            nodes.AggregateNode(nodes.called("aggregate", ", ".join(arguments)), (self._node,), self._key, reducers)
+        )
 
     @overload
     def map_groups(
@@ -1274,21 +1253,21 @@ class GroupedDataset(Generic[T]):
         schema = declared_schema("map_groups", schema)
         order = None
         if sort_by is not None:
-            order = parse_key("map_groups", sort_by)
+            order = nodes.parse_key("map_groups", sort_by)
             descending = _directions("map_groups", descending, order)
         elif descending is not False:
             raise SpecError("map_groups: descending= needs sort_by=")
-        call = called("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
+        call = nodes.called("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
-        return Dataset(MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources))
+        return Dataset(nodes.MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources))
 
 
-def _called_with(method: str, arguments: str, expressions: Iterable[Expression]) -> CallSite:
+def _called_with(method: str, arguments: str, expressions: Iterable[Expression]) -> nodes.CallSite:
     names = (short_name(function) for expression in expressions for function in functions_in(expression))
-    return called(method, arguments, next(names, ""))
+    return nodes.called(method, arguments, next(names, ""))
 
 
-def _directions(method: str, descending: object, key: Key) -> Directions:
+def _directions(method: str, descending: object, key: nodes.Key) -> nodes.Directions:
     if isinstance(descending, bool):
         return descending
     if isinstance(descending, list | tuple) and key.is_tuple:
@@ -1349,12 +1328,12 @@ def _check_pandas(method: str) -> None:
         raise SpecError(f"{method}: pandas is not installed; run: pip install pandas")
 
 
-def _whole_record(method: str) -> Key:
-    return Key(method, (None,))
+def _whole_record(method: str) -> nodes.Key:
+    return nodes.Key(method, (None,))
 
 
 def _check_join_options(*, how: object, broadcast: object, suffix: object) -> None:
-    if how not in get_args(How):
+    if how not in get_args(nodes.How):
         allowed = "'inner', 'left', 'outer', 'semi' or 'anti'"
         raise SpecError(f"join: how= must be {allowed}, not {how!r}; for 'right', swap the sides")
     if not isinstance(broadcast, bool | None):

@@ -22,21 +22,10 @@ from jobrunner.cluster.directory import (
     write_private,
 )
 from jobrunner.cluster.local import wait_accepting
+from jobrunner.cluster.ray import placement
 from jobrunner.cluster.ray.daemon import ClusterFiles, DaemonStatus
 from jobrunner.cluster.ray.head import client_of_ray, connect, draining_nodes, end_head, find_or_start, import_ray
 from jobrunner.cluster.ray.masters import record_masters, start_masters
-from jobrunner.cluster.ray.placement import (
-    TLS_DIRECTORY,
-    actors_of,
-    ask_all,
-    check_section,
-    create_actor,
-    on_node,
-    ray_ref,
-    results_of,
-    with_binding,
-    with_tls,
-)
 from jobrunner.master.config import check_new_group
 from jobrunner.support.error_text import counted
 from jobrunner.support.errors import JobrunnerError
@@ -72,7 +61,7 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
     existing cluster keeps its settings. Raises SpecError or Unavailable.
     """
     directory = directory.absolute()
-    check_section(settings.ray)
+    placement.check_section(settings.ray)
     with locked(directory), client_of_ray():
         if (directory / CLUSTER_FILE).exists():
             cluster = ClusterDir.read(directory)
@@ -81,7 +70,7 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
             _statuses(cluster)
         else:
             check_new_group(settings.cluster, settings.cluster.masters)
-            claim_directory(directory, settings, own_files=(TLS_DIRECTORY, "ray.log"))
+            claim_directory(directory, settings, own_files=(placement.TLS_DIRECTORY, "ray.log"))
             address, head_pid = find_or_start(directory, address, settings)
             ref = RayClusterRef(address, settings.ray.namespace)
             _record_head(ref, address, head_pid)
@@ -104,13 +93,13 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
 def _start_scaler(cluster: ClusterDir) -> None:
     from jobrunner.cluster.ray.scaler import ScalerActor  # Lazy, because it needs the extra.
 
-    here = on_node(import_ray().get_runtime_context().get_node_id(), soft=True)
+    here = placement.on_node(import_ray().get_runtime_context().get_node_id(), soft=True)
     arguments = ClusterFiles.read(cluster), str(cluster.path)
-    scaler = create_actor(
+    scaler = placement.create_actor(
         cluster, ScalerActor, *arguments, name="scaler-0", scheduling_strategy=here, get_if_exists=True, max_restarts=-1
     )
     try:
-        results_of([scaler.check.remote()])
+        placement.results_of([scaler.check.remote()])
     except JobrunnerError:
         import_ray().kill(scaler)  # The next `cluster up` must get a new scaler, not this one's error.
         raise
@@ -123,7 +112,7 @@ def ray_down(directory: Path) -> list[str]:
     """
     directory = directory.absolute()
     cluster = ClusterDir.read(directory)
-    ref = ray_ref(cluster)
+    ref = placement.ray_ref(cluster)
     with locked(directory), client_of_ray():
         lines = []
         if connect(ref.address, cluster.settings(), required=not ref.head_pid):
@@ -139,7 +128,7 @@ def ray_status(cluster: ClusterDir) -> RayStatus:
 
     This works without a running master.
     """
-    ref = ray_ref(cluster)
+    ref = placement.ray_ref(cluster)
     with client_of_ray():
         if not connect(ref.address, cluster.settings(), required=False):
             return RayStatus(ref.address, ref.namespace, reachable=False)
@@ -167,7 +156,7 @@ def survives_node_loss(nodes: list[str], quorum: int) -> bool:
 
 def _reconnect(cluster: ClusterDir, address: str) -> None:
     """Connect to an existing cluster's Ray, restarting it if it was started for this cluster and has exited."""
-    ref = ray_ref(cluster)
+    ref = placement.ray_ref(cluster)
     settings = cluster.settings()
     if address and address != ref.address:
         _record_head(ref, address, pid=0)  # The same nodes have a new head.
@@ -190,7 +179,7 @@ def _record_head(ref: RayClusterRef, address: str, pid: int) -> None:
 
 def _new_cluster(directory: Path, ref: RayClusterRef, settings: Settings) -> ClusterDir:
     """Create the operator's cluster directory, with no masters yet."""
-    settings = with_tls(with_binding(settings, is_own_ray=bool(ref.head_pid)), directory)
+    settings = placement.with_tls(placement.with_binding(settings, is_own_ray=bool(ref.head_pid)), directory)
     file = ClusterFile.new(settings, [], slots=0)
     file.ray = ref
     cluster = ClusterDir(directory, file, secrets.token_hex(32))
@@ -202,8 +191,8 @@ def _new_cluster(directory: Path, ref: RayClusterRef, settings: Settings) -> Clu
 
 def _statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
     """Return the daemons' statuses by actor, or None without a response, and record new masters in cluster.json."""
-    actors = actors_of(cluster, "worker") | actors_of(cluster, "master")
-    statuses = ask_all(actors, "status", timeout_s=cluster.settings().limits.call_timeout_ms / 1000)
+    actors = placement.actors_of(cluster, "worker") | placement.actors_of(cluster, "master")
+    statuses = placement.ask_all(actors, "status", timeout_s=cluster.settings().limits.call_timeout_ms / 1000)
     if cluster.file.masters:
         record_masters(cluster, statuses)
         with contextlib.suppress(OSError):  # The directory may be read-only for this user.
@@ -213,13 +202,13 @@ def _statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
 
 def _stop_actors(cluster: ClusterDir) -> list[str]:
     """Stop all actors, and return a line for each. The scaler goes first, since it would replace the others."""
-    stopped = list(actors_of(cluster, "worker"))
+    stopped = list(placement.actors_of(cluster, "worker"))
     for role in ("scaler", "worker", "slot", "master"):
-        actors = actors_of(cluster, role)
+        actors = placement.actors_of(cluster, role)
         if role == "master":
             _statuses(cluster)
         if role in ("scaler", "master"):
-            ask_all(actors, "stop", timeout_s=_STOP_S)
+            placement.ask_all(actors, "stop", timeout_s=_STOP_S)
             stopped += actors
         for actor in actors.values():
             import_ray().kill(actor)

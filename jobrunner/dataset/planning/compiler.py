@@ -13,26 +13,10 @@ from jobrunner.data.formats.lazy_imports import pa, row_values
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import is_database, is_table, output_format
 from jobrunner.data.storage.filesystem import storage_errors
+from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter, RecordFindings, RowCounter
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
-from jobrunner.dataset.plan import (
-    CheckedNode,
-    JoinNode,
-    KeyedNode,
-    KeyFilterNode,
-    KeySetNode,
-    LimitNode,
-    MapGroupsNode,
-    MapNode,
-    Node,
-    ReadNode,
-    ShuffleNode,
-    ordered_nodes,
-    output_of,
-    sees_order,
-    summary,
-    topological,
-)
+from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.branches import Branch, Stages
 from jobrunner.dataset.planning.destination import fixed_columns
 from jobrunner.dataset.planning.estimates import Estimates
@@ -105,7 +89,7 @@ def compile_plan(
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
     graph = stages.builder.build()
-    graph = msgspec.structs.replace(graph, recipe=summary(plan.root), operations=stages.operations(graph))
+    graph = msgspec.structs.replace(graph, recipe=nodes.summary(plan.root), operations=stages.operations(graph))
     check_loop_variables(graph.user_functions())
     return CompiledPlan(graph, stages.notes, compiler.plan)
 
@@ -125,7 +109,7 @@ def _screened(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> B
 
 def _in_parts(compiler: Compiler, parts: int | None, *, is_collected: bool) -> Branches:
     """Return the final branches, whose tasks each write one part of the output."""
-    is_small = parts is None and compiler.estimates.is_small(output_of(compiler.plan.root))
+    is_small = parts is None and compiler.estimates.is_small(nodes.output_of(compiler.plan.root))
     branches = compiler.final_branches(in_one_task=is_collected or is_small or parts == 1)
     if not parts:
         return branches
@@ -157,7 +141,7 @@ class Compiler:
         self.stages = Stages()
         self.estimates = Estimates(self.plan)
         self._records = RecordPlanner(self.plan, self.stages)
-        self._ordered = ordered_nodes(self.plan.root, is_ordered=is_ordered)
+        self._ordered = nodes.ordered_nodes(self.plan.root, is_ordered=is_ordered)
         self._tables: dict[Node, TypedBranches] = {}  # The results of the nodes with a schema.
         self._branches: dict[Node, Branches] = {}  # The results of the nodes without a schema.
 
@@ -169,12 +153,12 @@ class Compiler:
 
     def final_branches(self, *, in_one_task: bool = False, needs_order: bool = True) -> Branches:
         """Compile all nodes, and return the open branches of the last. `in_one_task` applies to a sort of a table."""
-        nodes = topological(self.plan.root)
-        uses = Counter(source for node in nodes for source in node.inputs)
-        before_limits = _before_limits(nodes)
-        before_functions = {source for node in nodes if node.functions for source in node.inputs}
-        for node in nodes:
-            if isinstance(node, CheckedNode):
+        all_nodes = nodes.topological(self.plan.root)
+        uses = Counter(source for node in all_nodes for source in node.inputs)
+        before_limits = _before_limits(all_nodes)
+        before_functions = {source for node in all_nodes if node.functions for source in node.inputs}
+        for node in all_nodes:
+            if isinstance(node, nodes.CheckedNode):
                 continue
             if node.functions:
                 self._compile_with_resources(node, is_before_limit=node in before_limits)
@@ -182,9 +166,9 @@ class Compiler:
                 self._compile(node)
             branches = self._branches_of(node)
             if uses[node] > 1 or any(len(branch.operators) > FUSED_OPERATORS_MAX for branch in branches):
-                with_splits = isinstance(node, ReadNode) and node in before_functions
+                with_splits = isinstance(node, nodes.ReadNode) and node in before_functions
                 self._set_branches(node, self.stages.shared(branches, with_splits=with_splits))
-        output = output_of(self.plan.root)
+        output = nodes.output_of(self.plan.root)
         if output in self._tables and self.plan.needs_result and needs_order:
             return self._on_tables.in_order(self._tables[output], in_one_task=in_one_task).branches
         return self._unordered(output)
@@ -192,7 +176,7 @@ class Compiler:
     def after_checks(self, branches: Branches) -> Branches:
         """Add the stages of the plan's checks, and make the final branches wait for them."""
         root = self.plan.root
-        if not isinstance(root, CheckedNode):
+        if not isinstance(root, nodes.CheckedNode):
             return branches
         findings = []
         for name, node in zip(root.names, root.inputs[1:], strict=True):
@@ -225,10 +209,10 @@ class Compiler:
 
         Before a limit, the functions do share a stage, because an earlier stage would process all records.
         """
-        resources = node.resources if isinstance(node, MapNode | MapGroupsNode) else StepResources()
-        first_resources = resources if isinstance(node, MapNode) else StepResources()
+        resources = node.resources if isinstance(node, nodes.MapNode | nodes.MapGroupsNode) else StepResources()
+        first_resources = resources if isinstance(node, nodes.MapNode) else StepResources()
         # The function of `map_groups` runs after a shuffle, so only its key functions continue the input's stages.
-        continues_inputs = not isinstance(node, MapGroupsNode) or len(node.functions) > 1
+        continues_inputs = not isinstance(node, nodes.MapGroupsNode) or len(node.functions) > 1
         if continues_inputs and not is_before_limit:
             for source in node.inputs:
                 ready = [self.stages.ready_for(branch, first_resources) for branch in self._branches_of(source)]
@@ -241,15 +225,15 @@ class Compiler:
         self._set_branches(node, marked)
 
     def _compile(self, node: Node) -> None:
-        if isinstance(node, ReadNode):
+        if isinstance(node, nodes.ReadNode):
             self._read(node)
             return
         is_ordered = node in self._ordered
         tables = self._input_tables(node)
         result: TypedBranches | Branches
-        if isinstance(node, KeySetNode):
+        if isinstance(node, nodes.KeySetNode):
             result = [self._on_tables.key_set(node, tables[0])]
-        elif isinstance(node, KeyFilterNode):
+        elif isinstance(node, nodes.KeyFilterNode):
             result = self._on_tables.key_filter(node, tables[0], *self._branches[node.inputs[1]])
         elif len(tables) == len(node.inputs) and self._on_tables.can_compile(node):
             result = self._on_tables.compile(node, list(tables.values()), is_ordered=is_ordered)
@@ -270,7 +254,7 @@ class Compiler:
     def _input_tables(self, node: Node) -> dict[int, TypedBranches]:
         """Return the inputs that are tables, by position. An order that a shuffle would destroy anyway is dropped."""
         tables = {}
-        seen = sees_order(node, is_ordered=True)
+        seen = nodes.sees_order(node, is_ordered=True)
         for position, source in enumerate(node.inputs):
             if source in self._tables:
                 tables[position] = self._tables[source]
@@ -278,7 +262,7 @@ class Compiler:
                     tables[position] = self._on_tables.unordered(tables[position])
         return tables
 
-    def _read(self, node: ReadNode) -> None:
+    def _read(self, node: nodes.ReadNode) -> None:
         if node not in self.plan.scans:
             self._branches[node] = [self._records.read(node)]
             return
@@ -293,18 +277,22 @@ class Compiler:
         self._tables[node] = self._on_tables.scanned(node, branch)
 
 
-def _before_limits(nodes: Sequence[Node]) -> set[Node]:
-    """Return the nodes whose records reach a limit without a shuffle. `nodes` are in topological order."""
+def _before_limits(all_nodes: Sequence[Node]) -> set[Node]:
+    """Return the nodes whose records reach a limit without a shuffle. `all_nodes` is in topological order."""
     upstream = set[Node]()
-    for node in reversed(nodes):
-        if isinstance(node, LimitNode) or node in upstream:
+    for node in reversed(all_nodes):
+        if isinstance(node, nodes.LimitNode) or node in upstream:
             upstream.update(
-                source for source in node.inputs if not isinstance(source, KeyedNode | JoinNode | ShuffleNode)
+                source
+                for source in node.inputs
+                if not isinstance(source, nodes.KeyedNode | nodes.JoinNode | nodes.ShuffleNode)
             )
     return upstream
 
 
-def _scan_notes(node: ReadNode, narrowed: PrunedSource, columns: Sequence[str], *, all_columns: int) -> tuple[str, ...]:
+def _scan_notes(
+    node: nodes.ReadNode, narrowed: PrunedSource, columns: Sequence[str], *, all_columns: int
+) -> tuple[str, ...]:
     names = list(columns[:_SHOWN_COLUMNS])
     if len(columns) > _SHOWN_COLUMNS:
         names.append("...")

@@ -21,17 +21,9 @@ from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.text import Lines, Text
 from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import Expression, columns_in
-from jobrunner.dataset.plan import (
-    CheckedNode,
-    Node,
-    ReadNode,
-    output_of,
-    reads_of,
-    summary,
-    topological,
-    with_reads,
-)
+from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.compiler import CompiledPlan, Sink, compile_plan
 from jobrunner.dataset.planning.destination import checked_columns, resolve_for_destination
 from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
@@ -75,11 +67,11 @@ class DeferredPlan:
     def to_job(self, format: OutputFormat | str, **options: Any) -> Job:
         """Return the job, without opening a source. `options` are arguments of Job. Raises SpecError."""
         function = _UncompiledFunction(
-            tuple(user_function for node in topological(self._root) for user_function in node.functions)
+            tuple(user_function for node in nodes.topological(self._root) for user_function in node.functions)
         )
         stages = list[Stage]()
-        written = reads_of(output_of(self._root))
-        for node in reads_of(self._root):
+        written = nodes.reads_of(nodes.output_of(self._root))
+        for node in nodes.reads_of(self._root):
             source = Source(
                 node.source.urls,
                 input_format(node.source.format),
@@ -91,29 +83,29 @@ class DeferredPlan:
                 source = replace(source, incremental=IncrementalOptions(node.source.on_changed))
             stages.append(Stage(f"source-{len(stages) + 1}", StageFunctions(function), sources=(source,)))
         format = output_format(format)
-        if isinstance(self._root, CheckedNode) and isinstance(format, LakehouseFormat):
+        if isinstance(self._root, nodes.CheckedNode) and isinstance(format, LakehouseFormat):
             format = with_hints(format, checked_columns=checked_columns(self._root))
         outputs = {MAIN_OUTPUT: format}
-        graph = JobGraph(stages=tuple(stages), outputs=outputs, recipe=summary(self._root), logical_plan=self)
+        graph = JobGraph(stages=tuple(stages), outputs=outputs, recipe=nodes.summary(self._root), logical_plan=self)
         return job_from_graph(replace(graph, min_rows=self._min_rows, settings=self._settings), **options)
 
     def _as_submitted(self, graph: JobGraph) -> Node:
-        sources = dict(zip(reads_of(self._root), graph.sources, strict=True))
+        sources = dict(zip(nodes.reads_of(self._root), graph.sources, strict=True))
 
-        def change(node: ReadNode) -> ReadNode:
+        def change(node: nodes.ReadNode) -> nodes.ReadNode:
             source = sources[node]
             given = dataclasses.replace(node.source, urls=source.urls, format=source.format)
             return replace(node, source=given, incremental=source.incremental, is_for_checks=source.is_for_checks)
 
-        return with_reads(self._root, change)
+        return nodes.with_reads(self._root, change)
 
     def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
         root = self._as_submitted(graph)
-        refuse_limits(output_of(root))
+        refuse_limits(nodes.output_of(root))
         refuse_joins(root)
-        conditions = row_conditions(output_of(root), settings)
-        with_checks = row_conditions(root, settings) if isinstance(root, CheckedNode) else {}
-        reads = iter(reads_of(root))
+        conditions = row_conditions(nodes.output_of(root), settings)
+        with_checks = row_conditions(root, settings) if isinstance(root, nodes.CheckedNode) else {}
+        reads = iter(nodes.reads_of(root))
 
         def change(source: Source) -> Source:
             node = next(reads)
@@ -129,7 +121,7 @@ class DeferredPlan:
         root = self._as_submitted(graph)
         if settings and graph.is_incremental:
             root = _with_copies_for_checks(root, settings)
-            root = with_reads(root, lambda node: _without_bare_headers(node, settings))
+            root = nodes.with_reads(root, lambda node: _without_bare_headers(node, settings))
         format = graph.output_format
         if output is None:
             plan = resolve(root, settings, tolerated=UnreadableSourceError)
@@ -174,7 +166,7 @@ def _wanted(
 def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
     """Give checks their own nodes for the files that the output filters out, so those cannot change its types."""
     check_files = {}  # For each source, the files that only checks read.
-    for read in reads_of(root):
+    for read in nodes.reads_of(root):
         if read.incremental is not None and len(read.incremental.read_files) > len(read.incremental.files):
             recorded = {file.url for file in read.incremental.files}
             check_files[read] = [file for file in read.incremental.read_files if file.url not in recorded]
@@ -186,21 +178,21 @@ def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
         reads = check_files.keys() & conditions.keys()
         return any(_wanted(read.source.format, check_files[read], conditions[read], settings) for read in reads)
 
-    written = set(topological(output_of(root)))
+    written = set(nodes.topological(nodes.output_of(root)))
     copies: dict[Node, Node] = {}
-    for node in topological(root):
+    for node in nodes.topological(root):
         if node in written and not needs_others(node):
             copies[node] = node
-        elif isinstance(node, ReadNode) and node in check_files:
+        elif isinstance(node, nodes.ReadNode) and node in check_files:
             assert node.incremental is not None
             incremental = replace(node.incremental, files=node.incremental.read_files)
             copies[node] = replace(node, incremental=incremental, is_for_checks=True)
         else:
             copies[node] = replace(node, inputs=tuple(copies[source] for source in node.inputs))
-    return replace(root, inputs=(output_of(root), *copies[root].inputs[1:]))
+    return replace(root, inputs=(nodes.output_of(root), *copies[root].inputs[1:]))
 
 
-def _without_bare_headers(node: ReadNode, settings: Settings) -> ReadNode:
+def _without_bare_headers(node: nodes.ReadNode, settings: Settings) -> nodes.ReadNode:
     """Read no CSV files if none has a row, since a new table would get only columns of text."""
     format = node.source.format
     if type(format) is not Csv or node.incremental is None:

@@ -9,21 +9,12 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import reduce
 
+from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, conjuncts, functions_in, substitute
-from jobrunner.dataset.plan import (
-    HIDDEN,
-    AggregateNode,
-    FilterNode,
-    JoinNode,
-    Node,
-    ProjectNode,
-    SortNode,
-    ordered_nodes,
-    topological,
-)
+from jobrunner.dataset.plan import Node
 from jobrunner.dataset.scans.interface import Demand
 
-UNKNOWN_COLUMN = Column(f"{HIDDEN}unknown")  # No directory has it, so it may have any value.
+UNKNOWN_COLUMN = Column(f"{nodes.HIDDEN}unknown")  # No directory has it, so it may have any value.
 
 
 def trace_filters(root: Node, origin: Callable[[Node, int, str], Expression]) -> Mapping[Node, Expression]:
@@ -32,9 +23,9 @@ def trace_filters(root: Node, origin: Callable[[Node, int, str], Expression]) ->
     `origin` gives a node's column in terms of its input at a position, or UNKNOWN_COLUMN if filters must stop there.
     """
     conditions: dict[Node, Expression] = {root: UNKNOWN_COLUMN}
-    for node in reversed(topological(root)):
+    for node in reversed(nodes.topological(root)):
         later = conditions[node]
-        if isinstance(node, FilterNode):
+        if isinstance(node, nodes.FilterNode):
             later = reduce(operator.and_, map(without_functions, conjuncts(node.condition)), later)
         for position, source in enumerate(node.inputs):
             origins = {name: origin(node, position, name) for name in columns_in(later) if name != UNKNOWN_COLUMN.name}
@@ -55,24 +46,24 @@ def without_functions(expression: Expression) -> Expression:
 
 def find_demands(root: Node, *, needs_result: bool) -> dict[Node, Demand]:
     """Return the demand on each node. A node with several consumers must provide all its columns and rows."""
-    ordered = ordered_nodes(root, is_ordered=needs_result)
-    uses = Counter(source for node in topological(root) for source in node.inputs)
+    ordered = nodes.ordered_nodes(root, is_ordered=needs_result)
+    uses = Counter(source for node in nodes.topological(root) for source in node.inputs)
 
     def origin(node: Node, position: int, name: str) -> Expression:
         if node.functions or uses[node.inputs[position]] > 1:
             return UNKNOWN_COLUMN
         match node:
-            case FilterNode() | SortNode():
+            case nodes.FilterNode() | nodes.SortNode():
                 return Column(name)
-            case JoinNode() if position == 0 and node.spec.how != "outer" and node not in ordered:
+            case nodes.JoinNode() if position == 0 and node.spec.how != "outer" and node not in ordered:
                 return Column(name)  # The order of a join depends on the size of its sides.
-            case ProjectNode(projection=projection) if copied := projection.copied_column(name):
+            case nodes.ProjectNode(projection=projection) if copied := projection.copied_column(name):
                 return Column(copied)
         return UNKNOWN_COLUMN
 
     conditions = trace_filters(root, origin)
     demands = {root: Demand(columns=None if needs_result else frozenset())}
-    for node in reversed(topological(root)):
+    for node in reversed(nodes.topological(root)):
         columns = _named_columns(node, demands[node].columns)
         for source in node.inputs:
             demands[source] = Demand(columns if uses[source] == 1 else None, tuple(conjuncts(conditions[source])))
@@ -80,12 +71,14 @@ def find_demands(root: Node, *, needs_result: bool) -> dict[Node, Demand]:
 
 
 def _named_columns(node: Node, later: frozenset[str] | None) -> frozenset[str] | None:
-    if isinstance(node, JoinNode) and node.spec.suffix:  # What a name refers to depends on all columns.
+    if isinstance(node, nodes.JoinNode) and node.spec.suffix:  # What a name refers to depends on all columns.
         return None
     reads = node.reads
-    if isinstance(node, ProjectNode):
+    if isinstance(node, nodes.ProjectNode):
         reads = node.projection.reads
-    if isinstance(node, AggregateNode) or (isinstance(node, ProjectNode) and not node.projection.keeps_others):
+    if isinstance(node, nodes.AggregateNode) or (
+        isinstance(node, nodes.ProjectNode) and not node.projection.keeps_others
+    ):
         later = frozenset()
     if reads is None or later is None:
         return None

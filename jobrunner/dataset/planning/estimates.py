@@ -17,21 +17,8 @@ from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.filesystem import read_head
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.urls import compression_of, is_local
-from jobrunner.dataset.plan import (
-    AggregateNode,
-    JoinNode,
-    JoinSpec,
-    KeyFilterNode,
-    LimitNode,
-    Node,
-    ProjectNode,
-    ReadNode,
-    UnionNode,
-    is_plain,
-    is_selection,
-    reads_of,
-    topological,
-)
+from jobrunner.dataset import plan as nodes
+from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.engine.graph.stages import IncrementalOptions, Source
 from jobrunner.protocol.run_options import parse_urls
@@ -72,18 +59,18 @@ class Estimates:
     def is_small_final_aggregate(self, node: Node) -> bool:
         """Return whether a node aggregates small sources, and no work follows that would gain from several tasks."""
         last = self._plan.root
-        while is_plain(last) or isinstance(last, LimitNode):
+        while nodes.is_plain(last) or isinstance(last, nodes.LimitNode):
             last = last.inputs[0]
-        if last is not node or not isinstance(node, AggregateNode):
+        if last is not node or not isinstance(node, nodes.AggregateNode):
             return False
-        return all(_has_few_items(read) or self.is_small(read, as_records=True) for read in reads_of(node))
+        return all(_has_few_items(read) or self.is_small(read, as_records=True) for read in nodes.reads_of(node))
 
     def has_large_input(self) -> bool:
-        scanned = [node for node in reads_of(self._plan.root) if node in self._plan.scans]
+        scanned = [node for node in nodes.reads_of(self._plan.root) if node in self._plan.scans]
         return sum(self._plan.pruned_source(node).stored_bytes for node in scanned) > LARGE_INPUT_BYTES
 
     def _size(self, root: Node) -> TableSize | None:
-        for node in topological(root):
+        for node in nodes.topological(root):
             if node not in self._sizes:
                 self._sizes[node] = self._measure(node)
         return self._sizes[root]
@@ -91,10 +78,10 @@ class Estimates:
     def _measure(self, node: Node) -> TableSize | None:
         if node not in self._plan.schemas:
             return None
-        if isinstance(node, ReadNode):
+        if isinstance(node, nodes.ReadNode):
             return self._plan.pruned_source(node).size
         inputs = [self._sizes[source] for source in node.inputs]
-        if isinstance(node, KeyFilterNode):
+        if isinstance(node, nodes.KeyFilterNode):
             return inputs[0]
         known = [size for size in inputs if size is not None]
         size = None
@@ -105,7 +92,7 @@ class Estimates:
         widths = [_fixed_width(schema.field(name).type) for name in self._plan.columns(node)]
         if rows is not None and None not in widths:
             return TableSize(rows, rows * sum(filter(None, widths)))
-        if node.functions and isinstance(node, ProjectNode | AggregateNode):
+        if node.functions and isinstance(node, nodes.ProjectNode | nodes.AggregateNode):
             return None  # A function's values may be of any size.
         return size
 
@@ -119,9 +106,9 @@ def _fixed_width(kind: pa.DataType) -> int | None:
 def _rows_max(node: Node, size: TableSize | None) -> int | None:
     if size is not None:
         return size.rows
-    if isinstance(node, LimitNode):
+    if isinstance(node, nodes.LimitNode):
         return node.count
-    if isinstance(node, AggregateNode) and node.is_total:
+    if isinstance(node, nodes.AggregateNode) and node.is_total:
         return 1
     return None
 
@@ -129,20 +116,20 @@ def _rows_max(node: Node, size: TableSize | None) -> int | None:
 def _derived_size(node: Node, inputs: Sequence[TableSize]) -> TableSize | None:
     rows, size = inputs[0]
     match node:
-        case LimitNode(count=count) if count < rows:
+        case nodes.LimitNode(count=count) if count < rows:
             return TableSize(count, size * count // rows)
-        case UnionNode():
+        case nodes.UnionNode():
             return TableSize(sum(part.rows for part in inputs), sum(part.bytes for part in inputs))
-        case JoinNode(spec=JoinSpec(filters=False)):
+        case nodes.JoinNode(spec=nodes.JoinSpec(filters=False)):
             right = inputs[1]
             return TableSize((rows + 1) * (right.rows + 1), size * (right.rows + 1) + right.bytes * (rows + 1))
-        case AggregateNode(is_total=True):
+        case nodes.AggregateNode(is_total=True):
             return TableSize(1, size * len(node.reducers) + _COMPUTED_BYTES * len(node.reducers))
-        case AggregateNode():
+        case nodes.AggregateNode():
             return TableSize(rows, size + rows * _COMPUTED_BYTES * len(node.reducers))
-        case ProjectNode():
+        case nodes.ProjectNode():
             return TableSize(rows, size + rows * _COMPUTED_BYTES * len(node.expressions))
-    if isinstance(node, JoinNode) or is_selection(node):
+    if isinstance(node, nodes.JoinNode) or nodes.is_selection(node):
         return inputs[0]
     return None
 
@@ -163,15 +150,15 @@ def local_files(source: Input | Source, incremental: IncrementalOptions | None) 
     return () if listing.missing else listing.files
 
 
-def _has_few_items(node: ReadNode) -> bool:
+def _has_few_items(node: nodes.ReadNode) -> bool:
     return isinstance(node.source.format, Items) and len(node.source.format.items) <= RECORDS_MAX
 
 
 def _has_few_lines(node: Node) -> bool:
     """Return whether a node has few lines of uncompressed text. For other records, file sizes give no bound."""
-    while is_selection(node):
+    while nodes.is_selection(node):
         node = node.inputs[0]
-    if not isinstance(node, ReadNode) or not isinstance(node.source.format, LineFormat):
+    if not isinstance(node, nodes.ReadNode) or not isinstance(node.source.format, LineFormat):
         return False
     files = local_files(node.source, node.incremental)
     if not files or any(file.bytes < 0 or compression_of(file.url) for file in files):

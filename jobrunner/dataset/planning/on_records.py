@@ -14,54 +14,24 @@ from msgspec.structs import asdict, replace
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import Call, Column, Expression, substitute
 from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.operators import Apply, CarriedRows, Filter, FlatMap, Map, MapBatches, Operator, Store, Ungroup
-from jobrunner.dataset.plan import (
-    AggregateNode,
-    DistinctNode,
-    ExplodeNode,
-    FilterNode,
-    JoinNode,
-    JoinSpec,
-    Key,
-    KeyedNode,
-    LimitNode,
-    MapGroupsNode,
-    MapNode,
-    Node,
-    ProjectNode,
-    ReadNode,
-    SampleNode,
-    ShuffleNode,
-    SortNode,
-    UnionNode,
-)
+from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.field_tracking import FieldTracker, named_fields
 from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.records import grouping
 from jobrunner.dataset.records.columns import Explode, KeepFields, ProjectFields, Where
 from jobrunner.dataset.records.field_notes import SendFields
-from jobrunner.dataset.records.grouping import (
-    Aggregation,
-    ByKey,
-    ByKeyThenOrder,
-    ByOrder,
-    ByValue,
-    FirstOfGroups,
-    FoldChunks,
-    InOrder,
-    MapGroups,
-    Project,
-    aggregating,
-)
 from jobrunner.dataset.records.joins import BroadcastJoin, Join, JoinSide, Summarize
 from jobrunner.engine.functions.reducers import First
 from jobrunner.engine.functions.user_function import short_name
 
 Branches = Sequence[Branch]
-_Holder = TypeVar("_Holder", Operator, JoinSpec)
+_Holder = TypeVar("_Holder", Operator, nodes.JoinSpec)
 
 
 class RecordPlanner:
@@ -84,24 +54,24 @@ class RecordPlanner:
 
     def _compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
         match node:
-            case UnionNode():
+            case nodes.UnionNode():
                 return [branch for branches in inputs for branch in branches]
-            case KeyedNode():
+            case nodes.KeyedNode():
                 checked = [_with_order_check(branch, node) for branch in inputs[0]]
-                if isinstance(node, SortNode | DistinctNode):
+                if isinstance(node, nodes.SortNode | nodes.DistinctNode):
                     checked = self._carried(node.inputs[0], checked)
                 return [self._shuffle(node, checked, is_ordered=is_ordered)]
-            case LimitNode():
+            case nodes.LimitNode():
                 return [first_records(self._stages, inputs[0], node)]
-            case ShuffleNode():
+            case nodes.ShuffleNode():
                 return [self._random_order(node, self._carried(node.inputs[0], inputs[0]))]
-            case SampleNode():
+            case nodes.SampleNode():
                 return self.sample(node, inputs[0])
-            case JoinNode():
+            case nodes.JoinNode():
                 return self._join(node, *map(self._carried, node.inputs, inputs), is_ordered=is_ordered)
         return self.narrow(node, inputs[0])
 
-    def read(self, node: ReadNode) -> Branch:
+    def read(self, node: nodes.ReadNode) -> Branch:
         source = node.source
         used = self._used(node)
         if type(source.format) is JsonLines and used is not None:
@@ -126,7 +96,7 @@ class RecordPlanner:
         operator = self._narrow_operator(node)
         continued = []
         for branch in branches:
-            branch = _reading(branch, Key(operator.method, named_fields(node)))
+            branch = _reading(branch, nodes.Key(operator.method, named_fields(node)))
             if branch.gives_batches:
                 continued.append(branch.then(_on_batches(operator), node.call))
             elif branch.gives_single_records:
@@ -137,17 +107,17 @@ class RecordPlanner:
 
     def _narrow_operator(self, node: Node) -> Where | ProjectFields | Explode | Apply:
         match node:
-            case FilterNode():
+            case nodes.FilterNode():
                 return Where(self._retyped(node.condition, node.inputs[0]), self._next_call("filter"))
-            case ProjectNode():
+            case nodes.ProjectNode():
                 computed = {
                     name: self._retyped(expression, node.inputs[0])
                     for name, expression in node.projection.computed.items()
                 }
                 return ProjectFields(replace(node.projection, computed=computed), self._next_call(node.call.method))
-            case ExplodeNode():
+            case nodes.ExplodeNode():
                 return Explode(node.name, self._next_call("explode"))
-        assert isinstance(node, MapNode), node
+        assert isinstance(node, nodes.MapNode), node
         limits = node.limits
         if limits.rate:  # Each call has its own rate.
             self._rate_limits += 1
@@ -182,7 +152,7 @@ class RecordPlanner:
     def _numbered(self, holder: _Holder, node: Node) -> _Holder:
         """Return an operator or a JoinSpec whose keys say which call of their method they belong to."""
         for name, key in asdict(holder).items():
-            if isinstance(key, Key):
+            if isinstance(key, nodes.Key):
                 source = node.inputs[name == "right"]
                 fields = tuple(
                     self._retyped(field, source) if isinstance(field, Call) else field for field in key.fields
@@ -190,7 +160,7 @@ class RecordPlanner:
                 holder = replace(holder, **{name: replace(key, fields=fields, method=self._next_call(key.method))})
         return holder
 
-    def _shuffle(self, node: KeyedNode, branches: Branches, *, is_ordered: bool) -> Branch:
+    def _shuffle(self, node: nodes.KeyedNode, branches: Branches, *, is_ordered: bool) -> Branch:
         before, shuffle, after = _shuffle_steps(node, is_ordered=is_ordered)
         if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
             shuffle = replace(shuffle, is_sorted=False, tasks=1)  # One task has its keys in order without a sample.
@@ -198,17 +168,17 @@ class RecordPlanner:
         parents = []
         branches = self._stages.few(branches)
         for position, branch in enumerate(branches):
-            branch = _reading(branch, *(key for key in asdict(before).values() if isinstance(key, Key)))
+            branch = _reading(branch, *(key for key in asdict(before).values() if isinstance(key, nodes.Key)))
             last = before.for_branch(position)
-            if not isinstance(last, Project):
+            if not isinstance(last, grouping.Project):
                 branch = self._pruned(branch, node)
             elif node.reads is not None and (node.expressions or not branch.gives_single_records):
-                assert isinstance(shuffle.combine, Aggregation)
-                last = FoldChunks(last.key, last.inputs, shuffle.combine)
+                assert isinstance(shuffle.combine, grouping.Aggregation)
+                last = grouping.FoldChunks(last.key, last.inputs, shuffle.combine)
                 shuffle = replace(shuffle, combine=replace(shuffle.combine, gets_partials=True))
             parents.append(self._stages.close(branch.ended(last, node.call)))
         reducing = Branch(parents=tuple(parents), shuffle=shuffle).then(after, node.call)
-        return reducing.receiving(branches) if isinstance(node, DistinctNode | SortNode) else reducing
+        return reducing.receiving(branches) if isinstance(node, nodes.DistinctNode | nodes.SortNode) else reducing
 
     def _carried(self, source: Node, branches: Branches) -> list[Branch]:
         """Convert batches that may have float32 vectors to rows, in a way that keeps that type."""
@@ -217,7 +187,7 @@ class RecordPlanner:
             return list(branches)
         return [branch.then(CarriedRows()) if branch.gives_batches else branch for branch in branches]
 
-    def _random_order(self, node: ShuffleNode, branches: Branches) -> Branch:
+    def _random_order(self, node: nodes.ShuffleNode, branches: Branches) -> Branch:
         from jobrunner.dataset.tables.exchange import ByRandomKey
 
         seed = node.draw_seed()
@@ -231,7 +201,7 @@ class RecordPlanner:
         reducing = Branch(parents=tuple(parents), shuffle=ShuffleOptions(is_sorted=True))
         return reducing.then(Ungroup(), node.call).receiving(keyed)
 
-    def sample(self, node: SampleNode, branches: Branches) -> Branches:
+    def sample(self, node: nodes.SampleNode, branches: Branches) -> Branches:
         from jobrunner.dataset.tables.exchange import SampleRecords, SampleRows
 
         def sampling(branch: Branch, edges: tuple[int, ...], position: int) -> Operator:
@@ -240,7 +210,7 @@ class RecordPlanner:
 
         return self._stages.numbered(self._stages.few(branches), sampling, node.call)
 
-    def _join(self, node: JoinNode, left: Branches, right: Branches, *, is_ordered: bool) -> Branches:
+    def _join(self, node: nodes.JoinNode, left: Branches, right: Branches, *, is_ordered: bool) -> Branches:
         spec = self._numbered(node.spec, node)
         if self._plan.strategy(node) != "shuffle":
             return self._broadcast_join(node, spec, left, right)
@@ -257,11 +227,11 @@ class RecordPlanner:
         joining = Branch(parents=(*rights, *lefts), shuffle=shuffle).with_step(FieldStep())
         return [joining.then(Join(spec, wanted), node.call)]
 
-    def _close_side(self, branches: Branches, side: JoinSide, node: JoinNode) -> list[str]:
+    def _close_side(self, branches: Branches, side: JoinSide, node: nodes.JoinNode) -> list[str]:
         reading = [_reading(branch, side.key) for branch in self._stages.few(branches)]
         return [self._stages.close(branch.then(replace(side, steps=branch.steps), node.call)) for branch in reading]
 
-    def _broadcast_join(self, node: JoinNode, spec: JoinSpec, left: Branches, right: Branches) -> Branches:
+    def _broadcast_join(self, node: nodes.JoinNode, spec: nodes.JoinSpec, left: Branches, right: Branches) -> Branches:
         stages = self._stages
         right_stages = [stages.stored_records(branch).parents[0] for branch in stages.few(right)]
         summary_stages = []
@@ -278,33 +248,37 @@ class RecordPlanner:
         return joined
 
 
-def _reading(branch: Branch, *keys: Key) -> Branch:
+def _reading(branch: Branch, *keys: nodes.Key) -> Branch:
     for key in keys if branch.tracks_fields else ():
         branch = branch.with_step(FieldStep(method=key.method, reads=key.columns or ()))
     return branch
 
 
-def _shuffle_steps(node: KeyedNode, *, is_ordered: bool) -> tuple[Operator, ShuffleOptions, Operator]:
+def _shuffle_steps(node: nodes.KeyedNode, *, is_ordered: bool) -> tuple[Operator, ShuffleOptions, Operator]:
     """Return the operator that ends the stages of a node's input, the shuffle, and the operator after it."""
     by_key = ShuffleOptions(is_sorted=is_ordered)
     match node:
-        case DistinctNode():
-            return ByValue(node.key), replace(by_key, combine=First()), FirstOfGroups()
-        case SortNode(count=0):
+        case nodes.DistinctNode():
+            return grouping.ByValue(node.key), replace(by_key, combine=First()), grouping.FirstOfGroups()
+        case nodes.SortNode(count=0):
             return (
-                ByOrder(node.key, node.descending, breaks_ties=True),
+                grouping.ByOrder(node.key, node.descending, breaks_ties=True),
                 ShuffleOptions(is_sorted=True),
-                InOrder(node.key),
+                grouping.InOrder(node.key),
             )
-        case SortNode():
-            return ByOrder(node.key, node.descending, node.count), ShuffleOptions(tasks=1), InOrder(node.key)
-        case MapGroupsNode(order=Key() as order):
-            by_order = ByKeyThenOrder(node.key, order, node.descending)
-            return by_order, replace(by_key, sort_values=True), MapGroups(node.function, is_sorted=True)
-        case MapGroupsNode():
-            return ByKey(node.key), by_key, MapGroups(node.function)
-    assert isinstance(node, AggregateNode), node
-    before, aggregation, after = aggregating(node.key, node.reducers)
+        case nodes.SortNode():
+            return (
+                grouping.ByOrder(node.key, node.descending, node.count),
+                ShuffleOptions(tasks=1),
+                grouping.InOrder(node.key),
+            )
+        case nodes.MapGroupsNode(order=nodes.Key() as order):
+            by_order = grouping.ByKeyThenOrder(node.key, order, node.descending)
+            return by_order, replace(by_key, sort_values=True), grouping.MapGroups(node.function, is_sorted=True)
+        case nodes.MapGroupsNode():
+            return grouping.ByKey(node.key), by_key, grouping.MapGroups(node.function)
+    assert isinstance(node, nodes.AggregateNode), node
+    before, aggregation, after = grouping.aggregating(node.key, node.reducers)
     if node.is_total:
         return before, ShuffleOptions(tasks=1, combine=aggregation), after
     return before, replace(by_key, combine=aggregation), after
@@ -320,7 +294,7 @@ def _with_order_check(branch: Branch, node: Node) -> Branch:
     return branch.then(OrderCheck(fields)) if fields else branch
 
 
-def first_records(stages: Stages, branches: Branches, node: LimitNode) -> Branch:
+def first_records(stages: Stages, branches: Branches, node: nodes.LimitNode) -> Branch:
     """Return a branch with one task, which has the first records of branches that are in order."""
     if len(branches) > 1 or not branches[0].has_one_task:
         heads = [branch.head(node.offset + node.count, node.call) for branch in branches]

@@ -14,34 +14,10 @@ import msgspec
 import pyarrow as pa
 from msgspec.structs import replace
 
+from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in, struct, when
 from jobrunner.dataset.operators import Operator
-from jobrunner.dataset.plan import (
-    HIDDEN,
-    TOP_RECORDS_MAX,
-    AggregateNode,
-    CallSite,
-    Directions,
-    DistinctNode,
-    ExplodeNode,
-    FilterNode,
-    JoinNode,
-    Key,
-    KeyFilterNode,
-    KeySetNode,
-    LimitNode,
-    MapGroupsNode,
-    MapNode,
-    Node,
-    Projection,
-    ProjectNode,
-    SampleNode,
-    ShuffleNode,
-    SortNode,
-    UnionNode,
-    expression_of,
-    is_selection,
-)
+from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import HELD_BYTES_MAX, Estimates
 from jobrunner.dataset.planning.on_records import RecordPlanner, first_records
@@ -75,17 +51,19 @@ class TypedBranches(msgspec.Struct, frozen=True, eq=False):
     branches: Sequence[Branch]
     types: Types
     order: tuple[SortKey, ...] = ()
-    order_call: CallSite | None = None  # The call that has defined the order.
+    order_call: nodes.CallSite | None = None  # The call that has defined the order.
 
     @property
     def schema(self) -> pa.Schema:
         return pa.schema(self.types)
 
-    def then(self, operator: Operator, call: CallSite | None = None, *, types: Types | None = None) -> "TypedBranches":
+    def then(
+        self, operator: Operator, call: nodes.CallSite | None = None, *, types: Types | None = None
+    ) -> "TypedBranches":
         branches = [branch.then(operator, call) for branch in self.branches]
         return replace(self, branches=branches, types=self.types if types is None else types)
 
-    def ordered_by(self, keys: Sequence[SortKey], call: CallSite) -> "TypedBranches":
+    def ordered_by(self, keys: Sequence[SortKey], call: nodes.CallSite) -> "TypedBranches":
         return replace(self, order=(*keys, *self.order), order_call=call)
 
 
@@ -93,8 +71,8 @@ def types_of(schema: pa.Schema) -> Types:
     return dict(zip(schema.names, schema.types, strict=True))
 
 
-def _key_expressions(key: Key) -> list[Expression]:
-    return [expression_of(field) for field in key.fields if field is not None]
+def _key_expressions(key: nodes.Key) -> list[Expression]:
+    return [nodes.expression_of(field) for field in key.fields if field is not None]
 
 
 def _copies(names: Sequence[str]) -> dict[str, Expression]:
@@ -120,39 +98,41 @@ class TablePlanner:
     def can_compile(self, node: Node) -> bool:
         """Return whether there are operators on tables for a node whose inputs all have a schema."""
         match node:
-            case JoinNode():
+            case nodes.JoinNode():
                 return self._plan.joins_tables(node)
-            case AggregateNode() | MapGroupsNode():  # The result of a key function need not have an Arrow type.
+            case (
+                nodes.AggregateNode() | nodes.MapGroupsNode()
+            ):  # The result of a key function need not have an Arrow type.
                 return node.key.function is None
-            case MapNode():
+            case nodes.MapNode():
                 return node.method == "filter"
-        return is_selection(node) or isinstance(node, ProjectNode | ExplodeNode | UnionNode)
+        return nodes.is_selection(node) or isinstance(node, nodes.ProjectNode | nodes.ExplodeNode | nodes.UnionNode)
 
     def compile(
         self, node: Node, inputs: Sequence[TypedBranches], *, is_ordered: bool
     ) -> TypedBranches | Sequence[Branch]:
         """Return the branches of a node. With `is_ordered`, a later operation can observe the order of the result."""
         table = inputs[0]
-        if isinstance(node, JoinNode):
+        if isinstance(node, nodes.JoinNode):
             return self._join(node, *inputs, is_ordered=is_ordered)
-        if isinstance(node, UnionNode):
+        if isinstance(node, nodes.UnionNode):
             return self._concat(node, inputs)
         if node.functions:
             table = self.in_order(table)
         match node:
-            case AggregateNode():
+            case nodes.AggregateNode():
                 return self._aggregate(node, table, is_ordered=is_ordered)
-            case DistinctNode():
+            case nodes.DistinctNode():
                 return self._distinct(node, table, is_ordered=is_ordered)
-            case SortNode():
+            case nodes.SortNode():
                 return self._sort(node.key, node.descending, table, node.call)
-            case MapGroupsNode():
+            case nodes.MapGroupsNode():
                 return self._map_groups(node, table, is_ordered=is_ordered)
-            case LimitNode():
+            case nodes.LimitNode():
                 return self._limit(node, table)
-            case ShuffleNode():
+            case nodes.ShuffleNode():
                 return self._random_order(node, self.in_order(table))
-            case SampleNode():
+            case nodes.SampleNode():
                 table = self.in_order(table)
                 return replace(table, branches=self._records.sample(node, table.branches))
         return self._narrow(node, table)
@@ -181,7 +161,7 @@ class TablePlanner:
 
     def _hidden(self) -> str:
         self._hidden_columns += 1
-        return f"{HIDDEN}{self._hidden_columns}"
+        return f"{nodes.HIDDEN}{self._hidden_columns}"
 
     def _name_in(self, outputs: dict[str, Expression], expression: Expression) -> str:
         """Return the name of an output with the values of an expression. A hidden one is added if there is none."""
@@ -194,7 +174,7 @@ class TablePlanner:
         return name
 
     def _project(
-        self, table: TypedBranches, outputs: Mapping[str, Expression], call: CallSite | None = None
+        self, table: TypedBranches, outputs: Mapping[str, Expression], call: nodes.CallSite | None = None
     ) -> TypedBranches:
         """Return a table with these columns, and those that its order needs."""
         outputs = dict(outputs)
@@ -203,11 +183,11 @@ class TablePlanner:
         changed = {
             name: output for name, output in outputs.items() if not (isinstance(output, Column) and output.name == name)
         }
-        projection = Projection(outputs, keeps_others=False)
+        projection = nodes.Projection(outputs, keeps_others=False)
         if list(outputs) == list(table.types | changed):  # A wide table then needs no expression for each column.
             if not changed:
                 return table
-            projection = Projection(changed)
+            projection = nodes.Projection(changed)
         schema = table.schema
         types = table.types | {name: type_of(output, schema) for name, output in changed.items()}
         return table.then(ProjectColumns(projection), types={name: types[name] for name in outputs})
@@ -215,7 +195,7 @@ class TablePlanner:
     def _keep(self, table: TypedBranches, names: Sequence[str]) -> TypedBranches:
         return self._project(table, _copies(names))
 
-    def _widened(self, table: TypedBranches, types: Types, call: CallSite) -> TypedBranches:
+    def _widened(self, table: TypedBranches, types: Types, call: nodes.CallSite) -> TypedBranches:
         if list(types.items()) == list(table.types.items()):
             return table
         return table.then(Widen(pa.schema(types), call.method), types=types)
@@ -223,19 +203,19 @@ class TablePlanner:
     def _narrow(self, node: Node, table: TypedBranches) -> TypedBranches:
         needed = self._plan.columns(node)
         match node:
-            case ProjectNode(projection=projection):
+            case nodes.ProjectNode(projection=projection):
                 outputs = projection.outputs(self._plan.schemas[node.inputs[0]])
                 return self._project(table, {name: outputs[name] for name in needed}, node.call)
-            case FilterNode(condition=condition):
+            case nodes.FilterNode(condition=condition):
                 kept = {*needed, *(key.name for key in table.order)}
                 types = {name: kind for name, kind in table.types.items() if name in kept}
                 return table.then(RowsWhere(condition, tuple(types)), node.call, types=types)
-            case ExplodeNode(name=name):
+            case nodes.ExplodeNode(name=name):
                 item_type = self._plan.schemas[node].field(name).type
                 return table.then(ExplodeRows(name), node.call, types=table.types | {name: item_type})
         return replace(table, branches=self._records.narrow(node, table.branches))
 
-    def _concat(self, node: UnionNode, inputs: Sequence[TypedBranches]) -> TypedBranches:
+    def _concat(self, node: nodes.UnionNode, inputs: Sequence[TypedBranches]) -> TypedBranches:
         schema = self._plan.schemas[node]
         types = {name: schema.field(name).type for name in self._plan.columns(node)}
         widened = [self._widened(self.in_order(table), types, node.call) for table in inputs]
@@ -245,7 +225,7 @@ class TablePlanner:
 
     def unordered(self, table: TypedBranches) -> TypedBranches:
         """Return a table for an operation that does not depend on the order of the rows."""
-        visible = [name for name in table.types if not name.startswith(HIDDEN)]
+        visible = [name for name in table.types if not name.startswith(nodes.HIDDEN)]
         return self._keep(replace(table, order=(), order_call=None), visible)
 
     def in_order(self, table: TypedBranches, *, in_one_task: bool = False) -> TypedBranches:
@@ -261,7 +241,7 @@ class TablePlanner:
         return self.unordered(TypedBranches([branch.then(Sort(table.order), table.order_call)], table.types))
 
     def _by_range(
-        self, table: TypedBranches, keys: tuple[SortKey, ...], call: CallSite | None, *, breaks_ties: bool
+        self, table: TypedBranches, keys: tuple[SortKey, ...], call: nodes.CallSite | None, *, breaks_ties: bool
     ) -> Branch:
         """Return a branch whose tasks are in the order of the keys. With `breaks_ties`, several may share a key."""
         stages = self._stages
@@ -285,7 +265,7 @@ class TablePlanner:
         shuffle = ShuffleOptions(keeps_order=True, input_bytes=_known_bytes(table))
         return Branch(parents=tuple(parents), shuffle=shuffle).then(LoadBatches())
 
-    def _by_hash(self, table: TypedBranches, keys: Sequence[str], call: CallSite) -> tuple[str, ...]:
+    def _by_hash(self, table: TypedBranches, keys: Sequence[str], call: nodes.CallSite) -> tuple[str, ...]:
         return self._stages.close_all(self._stages.few(table.branches), ByHash(tuple(keys)), call)
 
     def _with_positions(self, table: TypedBranches) -> TypedBranches:
@@ -297,19 +277,21 @@ class TablePlanner:
             table, branches=branches, types=table.types | {name: pa.int64()}, order=(*table.order, SortKey(name))
         )
 
-    def _with_keys(self, table: TypedBranches, key: Key) -> tuple[TypedBranches, list[str]]:
+    def _with_keys(self, table: TypedBranches, key: nodes.Key) -> tuple[TypedBranches, list[str]]:
         """Return a table that has a column for each field of a key, and the names of those columns."""
         outputs = _copies(list(table.types))
         names = [self._name_in(outputs, expression) for expression in _key_expressions(key)]
         return self._project(table, outputs), names
 
     def _with_encoded(
-        self, table: TypedBranches, key: Key, descending: bool | None = None
+        self, table: TypedBranches, key: nodes.Key, descending: bool | None = None
     ) -> tuple[TypedBranches, str]:
         name = self._hidden()
         return table.then(EncodeKey(name, key, descending), types=table.types | {name: pa.binary()}), name
 
-    def _sort(self, key: Key, directions: Directions, table: TypedBranches, call: CallSite) -> TypedBranches:
+    def _sort(
+        self, key: nodes.Key, directions: nodes.Directions, table: TypedBranches, call: nodes.CallSite
+    ) -> TypedBranches:
         if key.function is not None:
             table, name = self._with_encoded(table, key, directions is True)
             return table.ordered_by([SortKey(name)], call)
@@ -319,16 +301,16 @@ class TablePlanner:
         keys = [SortKey(name, descending, nulls_last=True) for name, descending in zip(names, directions, strict=True)]
         return table.ordered_by(keys, call)
 
-    def _random_order(self, node: ShuffleNode, table: TypedBranches) -> TypedBranches:
+    def _random_order(self, node: nodes.ShuffleNode, table: TypedBranches) -> TypedBranches:
         name = self._hidden()
         seed = node.draw_seed()
         few = self._stages.few(table.branches)
         keyed = self._stages.numbered(few, lambda _, edges, at: AddRandomKey(edges, at, seed, name), node.call)
         return TypedBranches(keyed, table.types | {name: pa.int64()}).ordered_by([SortKey(name)], node.call)
 
-    def _limit(self, node: LimitNode, table: TypedBranches) -> TypedBranches:
+    def _limit(self, node: nodes.LimitNode, table: TypedBranches) -> TypedBranches:
         count = node.offset + node.count
-        if table.order and 0 < count <= TOP_RECORDS_MAX:
+        if table.order and 0 < count <= nodes.TOP_RECORDS_MAX:
             top = TopRows(table.order, count)
             candidates = table.then(top, table.order_call).branches
             if len(candidates) > 1 or not candidates[0].has_one_task:
@@ -339,7 +321,7 @@ class TablePlanner:
 
     # --- groups ------------------------------------------------------------------------------------------------------
 
-    def _grouped(self, table: TypedBranches, merging: MergeGroups, call: CallSite, types: Types) -> TypedBranches:
+    def _grouped(self, table: TypedBranches, merging: MergeGroups, call: nodes.CallSite, types: Types) -> TypedBranches:
         keys = merging.grouping.keys
         folded = table.then(FoldRows(merging.grouping), call)
         if keys:
@@ -349,14 +331,14 @@ class TablePlanner:
             branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
         return TypedBranches([branch.then(merging, call)], types)
 
-    def _results(self, node: AggregateNode, *, inputs: dict[str, Expression]) -> list[ResultColumn]:
+    def _results(self, node: nodes.AggregateNode, *, inputs: dict[str, Expression]) -> list[ResultColumn]:
         """Return how to compute each reducer, and add the columns that they read to `inputs`."""
         schema = self._plan.schemas[node.inputs[0]]
         results = []
         for name, reducer in node.reducers.items():
             source = None
             if reducer.field is not None:
-                source = self._name_in(inputs, expression_of(reducer.field))
+                source = self._name_in(inputs, nodes.expression_of(reducer.field))
             elif not isinstance(reducer, Count):
                 source = self._name_in(inputs, struct(*schema.names))
             source_type = type_of(reducer.field, schema)
@@ -364,7 +346,7 @@ class TablePlanner:
             results.append(reducing(reducer, source=source, source_type=source_type, result=field))
         return results
 
-    def _aggregate(self, node: AggregateNode, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
+    def _aggregate(self, node: nodes.AggregateNode, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
         schema = self._plan.schemas[node]
         keys = node.key.names
         inputs = dict(zip(keys, _key_expressions(node.key), strict=True))
@@ -376,7 +358,7 @@ class TablePlanner:
             return grouped.ordered_by(list(map(SortKey, keys)), node.call)
         return grouped
 
-    def _distinct(self, node: DistinctNode, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
+    def _distinct(self, node: nodes.DistinctNode, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
         key = node.key
         table = self.in_order(table)
         if key.function is not None:
@@ -396,7 +378,7 @@ class TablePlanner:
             return distinct.ordered_by(list(map(SortKey, names)), node.call)
         return distinct
 
-    def _map_groups(self, node: MapGroupsNode, table: TypedBranches, *, is_ordered: bool) -> Sequence[Branch]:
+    def _map_groups(self, node: nodes.MapGroupsNode, table: TypedBranches, *, is_ordered: bool) -> Sequence[Branch]:
         columns = tuple(table.types)
         if node.order is not None:
             table = self._sort(node.order, node.descending, table, node.call)
@@ -413,7 +395,7 @@ class TablePlanner:
 
     # --- joins -------------------------------------------------------------------------------------------------------
 
-    def key_set(self, node: KeySetNode, table: TypedBranches) -> Branch:
+    def key_set(self, node: nodes.KeySetNode, table: TypedBranches) -> Branch:
         """Return a branch that loads the filter of a table's keys."""
         outputs = {str(position): expression for position, expression in enumerate(_key_expressions(node.key))}
         keys = self._project(replace(table, order=()), outputs)
@@ -423,9 +405,9 @@ class TablePlanner:
         gathered = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
         return self._stages.stored(gathered.then(BuildKeyFilter(), _as_step(node.call, "filter")))
 
-    def key_filter(self, node: KeyFilterNode, table: TypedBranches, loading: Branch) -> TypedBranches:
+    def key_filter(self, node: nodes.KeyFilterNode, table: TypedBranches, loading: Branch) -> TypedBranches:
         key_set = node.inputs[1]
-        assert isinstance(key_set, KeySetNode)
+        assert isinstance(key_set, nodes.KeySetNode)
         note = f"key filter: {', '.join(node.columns)} in {loading.parents[0]}"
         branches = []
         for branch in table.branches:
@@ -437,7 +419,9 @@ class TablePlanner:
             branches.append(replace(receiving, notes=(*receiving.notes, note)).then(applying))
         return replace(table, branches=branches)
 
-    def _join(self, node: JoinNode, left: TypedBranches, right: TypedBranches, *, is_ordered: bool) -> TypedBranches:
+    def _join(
+        self, node: nodes.JoinNode, left: TypedBranches, right: TypedBranches, *, is_ordered: bool
+    ) -> TypedBranches:
         spec = node.spec
         schemas = [self._plan.schemas[source] for source in node.inputs]
         common_types = key_types(spec, *schemas)
@@ -466,10 +450,10 @@ class TablePlanner:
 
     def _side(
         self,
-        node: JoinNode,
+        node: nodes.JoinNode,
         table: TypedBranches,
         outputs: dict[str, Expression],
-        key: Key,
+        key: nodes.Key,
         common_types: Sequence[pa.DataType | None],
     ) -> "_Side":
         """Return one side of a join, with the names that its columns have in the result."""
@@ -490,7 +474,7 @@ class TablePlanner:
         types = projected.types | {name: kind for name, kind in common.items() if kind is not None}
         return _Side(self._widened(projected, types, node.call), tuple(keys), tuple(columns))
 
-    def _broadcast_join(self, node: JoinNode, *, streamed: "_Side", held: "_Side") -> TypedBranches:
+    def _broadcast_join(self, node: nodes.JoinNode, *, streamed: "_Side", held: "_Side") -> TypedBranches:
         stages = self._stages
         rows = held.table
         if rows.order and not node.spec.filters:  # The matches of a row are in the order of the broadcast side.
@@ -509,7 +493,7 @@ class TablePlanner:
             branches.append(receiving.then(BroadcastHashJoin(matching, edges, bytes_max), node.call))
         return replace(streamed.table, branches=branches, types=left_types | right_types)
 
-    def _shuffle_join(self, node: JoinNode, left: "_Side", right: "_Side", *, is_ordered: bool) -> TypedBranches:
+    def _shuffle_join(self, node: nodes.JoinNode, left: "_Side", right: "_Side", *, is_ordered: bool) -> TypedBranches:
         how = node.spec.how
         left = self._shuffled_side(left, is_ordered=is_ordered, keeps_unmatched=how in ("left", "outer", "anti"))
         right = self._shuffled_side(
@@ -575,7 +559,7 @@ def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], l
         match operator:
             case ProjectColumns(projection=projection) if not operator.functions:
                 computed = {name: projection.computed.get(name, Column(name)) for name in columns}
-                projection = Projection(computed, keeps_others=False)
+                projection = nodes.Projection(computed, keeps_others=False)
                 operators.insert(0, replace(operator, projection=projection))
                 columns = list(projection.reads)
             case RowsWhere(condition=condition) if not functions_in(condition):
@@ -620,7 +604,7 @@ def _are_present(names: Sequence[str]) -> Expression:
     return condition
 
 
-def _as_step(call: CallSite | None, step: str) -> CallSite | None:
+def _as_step(call: nodes.CallSite | None, step: str) -> nodes.CallSite | None:
     """Return the call site for a preparatory stage, such as the sampling of a sort, so that it gets its own name."""
     if call is None:
         return None

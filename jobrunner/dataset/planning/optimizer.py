@@ -8,25 +8,9 @@ from collections.abc import Callable, Collection
 from msgspec.structs import replace
 
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import Column, columns_in
-from jobrunner.dataset.plan import (
-    TOP_RECORDS_MAX,
-    AggregateNode,
-    CheckedNode,
-    DistinctNode,
-    JoinNode,
-    JoinStrategy,
-    Key,
-    KeySetNode,
-    LimitNode,
-    Node,
-    Projection,
-    ProjectNode,
-    SortNode,
-    is_plain,
-    ordered_nodes,
-    topological,
-)
+from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.key_filters import with_key_filters
 from jobrunner.dataset.planning.pushdown import push_down_filters
@@ -46,15 +30,15 @@ def optimize(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
 def _rewritten(plan: ResolvedPlan, rewrite: Callable[[Node, tuple[Node, ...]], Node]) -> ResolvedPlan:
     """Replace each node by the result of `rewrite`, which also receives the node's new inputs."""
     copies: dict[Node, Node] = {}
-    for node in topological(plan.root):
+    for node in nodes.topological(plan.root):
         copies[node] = rewrite(node, tuple(copies[source] for source in node.inputs))
     return replace(plan, root=copies[plan.root])
 
 
 def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
     """Give each consumer of columnar files its own scan, with its own columns and filters, instead of a stored copy."""
-    nodes = topological(plan.root)
-    if sum(len(node.inputs) for node in nodes) < len(nodes):  # No node has several consumers.
+    all_nodes = nodes.topological(plan.root)
+    if sum(len(node.inputs) for node in all_nodes) < len(all_nodes):  # No node has several consumers.
         return plan
     repeatable = set[Node]()
 
@@ -65,7 +49,7 @@ def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         is_cheap_scan = node in plan.scans and plan.scans[node].narrow((), ()).is_cheap_to_repeat
-        if is_cheap_scan or (is_plain(node) and inputs[0] in repeatable):
+        if is_cheap_scan or (nodes.is_plain(node) and inputs[0] in repeatable):
             repeatable.add(node)
             return node
         return plan.copy(node, inputs=tuple(map(own_copy, inputs)))
@@ -77,9 +61,9 @@ def limit_sorts(plan: ResolvedPlan) -> ResolvedPlan:
     """Make a sort before a limit a top-N."""
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
-        if isinstance(node, LimitNode) and isinstance(inputs[0], SortNode):
+        if isinstance(node, nodes.LimitNode) and isinstance(inputs[0], nodes.SortNode):
             count = node.offset + node.count
-            if count <= TOP_RECORDS_MAX:
+            if count <= nodes.TOP_RECORDS_MAX:
                 inputs = (plan.copy(inputs[0], count=count),)
         return plan.copy(node, inputs=inputs)
 
@@ -94,7 +78,7 @@ def prune_columns(plan: ResolvedPlan) -> ResolvedPlan:
     used: dict[Node, frozenset[str] | None] = {plan.root: None}
     if not plan.needs_result:
         used[plan.root] = frozenset()
-    for node in reversed(topological(plan.root)):
+    for node in reversed(nodes.topological(plan.root)):
         needed: _Columns = used[node]
         if needed is None and node in plan.schemas:
             needed = plan.schemas[node].names
@@ -111,18 +95,18 @@ def _used_inputs(plan: ResolvedPlan, node: Node, used: _Columns) -> list[_Column
     """Return the columns that a node needs of each input, to give those that are `used`."""
     reads = node.reads
     schemas = plan.input_schemas(node)
-    if isinstance(node, CheckedNode):
+    if isinstance(node, nodes.CheckedNode):
         return [None] * len(node.inputs)
-    if isinstance(node, AggregateNode | KeySetNode):
+    if isinstance(node, nodes.AggregateNode | nodes.KeySetNode):
         return [reads]
-    if isinstance(node, ProjectNode) and not schemas:
+    if isinstance(node, nodes.ProjectNode) and not schemas:
         return [_used_fields(node.projection, used)]
-    if used is None or reads is None or (isinstance(node, JoinNode) and not plan.joins_tables(node)):
+    if used is None or reads is None or (isinstance(node, nodes.JoinNode) and not plan.joins_tables(node)):
         return [None] * len(node.inputs)
-    if isinstance(node, ProjectNode) and schemas:
+    if isinstance(node, nodes.ProjectNode) and schemas:
         outputs = node.projection.outputs(schemas[0])
         return [[column for name in outputs.keys() & used for column in columns_in(outputs[name])]]
-    if isinstance(node, JoinNode) and schemas:
+    if isinstance(node, nodes.JoinNode) and schemas:
         added = node.spec.right_names(*schemas)
         left = [name for name in used if name not in added]
         right = [added[name] for name in used if name in added]
@@ -130,7 +114,7 @@ def _used_inputs(plan: ResolvedPlan, node: Node, used: _Columns) -> list[_Column
     return [[*used, *reads]] * len(node.inputs)
 
 
-def _used_fields(projection: Projection, used: _Columns) -> _Columns:
+def _used_fields(projection: nodes.Projection, used: _Columns) -> _Columns:
     if not projection.keeps_others:
         return projection.reads
     if used is None or projection.renamed or projection.unnested:  # Any other field may clash with a new name.
@@ -143,7 +127,9 @@ def _used_fields(projection: Projection, used: _Columns) -> _Columns:
 
 def broadcast_small_sides(plan: ResolvedPlan) -> ResolvedPlan:
     """Send a small side of a join to every task, so that the other side needs no shuffle."""
-    joins = [node for node in topological(plan.root) if isinstance(node, JoinNode) and node.strategy is None]
+    joins = [
+        node for node in nodes.topological(plan.root) if isinstance(node, nodes.JoinNode) and node.strategy is None
+    ]
     estimates = Estimates(plan)
     return replace(plan, strategies={node: _join_strategy(plan, node, estimates.is_small) for node in joins})
 
@@ -161,14 +147,14 @@ def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
 
     The order depends on the strategy. Each side is therefore measured alone, whichever columns and rows are used later.
     """
-    ordered = ordered_nodes(plan.root, is_ordered=is_ordered)
+    ordered = nodes.ordered_nodes(plan.root, is_ordered=is_ordered)
 
     def is_small_alone(side: Node, as_records: bool) -> bool:
         alone = prune_columns(push_down_filters(replace(plan, root=side, needs_result=True)))
         return Estimates(alone).is_small(alone.root, as_records)
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
-        if not isinstance(node, JoinNode):
+        if not isinstance(node, nodes.JoinNode):
             return plan.copy(node, inputs=inputs)
         if node in plan.schemas and inputs[1] not in plan.schemas and node.spec.left.columns and not node.functions:
             strategy = _join_strategy(plan, node, is_small_alone)
@@ -182,12 +168,14 @@ def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
     return _rewritten(plan, rewrite)
 
 
-def _matched_keys(plan: ResolvedPlan, node: JoinNode) -> Node:
+def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
     """Return the keys of a table that match in a semi or anti join with records, so that only keys leave Arrow."""
     table, records = node.inputs
     names = node.spec.left.columns or ()
-    keys = ProjectNode(node.call, (table,), Projection({name: Column(name) for name in names}, keeps_others=False))
-    distinct = DistinctNode(node.call, (keys,), Key("join", names))
+    keys = nodes.ProjectNode(
+        node.call, (table,), nodes.Projection({name: Column(name) for name in names}, keeps_others=False)
+    )
+    distinct = nodes.DistinctNode(node.call, (keys,), nodes.Key("join", names))
     matched = replace(node, inputs=(distinct, records), spec=replace(node.spec, how="semi"))
     schema = pa.schema(map(plan.schemas[table].field, names))
     plan.schemas.update(dict.fromkeys((keys, distinct), schema))
@@ -197,7 +185,9 @@ def _matched_keys(plan: ResolvedPlan, node: JoinNode) -> Node:
     return matched
 
 
-def _join_strategy(plan: ResolvedPlan, node: JoinNode, is_small: Callable[[Node, bool], bool]) -> JoinStrategy:
+def _join_strategy(
+    plan: ResolvedPlan, node: nodes.JoinNode, is_small: Callable[[Node, bool], bool]
+) -> nodes.JoinStrategy:
     left, right = node.inputs
     spec = node.spec
     if spec.how == "outer" or node.broadcast is False:

@@ -13,6 +13,7 @@ from functools import reduce
 import msgspec
 from msgspec.structs import replace
 
+from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import (
     Column,
     Expression,
@@ -22,21 +23,7 @@ from jobrunner.dataset.expressions.tree import (
     disjuncts,
     substitute,
 )
-from jobrunner.dataset.plan import (
-    AggregateNode,
-    CallSite,
-    DistinctNode,
-    ExplodeNode,
-    FilterNode,
-    JoinNode,
-    Key,
-    Node,
-    ProjectNode,
-    ReadNode,
-    SortNode,
-    UnionNode,
-    topological,
-)
+from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 
 Sources = Mapping[str, str]  # For the columns of a node that are copies, the column of one of its inputs.
@@ -44,18 +31,18 @@ Sources = Mapping[str, str]  # For the columns of a node that are copies, the co
 
 class _Condition(msgspec.Struct, frozen=True, eq=False):
     expression: Expression
-    call: CallSite
+    call: nodes.CallSite
     is_hint: bool = False  # A later filter checks it.
 
 
 def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
     """Filter rows as early as possible, and give the sources their `hints`."""
-    nodes = topological(plan.root)
-    uses = Counter(source for node in nodes for source in node.inputs)
+    all_nodes = nodes.topological(plan.root)
+    uses = Counter(source for node in all_nodes for source in node.inputs)
     arriving: dict[Node, list[_Condition]] = defaultdict(list)  # The conditions on the result of each node.
     staying: dict[Node, list[_Condition]] = {}  # The conditions that cannot move below each node.
     shared: dict[tuple[Node, int], list[_Condition]] = {}  # The conditions on inputs with several consumers.
-    for node in reversed(nodes):
+    for node in reversed(all_nodes):
         staying[node], passed = _pass_on(plan, node, arriving[node])
         for position, (source, conditions) in enumerate(zip(node.inputs, passed, strict=True)):
             if uses[source] == 1:
@@ -63,12 +50,12 @@ def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
             else:
                 shared[node, position] = conditions
     rewritten: dict[Node, Node] = {}
-    for node in nodes:
+    for node in all_nodes:
         inputs = tuple(
             _filtered(plan, rewritten[source], shared.get((node, position), ()))
             for position, source in enumerate(node.inputs)
         )
-        if isinstance(node, ReadNode):
+        if isinstance(node, nodes.ReadNode):
             result = plan.copy(node, hints=tuple(condition.expression for condition in arriving[node]))
         elif _movable_condition(plan, node) is not None:
             result = inputs[0]
@@ -87,7 +74,7 @@ def _filtered(plan: ResolvedPlan, node: Node, conditions: Iterable[_Condition]) 
     for same_call in by_call.values():
         expression = _all_of(condition.expression for condition in same_call)
         call = replace(same_call[0].call, arguments=str(expression))
-        filtered = FilterNode(call, (node,), expression)
+        filtered = nodes.FilterNode(call, (node,), expression)
         plan.schemas[filtered] = plan.schemas[node]
         node = filtered
     return node
@@ -99,7 +86,7 @@ def _all_of(expressions: Iterable[Expression]) -> Expression:
 
 
 def _movable_condition(plan: ResolvedPlan, node: Node) -> Expression | None:
-    if node in plan.schemas and isinstance(node, FilterNode) and not node.functions:
+    if node in plan.schemas and isinstance(node, nodes.FilterNode) and not node.functions:
         return node.condition
     return None
 
@@ -130,7 +117,7 @@ def _pass_on(
 
 
 def _pass_filter(
-    call: CallSite, condition: Expression, later: list[_Condition]
+    call: nodes.CallSite, condition: Expression, later: list[_Condition]
 ) -> tuple[list[_Condition], list[list[_Condition]]]:
     parts = [_Condition(part, call) for part in conjuncts(condition)]
     fallible = [part for part in parts if can_fail(part.expression)]
@@ -160,7 +147,7 @@ def _move(node: Node, condition: _Condition, exact: Sequence[Sources], passed: l
     for has_columns, sources, target in zip(have_columns, exact, passed, strict=True):
         if has_columns:
             target.append(_renamed(condition, condition.expression, sources))
-    if isinstance(node, UnionNode):
+    if isinstance(node, nodes.UnionNode):
         return all(have_columns)
     return any(have_columns)
 
@@ -185,27 +172,27 @@ def column_sources(plan: ResolvedPlan, node: Node) -> tuple[list[Sources], list[
     same = {name: name for name in schemas[0].names}
     exact: Sources = {}
     match node:
-        case JoinNode():
+        case nodes.JoinNode():
             return _join_sources(plan, node)
-        case UnionNode():
+        case nodes.UnionNode():
             fields = plan.schemas[node]
             of_inputs: list[Sources] = [
                 {field.name: field.name for field in schema if field in fields} for schema in schemas
             ]
             return of_inputs, of_inputs
-        case ProjectNode(projection=projection):
+        case nodes.ProjectNode(projection=projection):
             outputs = projection.outputs(schemas[0])
             exact = {name: output.name for name, output in outputs.items() if isinstance(output, Column)}
-        case ExplodeNode(name=exploded):
+        case nodes.ExplodeNode(name=exploded):
             exact = {name: name for name in same if name != exploded}
-        case SortNode() | DistinctNode(key=Key(columns=None)):
+        case nodes.SortNode() | nodes.DistinctNode(key=nodes.Key(columns=None)):
             exact = same
-        case AggregateNode(key=key) | DistinctNode(key=key):
+        case nodes.AggregateNode(key=key) | nodes.DistinctNode(key=key):
             exact = {field: field for field in key.fields if isinstance(field, str)}
     return [exact], [exact]
 
 
-def _join_sources(plan: ResolvedPlan, node: JoinNode) -> tuple[list[Sources], list[Sources]]:
+def _join_sources(plan: ResolvedPlan, node: nodes.JoinNode) -> tuple[list[Sources], list[Sources]]:
     spec = node.spec
     left, right = (plan.schemas[source] for source in node.inputs)
     if spec.how == "outer":

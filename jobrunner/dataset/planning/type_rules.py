@@ -4,61 +4,15 @@ from collections.abc import Container, Iterable, Sequence
 
 import pyarrow as pa
 
+from jobrunner.data.columns import types as arrow_types
 from jobrunner.data.columns.rows import is_struct_with_union
-from jobrunner.data.columns.types import (
-    DIGITS_MAX,
-    LOST_CATEGORY_ORDER,
-    NUMBERS,
-    WIDE_DIGITS_MAX,
-    Family,
-    NoCommonType,
-    contains_type,
-    family,
-    is_list,
-    is_ordered_categorical,
-    plain_schema,
-    value_type,
-    wider_type,
-)
+from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.evaluation import result_type
 from jobrunner.dataset.expressions.tree import Call, Column, Expression, columns_in
-from jobrunner.dataset.plan import (
-    AggregateNode,
-    CheckedNode,
-    DistinctNode,
-    ExplodeNode,
-    FilterNode,
-    JoinNode,
-    JoinSpec,
-    Key,
-    LimitNode,
-    MapGroupsNode,
-    MapNode,
-    Node,
-    ProjectNode,
-    SampleNode,
-    ShuffleNode,
-    SortNode,
-    UnionNode,
-    expression_of,
-    is_selection,
-)
+from jobrunner.dataset.plan import Node
 from jobrunner.dataset.tables.columns import check_order, is_condition, no_condition, no_list
 from jobrunner.dataset.tables.keys import is_comparable
-from jobrunner.engine.functions.reducers import (
-    Collect,
-    Count,
-    Distinct,
-    First,
-    Max,
-    Mean,
-    Min,
-    Quantile,
-    Reducer,
-    Std,
-    Sum,
-    TopK,
-)
+from jobrunner.engine.functions import reducers
 from jobrunner.support.errors import SpecError
 
 _EXACT_FLOAT_BITS = 32  # Integers up to this width are exact as float64.
@@ -66,23 +20,25 @@ _EXACT_FLOAT_BITS = 32  # Integers up to this width are exact as float64.
 
 def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | None:
     """Return the schema of a node, or None if it is unknown. Check the node against the schemas that are known."""
-    if isinstance(node, JoinNode):
+    if isinstance(node, nodes.JoinNode):
         return _joined(node.spec, *inputs)
     schema = inputs[0]
-    if isinstance(node, CheckedNode):
+    if isinstance(node, nodes.CheckedNode):
         return schema
-    if isinstance(node, UnionNode):
+    if isinstance(node, nodes.UnionNode):
         if any(source is None for source in inputs):
             return None
         return _united(inputs)
     derived = None
     if schema is not None:
         derived = _after(node, schema)
-    if isinstance(node, MapNode | MapGroupsNode) and node.schema is not None:
+    if isinstance(node, nodes.MapNode | nodes.MapGroupsNode) and node.schema is not None:
         for field in node.schema:
-            if node.call.method != "map_batches" and contains_type(field.type, is_ordered_categorical):
-                raise SpecError(f"schema: {field.name!r}: {LOST_CATEGORY_ORDER}, or use map_batches()")
-        return plain_schema(node.schema)
+            if node.call.method != "map_batches" and arrow_types.contains_type(
+                field.type, arrow_types.is_ordered_categorical
+            ):
+                raise SpecError(f"schema: {field.name!r}: {arrow_types.LOST_CATEGORY_ORDER}, or use map_batches()")
+        return arrow_types.plain_schema(node.schema)
     return derived
 
 
@@ -93,38 +49,38 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
     """
     names = [name for key in node.keys for name in key.columns or ()]
     fields: Iterable[pa.Field] = ()
-    if isinstance(node, UnionNode):
+    if isinstance(node, nodes.UnionNode):
         fields = [field for schema in inputs for field in schema if _is_in_union(field, inputs)]
-    elif isinstance(node, JoinNode):
+    elif isinstance(node, nodes.JoinNode):
         left, right = inputs
         fields = [field for field in left if node.spec.how != "outer" or field.name not in node.spec.shared]
         if not node.spec.filters and not node.spec.suffix:  # With a suffix, their names depend on the left side's.
             fields += [field for field in right if field.name not in node.spec.shared]
     elif node.reads is not None:
-        if isinstance(node, ProjectNode):
+        if isinstance(node, nodes.ProjectNode):
             names += node.projection.reads
         known = {field.name: field.type for field in inputs[0]}
         fields = _after(node, pa.schema(dict.fromkeys(names, pa.null()) | known)) or ()
-        if isinstance(node, ProjectNode):
+        if isinstance(node, nodes.ProjectNode):
             computed = node.projection.computed
             fields = [
                 field for field in fields if field.name not in computed or _is_certain(computed[field.name], known)
             ]
-        elif isinstance(node, AggregateNode) and not all(
+        elif isinstance(node, nodes.AggregateNode) and not all(
             _is_certain(expression, known) for expression in node.expressions
         ):
             fields = [field for field in fields if field.name in known and field.name in node.key.names]
-    elif is_selection(node):
+    elif nodes.is_selection(node):
         fields = inputs[0]
     return pa.schema({field.name: field.type for field in fields if _is_retained(field)})
 
 
 def _is_retained(field: pa.Field) -> bool:
-    return field.type == pa.float32() or is_ordered_categorical(field.type)
+    return field.type == pa.float32() or arrow_types.is_ordered_categorical(field.type)
 
 
 def _is_in_union(field: pa.Field, inputs: Sequence[pa.Schema]) -> bool:
-    return is_ordered_categorical(field.type) or all(field in list(schema) for schema in inputs)
+    return arrow_types.is_ordered_categorical(field.type) or all(field in list(schema) for schema in inputs)
 
 
 def _is_certain(expression: Expression, known: Container[str]) -> bool:
@@ -135,30 +91,30 @@ def _is_certain(expression: Expression, known: Container[str]) -> bool:
 def _after(node: Node, schema: pa.Schema) -> pa.Schema | None:
     check_order(ordered_fields(node), schema)
     match node:
-        case ProjectNode(projection=projection):
+        case nodes.ProjectNode(projection=projection):
             for name in projection.reads:
                 type_of(name, schema)
             outputs = projection.outputs(schema)
             return pa.schema({name: type_of(expression, schema) for name, expression in outputs.items()})
-        case FilterNode(condition=condition):
+        case nodes.FilterNode(condition=condition):
             if not is_condition(type_of(condition, schema)):
                 raise SpecError(no_condition(condition, type_of(condition, schema)))
             return schema
-        case ExplodeNode(name=name):
+        case nodes.ExplodeNode(name=name):
             return _exploded(name, schema)
-        case AggregateNode():
+        case nodes.AggregateNode():
             return _aggregated(node, schema)
-        case DistinctNode(key=key):
+        case nodes.DistinctNode(key=key):
             _types_of(key, schema)
             return schema
-        case SortNode(key=key):
+        case nodes.SortNode(key=key):
             _check_comparable(key, schema)
             return schema
-        case MapGroupsNode():
+        case nodes.MapGroupsNode():
             _check_comparable(node.key, schema)
             if node.order is not None:
                 _check_comparable(node.order, schema)
-        case MapNode(method="filter") | LimitNode() | SampleNode() | ShuffleNode():
+        case nodes.MapNode(method="filter") | nodes.LimitNode() | nodes.SampleNode() | nodes.ShuffleNode():
             return schema
     return None
 
@@ -167,30 +123,32 @@ def ordered_fields(node: Node) -> tuple[Expression, ...]:
     """Return the columns and expressions whose order decides a node's result."""
     fields: Sequence[object] = ()
     match node:
-        case SortNode(key=key) | MapGroupsNode(order=Key() as key):
+        case nodes.SortNode(key=key) | nodes.MapGroupsNode(order=nodes.Key() as key):
             fields = key.fields
-        case AggregateNode():
+        case nodes.AggregateNode():
             fields = [
-                reducer.field for reducer in node.reducers.values() if isinstance(reducer, Min | Max | TopK | Quantile)
+                reducer.field
+                for reducer in node.reducers.values()
+                if isinstance(reducer, reducers.Min | reducers.Max | reducers.TopK | reducers.Quantile)
             ]
-    return tuple(expression_of(field) for field in fields if isinstance(field, str | Expression))
+    return tuple(nodes.expression_of(field) for field in fields if isinstance(field, str | Expression))
 
 
 def type_of(field: object, schema: pa.Schema) -> pa.DataType:
     """Return the type of a column, of an expression, or for None that of a whole row."""
     if field is None:
         return pa.struct(list(schema))
-    expression = expression_of(field)
+    expression = nodes.expression_of(field)
     if isinstance(expression, Column) and schema.get_field_index(expression.name) >= 0:
         return schema.field(expression.name).type
     return result_type(expression, schema)
 
 
-def _types_of(key: Key, schema: pa.Schema) -> list[pa.DataType]:
+def _types_of(key: nodes.Key, schema: pa.Schema) -> list[pa.DataType]:
     return [type_of(field, schema) for field in key.fields]
 
 
-def _check_comparable(key: Key, schema: pa.Schema) -> None:
+def _check_comparable(key: nodes.Key, schema: pa.Schema) -> None:
     for field, kind in zip(key.fields, _types_of(key, schema), strict=True):
         if field is None:
             raise SpecError(f"rows have no order of their own; name a key, such as {schema.names[:1]}")
@@ -206,7 +164,7 @@ def _exploded(name: str, schema: pa.Schema) -> pa.Schema:
     kind = type_of(name, schema)
     if pa.types.is_null(kind):
         return schema
-    if not is_list(kind):
+    if not arrow_types.is_list(kind):
         raise SpecError(no_list(name, kind))
     return schema.set(schema.get_field_index(name), pa.field(name, kind.value_type))
 
@@ -217,8 +175,8 @@ def _united(schemas: Iterable[pa.Schema]) -> pa.Schema:
         for field in schema:
             known = types.get(field.name, pa.null())
             try:
-                types[field.name] = wider_type(known, field.type)
-            except NoCommonType:
+                types[field.name] = arrow_types.wider_type(known, field.type)
+            except arrow_types.NoCommonType:
                 problem = f"the column {field.name!r} is {known} in one dataset and {field.type} in the other"
                 raise SpecError(f"{problem}; cast() one of them") from None
     return pa.schema(types)
@@ -227,7 +185,7 @@ def _united(schemas: Iterable[pa.Schema]) -> pa.Schema:
 # --- aggregates ------------------------------------------------------------------------------------------------------
 
 
-def _aggregated(node: AggregateNode, schema: pa.Schema) -> pa.Schema | None:
+def _aggregated(node: nodes.AggregateNode, schema: pa.Schema) -> pa.Schema | None:
     _check_comparable(node.key, schema)
     results = {name: _reduced_type(name, reducer, schema) for name, reducer in node.reducers.items()}
     if node.key.function is not None:
@@ -236,46 +194,48 @@ def _aggregated(node: AggregateNode, schema: pa.Schema) -> pa.Schema | None:
     return pa.schema(keys | results)
 
 
-def _reduced_type(name: str, reducer: Reducer, schema: pa.Schema) -> pa.DataType:
+def _reduced_type(name: str, reducer: reducers.Reducer, schema: pa.Schema) -> pa.DataType:
     kind = type_of(reducer.field, schema)
-    if isinstance(reducer, Count | Distinct):
+    if isinstance(reducer, reducers.Count | reducers.Distinct):
         return pa.int64()
-    if isinstance(reducer, First):
+    if isinstance(reducer, reducers.First):
         return kind
-    if isinstance(reducer, Collect):
+    if isinstance(reducer, reducers.Collect):
         return pa.list_(kind)
     if reducer.field is None:
         raise SpecError(f"{name}={reducer} would receive whole rows; name a field, such as {schema.names[-1]!r}")
-    if isinstance(reducer, Sum | Mean | Std | Quantile):
-        return _computed_type(name, reducer, value_type(kind))
-    if not (is_comparable(kind) or is_list(kind)):
+    if isinstance(reducer, reducers.Sum | reducers.Mean | reducers.Std | reducers.Quantile):
+        return _computed_type(name, reducer, arrow_types.value_type(kind))
+    if not (is_comparable(kind) or arrow_types.is_list(kind)):
         raise SpecError(f"{name}={reducer} cannot compare values of the type {kind}")
-    if isinstance(reducer, TopK):
+    if isinstance(reducer, reducers.TopK):
         return pa.list_(kind)
     return kind
 
 
-def _computed_type(name: str, reducer: Sum | Mean | Std | Quantile, kind: pa.DataType) -> pa.DataType:
+def _computed_type(
+    name: str, reducer: reducers.Sum | reducers.Mean | reducers.Std | reducers.Quantile, kind: pa.DataType
+) -> pa.DataType:
     # With other input, the column may be a duration or a decimal.
-    if pa.types.is_null(kind) and isinstance(reducer, Sum | Mean):
+    if pa.types.is_null(kind) and isinstance(reducer, reducers.Sum | reducers.Mean):
         return kind
-    if pa.types.is_duration(kind) and isinstance(reducer, Sum | Mean):
-        if isinstance(reducer, Mean) and kind.unit != "ns":
+    if pa.types.is_duration(kind) and isinstance(reducer, reducers.Sum | reducers.Mean):
+        if isinstance(reducer, reducers.Mean) and kind.unit != "ns":
             return pa.duration("us")
         return kind
-    is_unordered = isinstance(reducer, Quantile) and pa.types.is_boolean(kind)
+    is_unordered = isinstance(reducer, reducers.Quantile) and pa.types.is_boolean(kind)
     if _family(kind) not in ("a number", None) or is_unordered:
         fix = "cast() it"
         if _family(kind) == "text" and isinstance(reducer.field, str):
             fix += ', or if a CSV column is text because of values such as NA, pass null_values=["NA"] to read_csv'
         raise SpecError(f"{name}={reducer} needs numbers, and cannot take values of the type {kind}; {fix}")
-    if not isinstance(reducer, Sum) or pa.types.is_floating(kind):
+    if not isinstance(reducer, reducers.Sum) or pa.types.is_floating(kind):
         return pa.float64()
     if not pa.types.is_decimal(kind):
         return pa.int64()
-    if kind.precision <= DIGITS_MAX:
-        return pa.decimal128(DIGITS_MAX, kind.scale)
-    return pa.decimal256(WIDE_DIGITS_MAX, kind.scale)
+    if kind.precision <= arrow_types.DIGITS_MAX:
+        return pa.decimal128(arrow_types.DIGITS_MAX, kind.scale)
+    return pa.decimal256(arrow_types.WIDE_DIGITS_MAX, kind.scale)
 
 
 # --- joins -----------------------------------------------------------------------------------------------------------
@@ -283,26 +243,26 @@ def _computed_type(name: str, reducer: Sum | Mean | Std | Quantile, kind: pa.Dat
 
 def _family(kind: pa.DataType) -> str | None:
     """Return a name for the values that a value of this type can equal, or None if it has only nulls."""
-    kind = value_type(kind)
+    kind = arrow_types.value_type(kind)
     if pa.types.is_null(kind):
         return None
-    if family(kind) in NUMBERS | {Family.BOOL}:
+    if arrow_types.family(kind) in arrow_types.NUMBERS | {arrow_types.Family.BOOL}:
         return "a number"
-    if family(kind) is Family.OTHER:
+    if arrow_types.family(kind) is arrow_types.Family.OTHER:
         return str(kind)
-    return family(kind).value
+    return arrow_types.family(kind).value
 
 
-def key_types(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> list[pa.DataType | None]:
+def key_types(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema) -> list[pa.DataType | None]:
     """Return for each key column a type that holds the values of both sides exactly, or None if there is none."""
     common: list[pa.DataType | None] = []
     for left_field, right_field in zip(spec.left.fields, spec.right.fields, strict=True):
         both = [type_of(left_field, left), type_of(right_field, right)]
         if both[0] != both[1]:  # Only the values of categoricals are matched.
-            both = list(map(value_type, both))
+            both = list(map(arrow_types.value_type, both))
         try:
-            kind = wider_type(*both)
-        except NoCommonType:
+            kind = arrow_types.wider_type(*both)
+        except arrow_types.NoCommonType:
             kind = None
         is_in_result = spec.how == "outer" and isinstance(left_field, str) and left_field in spec.shared
         if kind == pa.float64() and any(map(_is_long_integer, both)) and not is_in_result:
@@ -312,11 +272,11 @@ def key_types(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> list[pa.Data
 
 
 def _is_long_integer(kind: pa.DataType) -> bool:
-    kind = value_type(kind)
+    kind = arrow_types.value_type(kind)
     return bool(pa.types.is_integer(kind) and kind.bit_width > _EXACT_FLOAT_BITS)
 
 
-def _joined(spec: JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> pa.Schema | None:
+def _joined(spec: nodes.JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> pa.Schema | None:
     if left is not None and right is not None:
         _check_shared_keys(spec, left, right)
     for side, key, schema in (("left", spec.left, left), ("right", spec.right, right)):
@@ -339,8 +299,8 @@ def _joined(spec: JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> 
     if spec.how == "outer":  # A shared key has the values of both sides.
         for name in spec.shared:
             try:
-                types[name] = wider_type(types[name], right.field(name).type)
-            except NoCommonType:
+                types[name] = arrow_types.wider_type(types[name], right.field(name).type)
+            except arrow_types.NoCommonType:
                 problem = f"the key {name!r} is {types[name]} on the left and {right.field(name).type} on the right"
                 raise SpecError(f"{problem}, and an outer join needs one type for both; cast() one side") from None
     added = {new: right.field(old).type for new, old in spec.right_names(left, right).items()}
@@ -355,14 +315,14 @@ def _check_nullable(side: str, schema: pa.Schema) -> None:
             raise SpecError(f"{side} side: {problem}; drop() it, or use an inner join")
 
 
-def _check_shared_keys(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> None:
+def _check_shared_keys(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema) -> None:
     for name in spec.shared:
         if name in left.names and name not in right.names:
             names = ", ".join(map(repr, right.names))
             raise SpecError(f"right side: there is no column {name!r}, only {names:.500}; name its key with right_on=")
 
 
-def _check_matching(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> None:
+def _check_matching(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema) -> None:
     for left_field, right_field in zip(spec.left.fields, spec.right.fields, strict=True):
         left_type = type_of(left_field, left)
         right_type = type_of(right_field, right)

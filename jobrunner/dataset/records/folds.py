@@ -22,19 +22,8 @@ import msgspec
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import np
 from jobrunner.dataset.keys import frozen, pinned, unpinned
+from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.context import task
-from jobrunner.engine.functions.reducers import (
-    BuiltinReducer,
-    Collect,
-    Count,
-    Distinct,
-    Max,
-    Mean,
-    Min,
-    Quantile,
-    Reducer,
-    TopK,
-)
 from jobrunner.support.errors import Fatal
 
 if TYPE_CHECKING:
@@ -58,7 +47,7 @@ class AggregateField(msgspec.Struct, frozen=True):
     name: str
     kind: str
     field: str
-    fold: BuiltinReducer
+    fold: reducers.BuiltinReducer
     column: int  # The index of its input in the values of `Project`.
     keeps_none: bool
 
@@ -74,35 +63,35 @@ class AggregateField(msgspec.Struct, frozen=True):
         return Fatal(f"aggregate: {self.name}={self.kind}({self.field}) cannot take {shown}: {error}{fix}")
 
 
-def fold_of(reducer: Reducer) -> BuiltinReducer:
+def fold_of(reducer: reducers.Reducer) -> reducers.BuiltinReducer:
     """Return the fold for a reducer. It names no field, so it holds none of the user's functions."""
-    if isinstance(reducer, Collect):
+    if isinstance(reducer, reducers.Collect):
         return _CollectFold()
-    if isinstance(reducer, Distinct):
+    if isinstance(reducer, reducers.Distinct):
         return _DistinctSet()
-    if isinstance(reducer, Mean):
+    if isinstance(reducer, reducers.Mean):
         return _FloatMean()
-    if isinstance(reducer, Quantile):
+    if isinstance(reducer, reducers.Quantile):
         return _QuantileFold(float(reducer.q))
-    if isinstance(reducer, TopK):
-        return _ByInstant(TopK(reducer.count))
-    if isinstance(reducer, Min | Max):
+    if isinstance(reducer, reducers.TopK):
+        return _ByInstant(reducers.TopK(reducer.count))
+    if isinstance(reducer, reducers.Min | reducers.Max):
         return _ByInstant(type(reducer)())
     return type(reducer)()
 
 
-def empty_result(fold: BuiltinReducer) -> object:
+def empty_result(fold: reducers.BuiltinReducer) -> object:
     """Return the result of a fold for no values."""
     if isinstance(fold, _ByInstant):
         fold = fold.choice
-    if isinstance(fold, Count | _DistinctSet):
+    if isinstance(fold, reducers.Count | _DistinctSet):
         return 0
-    if isinstance(fold, TopK | _CollectFold):
+    if isinstance(fold, reducers.TopK | _CollectFold):
         return []
     return None
 
 
-class _CollectFold(BuiltinReducer, frozen=True):
+class _CollectFold(reducers.BuiltinReducer, frozen=True):
     def _gather(self, values: list[object]) -> list[object]:
         return list(values)
 
@@ -111,7 +100,7 @@ class _CollectFold(BuiltinReducer, frozen=True):
         return left
 
 
-class _FloatMean(Mean, frozen=True):
+class _FloatMean(reducers.Mean, frozen=True):
     def _finish(self, partial: Any) -> Any:
         total, count = partial
         if type(total) is int or type(total) is Decimal:
@@ -119,10 +108,10 @@ class _FloatMean(Mean, frozen=True):
         return super()._finish(partial)
 
 
-class _ByInstant(BuiltinReducer, frozen=True):
+class _ByInstant(reducers.BuiltinReducer, frozen=True):
     """Min, Max or TopK, for which times with a zone compare as instants."""
 
-    choice: BuiltinReducer
+    choice: reducers.BuiltinReducer
 
     def _gather(self, values: list[object]) -> object:
         if any(issubclass(kind, datetime | tuple) for kind in set(map(type, values))):
@@ -133,7 +122,7 @@ class _ByInstant(BuiltinReducer, frozen=True):
         return self.choice._merge(left, right)
 
     def _finish(self, partial: Any) -> object:
-        if isinstance(self.choice, TopK):
+        if isinstance(self.choice, reducers.TopK):
             return list(map(unpinned, partial))
         return unpinned(partial)
 
@@ -141,7 +130,7 @@ class _ByInstant(BuiltinReducer, frozen=True):
 # --- Quantile --------------------------------------------------------------------------------------------------------
 
 
-class _QuantileFold(BuiltinReducer, frozen=True):
+class _QuantileFold(reducers.BuiltinReducer, frozen=True):
     """A partial result has the float64 values that are not NaN, as bytes."""
 
     q: float
@@ -234,7 +223,7 @@ def _ordered_words(file: IO[bytes]) -> Iterator[Words]:
 # --- Distinct --------------------------------------------------------------------------------------------------------
 
 
-class _DistinctSet(BuiltinReducer, frozen=True):
+class _DistinctSet(reducers.BuiltinReducer, frozen=True):
     """Distinct(). A partial result is a list of encoded values, because a pickled set differs between processes."""
 
     def _gather(self, values: list[object]) -> list[bytes]:

@@ -16,19 +16,9 @@ import msgspec
 
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
+from jobrunner.dataset import operators
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.keys import CANONICAL_TYPES, canonical, frozen, sort_encoder, unpinned
-from jobrunner.dataset.operators import (
-    Apply,
-    Group,
-    Operator,
-    Pair,
-    is_frame,
-    positions,
-    records_of,
-    rows_in_frame,
-    run_positions,
-)
 from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
 from jobrunner.dataset.records.joins import KeyTypes, Kind, mixed_keys
@@ -46,14 +36,14 @@ _TOP_BYTES_MAX = 32 << 20
 _TIED_RECORDS = 256  # Consecutive records that share a position in a sort. Equal keys are cheaper to shuffle.
 
 
-class Keyed(Operator, frozen=True):
+class Keyed(operators.Operator, frozen=True):
     """An operator that reads a key of each record."""
 
     key: Key
 
 
 class ByKey(Keyed, frozen=True):
-    def run(self, items: Iterator[object]) -> Iterator[Pair]:
+    def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
         return keyed_records(self.key, items)
 
 
@@ -63,12 +53,12 @@ class ByKey(Keyed, frozen=True):
 class ByValue(Keyed, frozen=True):
     """Pairs whose keys may also be lists, dicts and other values that are not valid keys of a shuffle."""
 
-    def run(self, items: Iterator[object]) -> Iterator[Pair]:
+    def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
         return ((frozen(key), record) for key, record in keyed_records(self.key, items))
 
 
-class FirstOfGroups(Operator, frozen=True):
-    def run(self, items: Iterator[Group]) -> Iterator[object]:
+class FirstOfGroups(operators.Operator, frozen=True):
+    def run(self, items: Iterator[operators.Group]) -> Iterator[object]:
         return (next(values) for _, values in items)
 
 
@@ -86,15 +76,15 @@ class ByOrder(Keyed, frozen=True):
     breaks_ties: bool = False
     branch: int = 0
 
-    def run(self, items: Iterator[object]) -> Iterator[Pair]:
+    def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
         kinds = set[Kind]()
         yield from self._pairs(KeyTypes(kinds.update).watch(keyed_records(self.key, items)))
         yield None, sorted(kinds)
 
-    def _pairs(self, keyed: Iterator[Pair]) -> Iterator[tuple[bytes, object]]:
+    def _pairs(self, keyed: Iterator[operators.Pair]) -> Iterator[tuple[bytes, object]]:
         encode = sort_encoder(self.descending)
         if self.breaks_ties:
-            placed = zip(keyed, run_positions(self.branch, _TIED_RECORDS), strict=False)
+            placed = zip(keyed, operators.run_positions(self.branch, _TIED_RECORDS), strict=False)
             return ((encode(key) + position, record) for (key, record), position in placed)
         pairs = ((encode(key), record) for key, record in keyed)
         if self.count:
@@ -125,7 +115,7 @@ class InOrder(Keyed, frozen=True):
 
     has_headers = True
 
-    def run(self, items: Iterator[Group]) -> Iterator[object]:
+    def run(self, items: Iterator[operators.Group]) -> Iterator[object]:
         key, headers = next(items)
         assert key is None, key
         for message in mixed_keys("sort", (self.key, set(chain.from_iterable(headers)))):
@@ -143,7 +133,7 @@ class ByKeyThenOrder(Keyed, frozen=True):
     descending: bool | tuple[bool, ...] = False
     branch: int = 0
 
-    def run(self, items: Iterator[object]) -> Iterator[Pair]:
+    def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
         from jobrunner.engine.functions.pickling import RowPickler
 
         keys = KeyReader(self.key)
@@ -153,18 +143,18 @@ class ByKeyThenOrder(Keyed, frozen=True):
         records = orders.prepare(keys.prepare(items))
         for reader in (keys, orders):
             records = chain.from_iterable(reader.runs(records))
-        for record, position in zip(records, positions(self.branch), strict=False):
+        for record, position in zip(records, operators.positions(self.branch), strict=False):
             key = keys.key_of(record)
             order = orders.key_of(record)
             yield key, (encode(order) + position, dump(record))
 
 
-class MapGroups(Apply, frozen=True):
+class MapGroups(operators.Apply, frozen=True):
     is_sorted: bool = False  # The values are those of ByKeyThenOrder.
 
     method = "map_groups"
 
-    def apply(self, call: Callable[..., object], items: Iterator[Group]) -> Iterator[object]:
+    def apply(self, call: Callable[..., object], items: Iterator[operators.Group]) -> Iterator[object]:
         from jobrunner.engine.shuffle.kernels.groups import ValueIterator, read_once
 
         steps = Steps()
@@ -184,19 +174,19 @@ class MapGroups(Apply, frozen=True):
         if isinstance(result, tuple):
             raise Fatal(f"map_groups: the function returned the tuple {result!r:.200}: yield it, or return a list")
         if isinstance(result, GeneratorType | chain):  # A timed generator is a chain.
-            return chain.from_iterable(map(self._rows, records_of(result, self.method)))
+            return chain.from_iterable(map(self._rows, operators.records_of(result, self.method)))
         if as_row(result) is None:
-            return records_of(result, self.method)
+            return operators.records_of(result, self.method)
         return self._rows(result)
 
     def _rows(self, result: object) -> Iterable[object]:
         """Return the rows of a table or of a dict of arrays. Anything else is one record."""
         if not isinstance(result, dict):
-            return rows_in_frame(result, self.method) if is_frame(result) else (result,)
+            return operators.rows_in_frame(result, self.method) if operators.is_frame(result) else (result,)
         for value in result.values():
             if not (hasattr(value, "__array__") and getattr(value, "ndim", 1) > 0):
                 return (result,)
-        return rows_in_frame(result, self.method) if result else (result,)
+        return operators.rows_in_frame(result, self.method) if result else (result,)
 
 
 def _unpickled(values: Iterator[tuple[bytes, bytes]]) -> Iterator[list[object]]:
@@ -254,7 +244,7 @@ class Project(Keyed, frozen=True):
 
     inputs: Key | None
 
-    def run(self, items: Iterator[object]) -> Iterator[Pair]:
+    def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
         keys = KeyReader(self.key)
         items = keys.prepare(items)
         values = None
@@ -296,7 +286,7 @@ class FoldChunks(Project, frozen=True):
 
     takes = "chunks"
 
-    def run(self, items: Iterator[Any]) -> Iterator[Pair]:
+    def run(self, items: Iterator[Any]) -> Iterator[operators.Pair]:
         from jobrunner.dataset.records.chunk_folding import ChunkFolder
 
         folder = ChunkFolder(self.key, self.inputs or Key("aggregate"), self.aggregation.results)
@@ -400,14 +390,14 @@ def _first_refused(fold: BuiltinReducer, values: Sequence[object]) -> object:
     return values[-1]
 
 
-class FinishAggregation(Operator, frozen=True):
+class FinishAggregation(operators.Operator, frozen=True):
     """One row for each group. `key_names` has one name unless the key `is_tuple`, or none for a single group of all."""
 
     aggregation: Aggregation
     key_names: tuple[str, ...]
     is_tuple: bool
 
-    def run(self, items: Iterator[Group]) -> Iterator[dict[str, object]]:
+    def run(self, items: Iterator[operators.Group]) -> Iterator[dict[str, object]]:
         names = (*self.key_names, *(result.name for result in self.aggregation.results))
         reduce = self.aggregation.reduce
         if not self.key_names:

@@ -45,21 +45,8 @@ from jobrunner.dataset.tables.columns import shown_row
 from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, bucket_count, spill_buckets
 from jobrunner.dataset.tables.keys import Codes, Groups, SortKey, comparable, float_values, groups_of
 from jobrunner.dataset.tables.sorting import group_pieces, sorted_batches
+from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.context import StoredBatches, task
-from jobrunner.engine.functions.reducers import (
-    Collect,
-    Count,
-    Distinct,
-    First,
-    Max,
-    Mean,
-    Min,
-    Quantile,
-    Reducer,
-    Std,
-    Sum,
-    TopK,
-)
 from jobrunner.support.errors import Fatal
 
 Fold = Literal["count", "sum", "min", "max", "first", "list", "top", "moments", "distinct", "quantile"]
@@ -140,26 +127,33 @@ class ResultColumn(msgspec.Struct, frozen=True):
         return self.state, self.count
 
 
-def reducing(reducer: Reducer, *, source: str | None, source_type: pa.DataType, result: pa.Field) -> ResultColumn:
+def reducing(
+    reducer: reducers.Reducer, *, source: str | None, source_type: pa.DataType, result: pa.Field
+) -> ResultColumn:
     """Return how to compute a reducer of the column `source`."""
     folds: dict[type, Fold] = {
-        Count: "count", Min: "min", Max: "max", First: "first", Collect: "list", Distinct: "distinct",
-    }  # fmt: skip
+        reducers.Count: "count",
+        reducers.Min: "min",
+        reducers.Max: "max",
+        reducers.First: "first",
+        reducers.Collect: "list",
+        reducers.Distinct: "distinct",
+    }
     if pa.types.is_null(result.type):
-        reducer = First()
+        reducer = reducers.First()
     match reducer:
-        case Sum() | Mean():
+        case reducers.Sum() | reducers.Mean():
             state = StateColumn("sum", source, folding.sum_type(source_type))
-        case Std():
+        case reducers.Std():
             state = StateColumn("moments", source, folding.MOMENTS)
-        case TopK():
+        case reducers.TopK():
             state = StateColumn("top", source, result.type, reducer.count)
-        case Quantile():
+        case reducers.Quantile():
             state = StateColumn("quantile", source, result.type, float(reducer.q))
         case _:
             state = StateColumn(folds[type(reducer)], source, result.type)
     count = None
-    if isinstance(reducer, Mean):
+    if isinstance(reducer, reducers.Mean):
         count = StateColumn("count", source, pa.int64())
     unit = getattr(value_type(source_type), "unit", "")
     return ResultColumn(result.name, result.type, state, count, shown=str(reducer), unit=unit)

@@ -23,23 +23,13 @@ from jobrunner.data.columns.types import (
     value_type,
 )
 from jobrunner.data.formats.values.batches import batch_of_rows
+from jobrunner.dataset import operators
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator, result_type
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.keys import frozen, sort_encoder
-from jobrunner.dataset.operators import (
-    Filter,
-    OnBatches,
-    Operator,
-    dict_rows,
-    own_rows,
-    records_in,
-    slices_of,
-    small_batches,
-    watched,
-)
 from jobrunner.dataset.origins import derived, point_at, sliced, task_cursor
 from jobrunner.dataset.plan import HIDDEN, Key, Projection
 from jobrunner.dataset.records.key_reader import keyed_records
@@ -105,7 +95,7 @@ def _completed(batches: Iterator[pa.RecordBatch], names: Sequence[str], method: 
         yield with_columns(batch, {name: pa.nulls(len(batch)) for name in names if name not in present})
 
 
-class ProjectColumns(OnBatches, frozen=True):
+class ProjectColumns(operators.OnBatches, frozen=True):
     projection: Projection
     method: str = ""
 
@@ -121,7 +111,7 @@ class ProjectColumns(OnBatches, frozen=True):
         if calls_functions:
             items = growing.slices(items)
         elif computed:
-            items = slices_of(items, _COMPUTED_VALUES_MAX // len(computed))
+            items = operators.slices_of(items, _COMPUTED_VALUES_MAX // len(computed))
         for batch in _completed(items, self.projection.reads, self.method):
             results = dict(zip(computed, _evaluated(evaluator, batch), strict=True))
             if calls_functions:
@@ -138,7 +128,7 @@ class ProjectColumns(OnBatches, frozen=True):
             yield from derived(batch_of({name: results[name] for name in outputs}, len(batch)), batch)
 
 
-class RowsWhere(OnBatches, frozen=True):
+class RowsWhere(operators.OnBatches, frozen=True):
     """The rows for which a condition is true. With `columns`, only those columns of them."""
 
     condition: Expression
@@ -171,7 +161,7 @@ def no_condition(expression: Expression, kind: pa.DataType) -> str:
     return f"{expression} has the type {kind}, but a condition must be a boolean; write a comparison"
 
 
-class ExplodeRows(OnBatches, frozen=True):
+class ExplodeRows(operators.OnBatches, frozen=True):
     name: str
     method: str = ""
 
@@ -209,7 +199,7 @@ def check_order(expressions: Iterable[Expression], schema: pa.Schema) -> None:
                 raise ExpressionError(f"{expression}: {NO_CATEGORY_ORDER}")
 
 
-class OrderCheck(OnBatches, frozen=True):
+class OrderCheck(operators.OnBatches, frozen=True):
     """The `check_order` of batches whose schema the plan does not know."""
 
     expressions: tuple[Expression, ...]
@@ -223,7 +213,7 @@ class OrderCheck(OnBatches, frozen=True):
             yield batch
 
 
-class Widen(OnBatches, frozen=True):
+class Widen(operators.OnBatches, frozen=True):
     """Batches of exactly this schema, whose types hold those of the input. Missing columns are null."""
 
     schema: pa.Schema
@@ -281,7 +271,7 @@ class _GrowingSlices:
         self._rows_max = min(max(1, piece_bytes() * rows // size), BATCH_ROWS)
 
 
-class _Verdicts(Filter, frozen=True):
+class _Verdicts(operators.Filter, frozen=True):
     """Whether the function keeps each row."""
 
     dropped = (False,)
@@ -304,13 +294,13 @@ class _Verdicts(Filter, frozen=True):
         return ()
 
 
-class FilterRows(OnBatches, frozen=True):
+class FilterRows(operators.OnBatches, frozen=True):
     """A filter whose function receives dicts, while the rows stay in Arrow."""
 
-    filter: Filter
+    filter: operators.Filter
 
     @property
-    def on_records(self) -> Operator:
+    def on_records(self) -> operators.Operator:
         return self.filter
 
     def start(self, items: Iterator[pa.RecordBatch], closings: list[Iterator[object]]) -> Iterator[pa.RecordBatch]:
@@ -323,18 +313,18 @@ def _unchanged_rows(batches: Iterator[pa.RecordBatch]) -> Iterator[object]:
     """Return rows for a function whose changes to them would be lost. Raises Fatal if it makes any."""
 
     def checked_lists() -> Iterator[tuple[pa.RecordBatch, list[dict[str, object]]]]:
-        for batch in small_batches(batches):
-            rows = dict_rows(batch)
+        for batch in operators.small_batches(batches):
+            rows = operators.dict_rows(batch)
             originals = list(map(dict.copy, rows))
             yield batch, rows
             if rows != originals:
                 changed = next(row for row, original in zip(rows, originals, strict=True) if row != original)
                 raise blame(Fatal("filter: the function has changed a row of a table; do that with map()"), changed)
 
-    return watched(checked_lists())
+    return operators.watched(checked_lists())
 
 
-class EncodeKey(OnBatches, frozen=True):
+class EncodeKey(operators.OnBatches, frozen=True):
     """Add a binary column that stands for the result of a key function, as for records without a schema.
 
     Its order is that of `sort` if `descending` is given, and otherwise that of `distinct`.
@@ -349,14 +339,14 @@ class EncodeKey(OnBatches, frozen=True):
             yield from derived(with_columns(batch, {self.name: binary_column(keys)}), batch)
 
     def _encoded_keys(self, batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:
-        pairs = keyed_records(self.key, records_in(batches))
+        pairs = keyed_records(self.key, operators.records_in(batches))
         if self.descending is None:
             return (encode_key(frozen(key)) for key, _ in pairs)
         encode = sort_encoder(self.descending)
         return (encode(key) for key, _ in pairs)
 
 
-class EncodeColumns(OnBatches, frozen=True):
+class EncodeColumns(operators.OnBatches, frozen=True):
     """Replace columns by byte strings that compare as their values do: for nested or incompatible numeric types."""
 
     names: tuple[str, ...]
@@ -373,7 +363,7 @@ class EncodeColumns(OnBatches, frozen=True):
             yield from derived(with_columns(batch, encoded), batch)
 
 
-class ToBatches(Operator, frozen=True):
+class ToBatches(operators.Operator, frozen=True):
     """Batches of a declared schema, made of rows."""
 
     schema: pa.Schema
@@ -383,14 +373,14 @@ class ToBatches(Operator, frozen=True):
     gives = "batches"
 
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
-        for rows in own_rows(items, starts_small=self.starts_small):
+        for rows in operators.own_rows(items, starts_small=self.starts_small):
             try:
                 yield batch_of_rows(rows, self.schema)
             except ColumnTypeError as error:
                 raise blame(Fatal(f"{self.method}: {error}"), rows[error.row]) from None
 
 
-class ConformBatches(OnBatches, frozen=True):
+class ConformBatches(operators.OnBatches, frozen=True):
     """Batches of a declared schema, made of those that a function has returned."""
 
     schema: pa.Schema

@@ -16,46 +16,7 @@ from msgspec.structs import replace
 from jobrunner.master.apply import access, lost_output, transitions
 from jobrunner.master.apply.external_locks import add_lock, mark_locks_in_doubt, record_external_lock, stop_publication
 from jobrunner.master.locks.sessions import WorkerSession
-from jobrunner.master.state.commands import (
-    Assign,
-    BeginClient,
-    CommandEntry,
-    CommitJob,
-    DrainWorkers,
-    DropAttempts,
-    DropBlobs,
-    EndAttempts,
-    EndClient,
-    EndDelay,
-    EndSession,
-    ForgetJobs,
-    ForgetWorkers,
-    GiveUp,
-    HandOver,
-    HashState,
-    Kill,
-    LeaveSession,
-    LoseOutput,
-    Offer,
-    Placement,
-    Prioritize,
-    PutAndSubmit,
-    PutChunk,
-    RaiseLevel,
-    Recheck,
-    RecordEvent,
-    RecordExternalLock,
-    RecordNotification,
-    RegisterSession,
-    ResizeWorkers,
-    RunOperation,
-    SetLockLimits,
-    SetSinks,
-    Speculate,
-    StopMaster,
-    Submit,
-    TakeLock,
-)
+from jobrunner.master.state import commands
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
@@ -150,7 +111,7 @@ def _discard_tasks(state: MasterState, job: JobRecord) -> None:
 Result = object | JobrunnerError
 
 
-def apply_entry(state: MasterState, entry: CommandEntry) -> Result:
+def apply_entry(state: MasterState, entry: commands.CommandEntry) -> Result:
     """Apply one entry. Return the command's result, or the error if the command is rejected."""
     if entry.epoch < state.epoch:
         return NotLeader("proposed by a leader that has since been replaced", leader="")
@@ -170,7 +131,7 @@ def apply_entry(state: MasterState, entry: CommandEntry) -> Result:
 # --- workers ---------------------------------------------------------------------------------------------------------
 
 
-def _register(state: MasterState, command: RegisterSession) -> Result:
+def _register(state: MasterState, command: commands.RegisterSession) -> Result:
     existing = state.sessions.find_process(command.directory, command.process)
     if existing is not None:
         return existing.id
@@ -205,23 +166,23 @@ def _register(state: MasterState, command: RegisterSession) -> Result:
     return session.id
 
 
-def _end_session(state: MasterState, command: EndSession) -> Result:
+def _end_session(state: MasterState, command: commands.EndSession) -> Result:
     session = state.sessions.live.get(command.session)
     if session is None:
         return False
-    is_announced = isinstance(command, LeaveSession) or state.sessions.is_stopping(session.directory)
+    is_announced = isinstance(command, commands.LeaveSession) or state.sessions.is_stopping(session.directory)
     state.sessions.end(session.id)
     lost_output.worker_lost(state, session, command.reason, is_announced=is_announced)
     return True
 
 
-def _forget_workers(state: MasterState, command: ForgetWorkers) -> Result:
+def _forget_workers(state: MasterState, command: commands.ForgetWorkers) -> Result:
     for directory in command.directories:
         state.sessions.forget_lost(directory)
     return None
 
 
-def _drain_workers(state: MasterState, command: DrainWorkers) -> Result:
+def _drain_workers(state: MasterState, command: commands.DrainWorkers) -> Result:
     sessions = [state.sessions.live[id] for id in command.sessions if id in state.sessions.live]
     for session in sessions:
         if state.sessions.is_draining(session) != command.on:
@@ -232,7 +193,7 @@ def _drain_workers(state: MasterState, command: DrainWorkers) -> Result:
     return [session.id for session in sessions if state.sessions.is_draining(session)]
 
 
-def _resize_workers(state: MasterState, command: ResizeWorkers) -> Result:
+def _resize_workers(state: MasterState, command: commands.ResizeWorkers) -> Result:
     for id, wanted in command.slots:
         session = state.sessions.live.get(id)
         if session is not None and session.capacity.reserved is not None:
@@ -243,7 +204,7 @@ def _resize_workers(state: MasterState, command: ResizeWorkers) -> Result:
     return None
 
 
-def _hand_over(state: MasterState, command: HandOver) -> Result:
+def _hand_over(state: MasterState, command: commands.HandOver) -> Result:
     session = state.sessions.live.get(command.session)
     # The worker may have been lost, or its drain cancelled, since the leader proposed this command.
     if session is not None and state.sessions.is_draining(session):
@@ -254,11 +215,11 @@ def _hand_over(state: MasterState, command: HandOver) -> Result:
 # --- jobs ------------------------------------------------------------------------------------------------------------
 
 
-def _put_chunk(state: MasterState, command: PutChunk) -> Result:
+def _put_chunk(state: MasterState, command: commands.PutChunk) -> Result:
     return state.blobs.put(command.hash, command.offset, command.total, command.data)
 
 
-def _drop_blobs(state: MasterState, command: DropBlobs) -> Result:
+def _drop_blobs(state: MasterState, command: commands.DropBlobs) -> Result:
     in_use = state.blobs_in_use()
     for hash in command.hashes:
         if hash not in in_use:
@@ -266,14 +227,14 @@ def _drop_blobs(state: MasterState, command: DropBlobs) -> Result:
     return None
 
 
-def _put_and_submit(state: MasterState, command: PutAndSubmit) -> Result:
+def _put_and_submit(state: MasterState, command: commands.PutAndSubmit) -> Result:
     if command.job.job not in state.jobs:
         for hash, data in command.blobs.items():
             state.blobs.put(hash, 0, len(data), data)
     return _submit(state, command)
 
 
-def _submit(state: MasterState, command: Submit) -> Result:
+def _submit(state: MasterState, command: commands.Submit) -> Result:
     """Add a job to the state. Return whether it already existed."""
     submit = command.job
     if submit.job in state.jobs:
@@ -317,7 +278,7 @@ def _reserve_output(state: MasterState, submit: SubmitJob) -> None:
         raise OutputBusy(f"{owner} holds the lock of {submit.output}", url=submit.output, job="")
 
 
-def _kill(state: MasterState, command: Kill) -> Result:
+def _kill(state: MasterState, command: commands.Kill) -> Result:
     """Kill a job and return its resulting state. A job that has ended or is being published is left unchanged.
 
     If the publication is waiting for a lock, a retraction determines whether anything was already published.
@@ -337,26 +298,26 @@ def _kill(state: MasterState, command: Kill) -> Result:
     return job.state
 
 
-def _prioritize(state: MasterState, command: Prioritize) -> Result:
+def _prioritize(state: MasterState, command: commands.Prioritize) -> Result:
     job = state.job(command.job)
     if not job.ended and job.submit.priority != command.priority:
         state.prioritize(job, command.priority)
     return job.state
 
 
-def _commit_job(state: MasterState, command: CommitJob) -> Result:
+def _commit_job(state: MasterState, command: commands.CommitJob) -> Result:
     with JobErrorBoundary(state, command.job):
         return transitions.commit(state, state.job(command.job))
 
 
-def _recheck(state: MasterState, command: Recheck) -> Result:
+def _recheck(state: MasterState, command: commands.Recheck) -> Result:
     if command.job in state.active:
         with JobErrorBoundary(state, command.job):
             access.recheck(state, state.active[command.job])
     return None
 
 
-def _give_up(state: MasterState, command: GiveUp) -> Result:
+def _give_up(state: MasterState, command: commands.GiveUp) -> Result:
     job = state.active.get(command.job)
     if job is not None and job.phase == command.phase:
         with JobErrorBoundary(state, command.job):
@@ -364,7 +325,7 @@ def _give_up(state: MasterState, command: GiveUp) -> Result:
     return None
 
 
-def _forget_jobs(state: MasterState, command: ForgetJobs) -> Result:
+def _forget_jobs(state: MasterState, command: commands.ForgetJobs) -> Result:
     for id in command.jobs:
         job = state.jobs.get(id)
         if job is not None and job.cleaned_up:
@@ -378,7 +339,7 @@ def _forget_jobs(state: MasterState, command: ForgetJobs) -> Result:
 # --- attempts --------------------------------------------------------------------------------------------------------
 
 
-def _assign(state: MasterState, command: Assign) -> Result:
+def _assign(state: MasterState, command: commands.Assign) -> Result:
     """Start the placed attempts and return how many were started."""
     started = 0
     open_stages: dict[JobId, list[StageRecord]] = {}  # Cached per job: assigning a task closes no other stage.
@@ -399,7 +360,7 @@ def _assign(state: MasterState, command: Assign) -> Result:
     return started
 
 
-def _find_target(state: MasterState, placement: Placement) -> tuple[JobRecord, StageRecord] | None:
+def _find_target(state: MasterState, placement: commands.Placement) -> tuple[JobRecord, StageRecord] | None:
     """Return the job and stage of a placement, or None if the placement is stale."""
     job = state.active.get(placement.job)
     session = state.sessions.live.get(placement.session)
@@ -411,7 +372,7 @@ def _find_target(state: MasterState, placement: Placement) -> tuple[JobRecord, S
     return job, stage
 
 
-def _speculate(state: MasterState, command: Speculate) -> Result:
+def _speculate(state: MasterState, command: commands.Speculate) -> Result:
     """Start speculative attempts and return how many were started."""
     started = 0
     for placement in command.placements:
@@ -429,7 +390,7 @@ def _speculate(state: MasterState, command: Speculate) -> Result:
     return started
 
 
-def _end_attempts(state: MasterState, command: EndAttempts) -> Result:
+def _end_attempts(state: MasterState, command: commands.EndAttempts) -> Result:
     """Apply a worker's report and return one verdict per item."""
     is_live = command.session in state.sessions.live
     verdicts = []
@@ -441,7 +402,7 @@ def _end_attempts(state: MasterState, command: EndAttempts) -> Result:
     return [verdict or Verdict.GONE for verdict in verdicts]
 
 
-def _drop_attempts(state: MasterState, command: DropAttempts) -> Result:
+def _drop_attempts(state: MasterState, command: commands.DropAttempts) -> Result:
     for token in command.tokens:
         running = state.assigned.by_token.get(token)
         if running is not None:
@@ -450,7 +411,7 @@ def _drop_attempts(state: MasterState, command: DropAttempts) -> Result:
     return None
 
 
-def _offer(state: MasterState, command: Offer) -> Result:
+def _offer(state: MasterState, command: commands.Offer) -> Result:
     """Return, for each offered block, whether the worker should keep it."""
     if command.session not in state.sessions.live:
         raise SessionEnded(f"session {command.session} has ended")
@@ -461,7 +422,7 @@ def _offer(state: MasterState, command: Offer) -> Result:
     return keep
 
 
-def _lose_output(state: MasterState, command: LoseOutput) -> Result:
+def _lose_output(state: MasterState, command: commands.LoseOutput) -> Result:
     with JobErrorBoundary(state, command.reader.job):
         lost_output.lose_output(state, command.reader, command.lost, command.kind)
     return None
@@ -470,39 +431,39 @@ def _lose_output(state: MasterState, command: LoseOutput) -> Result:
 # --- client sessions, locks and keys ----------------------------------------------------------------------------------
 
 
-def _begin_client(state: MasterState, command: BeginClient) -> Result:
+def _begin_client(state: MasterState, command: commands.BeginClient) -> Result:
     return state.service.open(command.key, command.owner, command.ttl_ms, state.at_ms)
 
 
-def _run_operation(state: MasterState, command: RunOperation) -> Result:
+def _run_operation(state: MasterState, command: commands.RunOperation) -> Result:
     return state.service.run(command.client, command.sequence, command.lowest, command.operation, state.at_ms)
 
 
-def _end_client(state: MasterState, command: EndClient) -> Result:
+def _end_client(state: MasterState, command: commands.EndClient) -> Result:
     return state.service.end(command.client, state.at_ms, failed=command.failed)
 
 
-def _end_delay(state: MasterState, command: EndDelay) -> Result:
+def _end_delay(state: MasterState, command: commands.EndDelay) -> Result:
     return state.service.names.end_delay(command.token, state.at_ms)
 
 
-def _take_lock(state: MasterState, command: TakeLock) -> Result:
+def _take_lock(state: MasterState, command: commands.TakeLock) -> Result:
     state.service.names.force(command.name, command.token, command.reason, state.at_ms)
     return None
 
 
-def _set_lock_limits(state: MasterState, command: SetLockLimits) -> Result:
+def _set_lock_limits(state: MasterState, command: commands.SetLockLimits) -> Result:
     state.service.limits = command.limits
     return None
 
 
 # --- masters ----------------------------------------------------------------------------------------------------------
-def _set_sinks(state: MasterState, command: SetSinks) -> Result:
+def _set_sinks(state: MasterState, command: commands.SetSinks) -> Result:
     state.outbox.set_wanted(command.wanted)
     return None
 
 
-def _record_notification(state: MasterState, command: RecordNotification) -> Result:
+def _record_notification(state: MasterState, command: commands.RecordNotification) -> Result:
     job = state.jobs.get(command.job)
     if state.outbox.record(command.job, command.sink, command.event, command.problem) and job is not None:
         if job.cleaned_up:  # Snapshots cache the encoding of cleaned-up records, so modify a copy.
@@ -512,56 +473,56 @@ def _record_notification(state: MasterState, command: RecordNotification) -> Res
     return None
 
 
-def _raise_level(state: MasterState, command: RaiseLevel) -> Result:
+def _raise_level(state: MasterState, command: commands.RaiseLevel) -> Result:
     state.level = max(state.level, command.level)
     return state.level
 
 
-def _record_event(state: MasterState, command: RecordEvent) -> Result:
+def _record_event(state: MasterState, command: commands.RecordEvent) -> Result:
     state.event_log.add(state.at_ms, command.who, command.what, command.cause)
     return None
 
 
-def _no_op(state: MasterState, command: HashState | StopMaster) -> Result:
+def _no_op(state: MasterState, command: commands.HashState | commands.StopMaster) -> Result:
     """Leave the state unchanged. These commands are handled by the corruption check."""
     return None
 
 
 _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
-    RegisterSession: _register,
-    EndSession: _end_session,
-    LeaveSession: _end_session,
-    PutChunk: _put_chunk,
-    DropBlobs: _drop_blobs,
-    Submit: _submit,
-    PutAndSubmit: _put_and_submit,
-    Kill: _kill,
-    Prioritize: _prioritize,
-    Assign: _assign,
-    Speculate: _speculate,
-    EndAttempts: _end_attempts,
-    DropAttempts: _drop_attempts,
-    Offer: _offer,
-    LoseOutput: _lose_output,
-    CommitJob: _commit_job,
-    Recheck: _recheck,
-    GiveUp: _give_up,
-    ForgetJobs: _forget_jobs,
-    ForgetWorkers: _forget_workers,
-    DrainWorkers: _drain_workers,
-    ResizeWorkers: _resize_workers,
-    HandOver: _hand_over,
-    BeginClient: _begin_client,
-    RunOperation: _run_operation,
-    EndClient: _end_client,
-    EndDelay: _end_delay,
-    TakeLock: _take_lock,
-    SetLockLimits: _set_lock_limits,
-    SetSinks: _set_sinks,
-    RecordNotification: _record_notification,
-    RecordExternalLock: record_external_lock,
-    HashState: _no_op,
-    StopMaster: _no_op,
-    RaiseLevel: _raise_level,
-    RecordEvent: _record_event,
+    commands.RegisterSession: _register,
+    commands.EndSession: _end_session,
+    commands.LeaveSession: _end_session,
+    commands.PutChunk: _put_chunk,
+    commands.DropBlobs: _drop_blobs,
+    commands.Submit: _submit,
+    commands.PutAndSubmit: _put_and_submit,
+    commands.Kill: _kill,
+    commands.Prioritize: _prioritize,
+    commands.Assign: _assign,
+    commands.Speculate: _speculate,
+    commands.EndAttempts: _end_attempts,
+    commands.DropAttempts: _drop_attempts,
+    commands.Offer: _offer,
+    commands.LoseOutput: _lose_output,
+    commands.CommitJob: _commit_job,
+    commands.Recheck: _recheck,
+    commands.GiveUp: _give_up,
+    commands.ForgetJobs: _forget_jobs,
+    commands.ForgetWorkers: _forget_workers,
+    commands.DrainWorkers: _drain_workers,
+    commands.ResizeWorkers: _resize_workers,
+    commands.HandOver: _hand_over,
+    commands.BeginClient: _begin_client,
+    commands.RunOperation: _run_operation,
+    commands.EndClient: _end_client,
+    commands.EndDelay: _end_delay,
+    commands.TakeLock: _take_lock,
+    commands.SetLockLimits: _set_lock_limits,
+    commands.SetSinks: _set_sinks,
+    commands.RecordNotification: _record_notification,
+    commands.RecordExternalLock: record_external_lock,
+    commands.HashState: _no_op,
+    commands.StopMaster: _no_op,
+    commands.RaiseLevel: _raise_level,
+    commands.RecordEvent: _record_event,
 }

@@ -23,22 +23,7 @@ from jobrunner.master.scheduling.locality import InputLocator
 from jobrunner.master.scheduling.scheduler import FailureTracker, Placer
 from jobrunner.master.scheduling.speculation import SLOW_MS_MIN, StragglerFinder
 from jobrunner.master.scheduling.worker_health import WorkerHealth
-from jobrunner.master.state.commands import (
-    AnyCommand,
-    Assign,
-    CommitJob,
-    DropAttempts,
-    DropBlobs,
-    EndSession,
-    ForgetJobs,
-    ForgetWorkers,
-    HandOver,
-    Placement,
-    RaiseLevel,
-    RecordEvent,
-    SetSinks,
-    Speculate,
-)
+from jobrunner.master.state import commands
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord
@@ -87,7 +72,7 @@ class Proposal(msgspec.Struct, frozen=True):
     """A command to propose. At most one proposal per `key` is pending at a time."""
 
     key: str
-    command: AnyCommand
+    command: commands.AnyCommand
 
 
 def _drop_key(cause: EndCause) -> str:
@@ -229,7 +214,7 @@ class Controller:
         lost = self.leases.lost(now)
         for id, _ in lost:  # Stop scheduling on them while EndSession is pending.
             self._capacity.remove(id)
-        proposals = [Proposal(f"end {id}", EndSession(id, reason)) for id, reason in lost]
+        proposals = [Proposal(f"end {id}", commands.EndSession(id, reason)) for id, reason in lost]
         proposals += self._revoke(state, drops)
         is_moving = NOT_HELD in drops or _drop_key(EndCause.UNSTARTED) in self._proposed
         proposals += self._proposals(state, now, is_moving=is_moving)
@@ -309,7 +294,7 @@ class Controller:
             key = _drop_key(cause)
             if key in self._proposed:  # `tick` will skip this proposal, so revisit these workers in the next tick.
                 self._changed |= {state.assigned.by_token[token].session: None for token in tokens}
-            yield Proposal(key, DropAttempts(tokens, cause, reason))
+            yield Proposal(key, commands.DropAttempts(tokens, cause, reason))
 
     def _proposals(self, state: MasterState, now: float, *, is_moving: bool) -> Iterator[Proposal]:
         """Yield the proposals that are due. With `is_moving`, reclaimed tasks are about to take the free slots."""
@@ -319,14 +304,14 @@ class Controller:
         self._ran_s.clear()
         self._watch.update(state)
         for id in self._watch.sealed:
-            yield Proposal(f"commit {id}", CommitJob(id))
+            yield Proposal(f"commit {id}", commands.CommitJob(id))
         if self._may_assign and self._capacity.slots_of:
             placer = self._placer(state, now)
             placements = placer.place_all()
             count_max = self._limits.placements_max - len(placements)
             placements += self._lending.place(state, self._watch.open.values(), placements, count_max)
             if placements:
-                yield Proposal("assign", Assign(placements))
+                yield Proposal("assign", commands.Assign(placements))
             elif not is_moving:
                 yield from self._rebalance(state, now, placer.waiting)
         for key, command in chain(self.lock_timers.proposals(state.service, now), self._access.proposals(state, now)):
@@ -347,9 +332,9 @@ class Controller:
         self._hand_over_due = now + _HAND_OVER_S
         for session in filter(state.sessions.is_draining, state.sessions.live.values()):
             if any(movable_outputs(state, session.id)):
-                yield Proposal(f"hand over {session.id}", HandOver(session.id))
+                yield Proposal(f"hand over {session.id}", commands.HandOver(session.id))
 
-    def _speculative_attempts(self, state: MasterState, now: float) -> list[Placement]:
+    def _speculative_attempts(self, state: MasterState, now: float) -> list[commands.Placement]:
         """Place speculative attempts for stragglers in idle slots."""
         if not self._capacity.free or "speculate" in self._proposed:
             return []
@@ -366,7 +351,7 @@ class Controller:
                 if self.workers[session].reclaim(token):
                     self._changed[session] = None
         elif self._stragglers and (placements := self._speculative_attempts(state, now)):
-            yield Proposal("speculate", Speculate(placements))
+            yield Proposal("speculate", commands.Speculate(placements))
 
     def _movable(self, state: MasterState, next_job: JobRecord | None) -> list[Token]:
         """Return attempts queued behind a long one, up to the number of free slots on other workers.
@@ -427,20 +412,20 @@ class Controller:
     def _housekeeping(self, state: MasterState, now: float) -> Iterator[Proposal]:
         if self._limits.master and not self._is_recorded:
             self._is_recorded = True
-            yield Proposal("leads", RecordEvent(self._limits.master, "became leader"))
+            yield Proposal("leads", commands.RecordEvent(self._limits.master, "became leader"))
         if self.level > state.level:
-            yield Proposal("level", RaiseLevel(self.level))
+            yield Proposal("level", commands.RaiseLevel(self.level))
         if self._limits.sinks != state.outbox.wanted:
-            yield Proposal("sinks", SetSinks(self._limits.sinks))
+            yield Proposal("sinks", commands.SetSinks(self._limits.sinks))
         excess = min(len(state.jobs) - len(state.active) - self._limits.jobs_kept_max, FORGET_MAX)
         if excess > 0:
             forgotten = (id for id, job in state.jobs.items() if job.cleaned_up and self._is_forgotten(job))
             deletable = list(islice(forgotten, excess))
             if deletable:
-                yield Proposal("forget jobs", ForgetJobs(deletable))
+                yield Proposal("forget jobs", commands.ForgetJobs(deletable))
         lost = list(state.sessions.lost)
         if len(lost) > LOST_KEPT_MAX:
-            yield Proposal("forget workers", ForgetWorkers(lost[:-LOST_KEPT_MAX]))
+            yield Proposal("forget workers", commands.ForgetWorkers(lost[:-LOST_KEPT_MAX]))
         if len(self._run_ms) + len(self._failures) > 4 * len(state.active) + 16:
             self._run_ms = {key: ms for key, ms in self._run_ms.items() if key[0] in state.active}
             self._failures.keep_only(state.active)
@@ -460,7 +445,7 @@ class Controller:
             self._blob_seen = {name: self._blob_seen.get(name, now) for name in names if name not in in_use}
             old = [name for name in names if now - self._blob_seen.get(name, now) > ORPHAN_BLOB_S]
             if old:
-                yield Proposal("drop blobs", DropBlobs(old))
+                yield Proposal("drop blobs", commands.DropBlobs(old))
 
     def _is_forgotten(self, job: JobRecord) -> bool:
         """Return whether every live worker that may hold data of the job has acknowledged its deletion."""

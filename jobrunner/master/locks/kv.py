@@ -12,39 +12,30 @@ from collections.abc import Sequence
 from itertools import islice, takewhile
 
 from jobrunner.master.locks.limits import LockLimits
-from jobrunner.protocol.locks import (
-    Compare,
-    Delete,
-    Get,
-    KeyChange,
-    KeyPage,
-    KeyStep,
-    KeyValue,
-    Put,
-    Transact,
-    TransactionResult,
-)
+from jobrunner.protocol import locks as lock_protocol
 from jobrunner.support.errors import Compacted, Refused
 from jobrunner.support.ids import ClientId
 
 CHANGE_BYTES = 64  # Overhead of a retained change, excluding its key and value.
 _REVISION_LIMIT = 1 << 40  # Greater than any revision. See `_start_within`.
 
-Staged = dict[str, KeyValue | None]
+Staged = dict[str, lock_protocol.KeyValue | None]
 
 
 class KvStore:
     def __init__(self) -> None:
-        self.items: dict[str, KeyValue] = {}
+        self.items: dict[str, lock_protocol.KeyValue] = {}
         self.revision = 0
         self.bytes = 0  # Size of all keys and values.
         self.of_client: dict[ClientId, dict[str, None]] = {}  # Ephemeral keys by client.
-        self.history: deque[KeyChange] = deque()
+        self.history: deque[lock_protocol.KeyChange] = deque()
         self.history_bytes = 0
         self.compacted = 0  # Changes up to this revision have been discarded.
         self._sorted: list[str] | None = None
 
-    def transact(self, client: ClientId, request: Transact, limits: LockLimits) -> TransactionResult:
+    def transact(
+        self, client: ClientId, request: lock_protocol.Transact, limits: LockLimits
+    ) -> lock_protocol.TransactionResult:
         """Apply a transaction atomically. Raises Refused, leaving the store unchanged."""
         if len(request.compares) + len(request.then) + len(request.otherwise) > limits.steps_max:
             raise Refused(f"a transaction may have at most {limits.steps_max} steps")
@@ -54,13 +45,13 @@ class KvStore:
         results = [self._step(client, step, staged, limits) for step in steps]
         self._check_capacity(staged, limits)
         self._commit(staged, limits)
-        return TransactionResult(self.revision, succeeded, results)
+        return lock_protocol.TransactionResult(self.revision, succeeded, results)
 
     def end_client(self, client: ClientId, limits: LockLimits) -> None:
         """Delete the ephemeral keys of a client, in one revision."""
         self._commit(dict.fromkeys(self.of_client.get(client, {})), limits)
 
-    def _holds(self, compare: Compare) -> bool:
+    def _holds(self, compare: lock_protocol.Compare) -> bool:
         item = self.items.get(compare.key)
         if item is None:  # A missing key has no value, and both of its revisions are 0.
             return compare.modified in (None, 0) and compare.created in (None, 0) and compare.value is None
@@ -70,20 +61,22 @@ class KvStore:
             and compare.value in (None, item.value)
         )
 
-    def _step(self, client: ClientId, step: KeyStep, staged: Staged, limits: LockLimits) -> KeyValue | None:
+    def _step(
+        self, client: ClientId, step: lock_protocol.KeyStep, staged: Staged, limits: LockLimits
+    ) -> lock_protocol.KeyValue | None:
         if not step.key or len(step.key.encode()) > limits.name_bytes_max:
             raise Refused(f"a key must have 1 to {limits.name_bytes_max} bytes")
         before = staged.get(step.key, self.items.get(step.key))
-        if isinstance(step, Get):
+        if isinstance(step, lock_protocol.Get):
             return before
-        if isinstance(step, Delete):
+        if isinstance(step, lock_protocol.Delete):
             staged[step.key] = None
             return before
         if len(step.value) > limits.value_bytes_max:
             limit = f"the limit is {limits.value_bytes_max}"
             raise Refused(f"the value of {step.key} has {len(step.value)} bytes, but {limit}")
         revision = self.revision + 1
-        item = KeyValue(
+        item = lock_protocol.KeyValue(
             key=step.key,
             value=step.value,
             created=before.created if before else revision,
@@ -106,12 +99,12 @@ class KvStore:
         for key, item in changed.items():
             self._replace(key, item)
             value = item.value if item is not None else None
-            self.history.append(KeyChange(self.revision, key, value))
+            self.history.append(lock_protocol.KeyChange(self.revision, key, value))
             self.history_bytes += _change_bytes(self.history[-1])
         while self.history and self.history_bytes > limits.history_bytes_max:
             self._compact_oldest()
 
-    def _replace(self, key: str, item: KeyValue | None) -> None:
+    def _replace(self, key: str, item: lock_protocol.KeyValue | None) -> None:
         before = self.items.get(key)
         self.bytes += _size(item) - _size(before)
         if before is not None and before.client:
@@ -134,22 +127,22 @@ class KvStore:
         while self.history and self.history[0].revision == self.compacted:
             self.history_bytes -= _change_bytes(self.history.popleft())
 
-    def result_bytes(self, step: KeyStep) -> int:
+    def result_bytes(self, step: lock_protocol.KeyStep) -> int:
         """Return the size of the key and value that a step would return now."""
-        if isinstance(step, Put):
+        if isinstance(step, lock_protocol.Put):
             return len(step.key.encode()) + len(step.value)
         return _size(self.items.get(step.key))
 
-    def read(self, prefix: str, *, exact: bool, after: str, bytes_max: int) -> KeyPage:
+    def read(self, prefix: str, *, exact: bool, after: str, bytes_max: int) -> lock_protocol.KeyPage:
         """Return as many items as fit in `bytes_max` (at least one), sorted by key."""
         if exact:
             item = self.items.get(prefix)
             if item is None:
-                return KeyPage(self.revision, [], more=False)
-            return KeyPage(self.revision, [item], more=False)
+                return lock_protocol.KeyPage(self.revision, [], more=False)
+            return lock_protocol.KeyPage(self.revision, [item], more=False)
         if self._sorted is None:
             self._sorted = sorted(self.items)
-        items: list[KeyValue] = []
+        items: list[lock_protocol.KeyValue] = []
         budget = bytes_max
         first = max(bisect_left(self._sorted, prefix), bisect_right(self._sorted, after))
         for key in islice(self._sorted, first, None):
@@ -158,11 +151,11 @@ class KvStore:
             item = self.items[key]
             budget -= _size(item) + CHANGE_BYTES
             if budget < 0 and items:
-                return KeyPage(self.revision, items, more=True)
+                return lock_protocol.KeyPage(self.revision, items, more=True)
             items.append(item)
-        return KeyPage(self.revision, items, more=False)
+        return lock_protocol.KeyPage(self.revision, items, more=False)
 
-    def changes(self, prefix: str, start: int, *, bytes_max: int) -> tuple[list[KeyChange], int]:
+    def changes(self, prefix: str, start: int, *, bytes_max: int) -> tuple[list[lock_protocol.KeyChange], int]:
         """Return a page of changes from `start`, and the `start` of the next page. Raises Compacted.
 
         `start` is a revision or a previously returned cursor. A page holds up to `bytes_max`, but at least one change.
@@ -175,7 +168,7 @@ class KvStore:
                 compacted=self.compacted,
             )
         wanted = (change for change in self._history_from(revision) if change.key.startswith(prefix))
-        changes: list[KeyChange] = []
+        changes: list[lock_protocol.KeyChange] = []
         whole = 0  # Number of changes that belong to complete revisions.
         budget = bytes_max
         for change in islice(wanted, skipped, None):
@@ -189,20 +182,20 @@ class KvStore:
             changes.append(change)
         return changes, max(revision, self.revision + 1)
 
-    def _history_from(self, revision: int) -> Sequence[KeyChange]:
+    def _history_from(self, revision: int) -> Sequence[lock_protocol.KeyChange]:
         """Return the retained changes from `revision`. Scan from the end, because watches are rarely far behind."""
         changes = list(takewhile(lambda change: change.revision >= revision, reversed(self.history)))
         changes.reverse()
         return changes
 
 
-def _size(item: KeyValue | None) -> int:
+def _size(item: lock_protocol.KeyValue | None) -> int:
     if item is None:
         return 0
     return len(item.key.encode()) + len(item.value)
 
 
-def _change_bytes(change: KeyChange) -> int:
+def _change_bytes(change: lock_protocol.KeyChange) -> int:
     return len(change.key.encode()) + len(change.value or b"") + CHANGE_BYTES
 
 

@@ -18,21 +18,7 @@ from jobrunner.master.leader.reconciler import WorkerReconciler
 from jobrunner.master.locks.sessions import STOPPING
 from jobrunner.master.service.lock_handlers import LockRequests, StateAccess
 from jobrunner.master.service.validation import validate, validate_result, without_invalid_weights
-from jobrunner.master.state.commands import (
-    DrainWorkers,
-    EndAttempts,
-    ForgetWorkers,
-    Kill,
-    LeaveSession,
-    LoseOutput,
-    Offer,
-    Prioritize,
-    PutAndSubmit,
-    PutChunk,
-    RegisterSession,
-    ResizeWorkers,
-    Submit,
-)
+from jobrunner.master.state import commands
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.views import jobs as views
 from jobrunner.master.views import tasks
@@ -40,27 +26,8 @@ from jobrunner.master.views.demand import slot_demand, with_shortage
 from jobrunner.master.views.jobs import ChangeLog
 from jobrunner.master.views.map_outputs import PART_BYTES, MapOutputsCache
 from jobrunner.master.views.wait_reasons import with_throttling, without_quorum
-from jobrunner.protocol.client import (
-    FindJobs,
-    GetAttempts,
-    GetCluster,
-    GetClusterEvents,
-    GetColumns,
-    GetHistory,
-    GetJob,
-    HaveBlobs,
-    KillJob,
-    ListJobs,
-    MissingBlobs,
-    PrioritizeJob,
-    PutBlob,
-    SubmitJob,
-    SubmitResponse,
-    SubmitWithBlobs,
-    TransferLeadership,
-    TransferResponse,
-    WaitJob,
-)
+from jobrunner.protocol import client as client_protocol
+from jobrunner.protocol import worker as worker_protocol
 from jobrunner.protocol.cluster import (
     AddMaster,
     DrainStatus,
@@ -86,24 +53,6 @@ from jobrunner.protocol.status import (
     MasterInfo,
 )
 from jobrunner.protocol.values import DEFAULT_QUEUE
-from jobrunner.protocol.worker import (
-    CallsReserved,
-    DrainSession,
-    GetMapOutputs,
-    GetWinners,
-    LeaveCluster,
-    LossKind,
-    OfferBlocks,
-    OfferResponse,
-    RegisterWorker,
-    Registration,
-    Report,
-    ReportLostOutput,
-    ReportResponse,
-    ReserveCalls,
-    WorkerHeartbeat,
-    WorkerHeartbeatAck,
-)
 from jobrunner.support.errors import JobEnded, NotLeader, Refused, SessionEnded
 from jobrunner.support.ids import Hash, JobId, SessionId
 
@@ -147,40 +96,40 @@ class RequestDispatcher:
         self._map_outputs_cache = MapOutputsCache(PART_BYTES)
         # The requests that only read the state. Each has the field `stale`.
         self._reads: dict[type, Callable[[MasterState, Any], msgspec.Struct]] = {
-            GetMapOutputs: self._map_outputs_cache.part,
-            GetWinners: lambda state, message: views.winners(state, message.job, message.offset),
-            GetJob: lambda state, message: self._status(message.job),
-            ListJobs: self._list_jobs,
-            FindJobs: lambda state, message: views.jobs_found(state, message.prefix),
-            GetAttempts: partial(tasks.attempt_list, bytes_max=PAGE_BYTES),
-            GetHistory: views.job_history,
-            GetColumns: tasks.task_columns,
-            GetClusterEvents: views.cluster_events,
+            worker_protocol.GetMapOutputs: self._map_outputs_cache.part,
+            worker_protocol.GetWinners: lambda state, message: views.winners(state, message.job, message.offset),
+            client_protocol.GetJob: lambda state, message: self._status(message.job),
+            client_protocol.ListJobs: self._list_jobs,
+            client_protocol.FindJobs: lambda state, message: views.jobs_found(state, message.prefix),
+            client_protocol.GetAttempts: partial(tasks.attempt_list, bytes_max=PAGE_BYTES),
+            client_protocol.GetHistory: views.job_history,
+            client_protocol.GetColumns: tasks.task_columns,
+            client_protocol.GetClusterEvents: views.cluster_events,
         }
         self._handlers: dict[type, Callable[[Any], Awaitable[msgspec.Struct]]] = {
             **dict.fromkeys(self._reads, self._read),
-            RegisterWorker: self._register,
-            WorkerHeartbeat: self._heartbeat,
-            DrainSession: self._drain_session,
-            LeaveCluster: self._leave,
-            Report: self._report,
-            OfferBlocks: self._offer,
-            ReportLostOutput: self._lost_output,
-            ReserveCalls: self._reserve_calls,
-            HaveBlobs: self._have_blobs,
-            PutBlob: self._put_blob,
-            SubmitJob: lambda message: self._submit(message, {}),
-            SubmitWithBlobs: lambda message: self._submit(message.job, message.blobs),
-            KillJob: self._kill,
-            PrioritizeJob: self._prioritize,
-            WaitJob: self._wait_job,
+            worker_protocol.RegisterWorker: self._register,
+            worker_protocol.WorkerHeartbeat: self._heartbeat,
+            worker_protocol.DrainSession: self._drain_session,
+            worker_protocol.LeaveCluster: self._leave,
+            worker_protocol.Report: self._report,
+            worker_protocol.OfferBlocks: self._offer,
+            worker_protocol.ReportLostOutput: self._lost_output,
+            worker_protocol.ReserveCalls: self._reserve_calls,
+            client_protocol.HaveBlobs: self._have_blobs,
+            client_protocol.PutBlob: self._put_blob,
+            client_protocol.SubmitJob: lambda message: self._submit(message, {}),
+            client_protocol.SubmitWithBlobs: lambda message: self._submit(message.job, message.blobs),
+            client_protocol.KillJob: self._kill,
+            client_protocol.PrioritizeJob: self._prioritize,
+            client_protocol.WaitJob: self._wait_job,
             GetChanges: self._get_changes,
             GetSlots: self._get_slots,
             ScaleWorkers: self._scale_workers,
             DrainWorker: self._drain_worker,
             ForgetWorker: self._forget_worker,
-            GetCluster: self._get_cluster,
-            TransferLeadership: self._transfer,
+            client_protocol.GetCluster: self._get_cluster,
+            client_protocol.TransferLeadership: self._transfer,
             **dict.fromkeys((GetMasters, AddMaster, PromoteMaster, RemoveMaster), self._group),
             **self._locks.handlers,
         }
@@ -198,13 +147,13 @@ class RequestDispatcher:
 
     # --- workers -----------------------------------------------------------------------------------------------------
 
-    async def _register(self, message: RegisterWorker) -> Registration:
+    async def _register(self, message: worker_protocol.RegisterWorker) -> worker_protocol.Registration:
         controller = self._master.leading()
         existing = self._master.state.sessions.find_process(message.directory, message.process)
         if existing is not None:  # A retry: the lease must not expire before the response is sent.
             controller.leases.renew(existing.id, self._master.now())
         session: SessionId = await self._master.propose(
-            RegisterSession(
+            commands.RegisterSession(
                 directory=message.directory,
                 process=message.process,
                 name=message.name,
@@ -219,9 +168,9 @@ class RequestDispatcher:
         controller.leases.renew(session, self._master.now())
         times = self._master.settings.session
         heartbeat_ms = heartbeat_ms_of(times, len(self._master.state.sessions.live))
-        return Registration(session, controller.epoch, times.ttl_ms, heartbeat_ms)
+        return worker_protocol.Registration(session, controller.epoch, times.ttl_ms, heartbeat_ms)
 
-    async def _heartbeat(self, message: WorkerHeartbeat) -> WorkerHeartbeatAck:
+    async def _heartbeat(self, message: worker_protocol.WorkerHeartbeat) -> worker_protocol.WorkerHeartbeatAck:
         controller = self._master.leading()
         await self._check_session(message.session)
         now = self._master.now()
@@ -236,19 +185,19 @@ class RequestDispatcher:
         self._master.wake()
         # A deposed leader must not acknowledge, so that the worker looks for the new leader.
         await self._master.barrier()
-        return WorkerHeartbeatAck(controller.epoch, heartbeat_ms)
+        return worker_protocol.WorkerHeartbeatAck(controller.epoch, heartbeat_ms)
 
-    async def _drain_session(self, message: DrainSession) -> DrainStatus:
+    async def _drain_session(self, message: worker_protocol.DrainSession) -> DrainStatus:
         await self._master.barrier()
         await self._check_session(message.session)
         sessions = self._master.state.sessions
         if not sessions.is_draining(sessions.live[message.session]):
-            await self._master.propose(DrainWorkers([message.session], True, STOPPING))
+            await self._master.propose(commands.DrainWorkers([message.session], True, STOPPING))
             self._master.wake()
         return views.stopping(self._master.state, message.session)
 
-    async def _leave(self, message: LeaveCluster) -> Ack:
-        await self._master.propose(LeaveSession(message.session, "it was shut down"))
+    async def _leave(self, message: worker_protocol.LeaveCluster) -> Ack:
+        await self._master.propose(commands.LeaveSession(message.session, "it was shut down"))
         return Ack()
 
     async def _check_session(self, session: SessionId) -> None:
@@ -261,35 +210,35 @@ class RequestDispatcher:
         if session not in self._master.state.sessions.live:
             raise SessionEnded(f"session {session} has ended")
 
-    async def _report(self, message: Report) -> ReportResponse:
+    async def _report(self, message: worker_protocol.Report) -> worker_protocol.ReportResponse:
         controller = self._master.leading()
         jobs = self._master.state.jobs
         items = [validate_result(jobs.get(result.attempt.job), result) for result in message.items]
-        verdicts = await self._master.propose(EndAttempts(message.session, items))
+        verdicts = await self._master.propose(commands.EndAttempts(message.session, items))
         controller.reported(message.session, message.items, message.run_us, self._master.now())
-        return ReportResponse(verdicts)
+        return worker_protocol.ReportResponse(verdicts)
 
-    async def _offer(self, message: OfferBlocks) -> OfferResponse:
+    async def _offer(self, message: worker_protocol.OfferBlocks) -> worker_protocol.OfferResponse:
         jobs = self._master.state.jobs
         blocks = [without_invalid_weights(jobs.get(block.attempt.job), block) for block in message.blocks]
-        return OfferResponse(await self._master.propose(Offer(message.session, blocks)))
+        return worker_protocol.OfferResponse(await self._master.propose(commands.Offer(message.session, blocks)))
 
-    async def _lost_output(self, message: ReportLostOutput) -> Ack:
+    async def _lost_output(self, message: worker_protocol.ReportLostOutput) -> Ack:
         self._master.leading()
         await self._check_session(message.session)
-        if message.kind is LossKind.UNREACHABLE:
+        if message.kind is worker_protocol.LossKind.UNREACHABLE:
             controller = self._master.leading()
             if not controller.is_link_broken(self._master.state, message.reader, message.lost):
                 return Ack()  # The reader keeps trying, and reports again.
-        await self._master.propose(LoseOutput(message.reader, message.lost, message.kind))
+        await self._master.propose(commands.LoseOutput(message.reader, message.lost, message.kind))
         return Ack()
 
-    async def _reserve_calls(self, message: ReserveCalls) -> CallsReserved:
+    async def _reserve_calls(self, message: worker_protocol.ReserveCalls) -> worker_protocol.CallsReserved:
         await self._master.barrier()  # Otherwise a deposed leader would grant the same times as its successor.
         if message.job not in self._master.state.active:
             raise JobEnded(f"job {message.job} has ended")
         reservation = self._master.leading().rate_limits.reserve(message, self._master.now(), self._master.wall_ms())
-        return CallsReserved(reservation.delay_s, reservation.count)
+        return worker_protocol.CallsReserved(reservation.delay_s, reservation.count)
 
     async def _get_slots(self, message: GetSlots) -> SlotCount:
         if planned_slots := self._master.leading().scaling.planned_slots:
@@ -300,7 +249,7 @@ class RequestDispatcher:
     async def _scale_workers(self, message: ScaleWorkers) -> SlotDemand:
         self._master.leading().scaling = message
         if message.slots:
-            await self._master.propose(ResizeWorkers(message.slots))
+            await self._master.propose(commands.ResizeWorkers(message.slots))
             self._master.wake()
         else:
             await self._master.barrier()
@@ -316,7 +265,9 @@ class RequestDispatcher:
             raise Refused(f"there is no live worker {message.worker} (live workers: {listed})")
         is_change = any(state.sessions.is_draining(session) != message.on for session in sessions)
         if is_change or any(state.sessions.is_stopping(session.directory) for session in sessions):
-            await self._master.propose(DrainWorkers([session.id for session in sessions], message.on, message.reason))
+            await self._master.propose(
+                commands.DrainWorkers([session.id for session in sessions], message.on, message.reason)
+            )
             self._master.wake()
         return views.draining(state, [session.id for session in sessions])
 
@@ -325,21 +276,21 @@ class RequestDispatcher:
         sessions = self._master.state.sessions
         lost = [directory for directory, session in sessions.lost.items() if session.name == message.worker]
         if lost:
-            await self._master.propose(ForgetWorkers(lost))
+            await self._master.propose(commands.ForgetWorkers(lost))
         elif any(session.name == message.worker for session in sessions.live.values()):
             raise Refused(f"worker {message.worker} is live: drain it and stop it first")
         return Ack()
 
     # --- clients -----------------------------------------------------------------------------------------------------
 
-    async def _have_blobs(self, message: HaveBlobs) -> MissingBlobs:
+    async def _have_blobs(self, message: client_protocol.HaveBlobs) -> client_protocol.MissingBlobs:
         self._master.leading().touch_blobs(message.hashes, self._master.now())
-        return MissingBlobs([hash for hash in message.hashes if not self._master.state.blobs.has(hash)])
+        return client_protocol.MissingBlobs([hash for hash in message.hashes if not self._master.state.blobs.has(hash)])
 
-    async def _put_blob(self, message: PutBlob) -> Ack:
+    async def _put_blob(self, message: client_protocol.PutBlob) -> Ack:
         self._master.leading()
         self._check_blob(message.total)
-        await self._master.propose(PutChunk(message.hash, message.offset, message.total, message.data))
+        await self._master.propose(commands.PutChunk(message.hash, message.offset, message.total, message.data))
         return Ack()
 
     def _check_blob(self, total_bytes: int) -> None:
@@ -347,7 +298,9 @@ class RequestDispatcher:
         if total_bytes > limits.job_bytes_max:
             raise Refused(f"a blob of {total_bytes} bytes is too large: limits.job_bytes_max is {limits.job_bytes_max}")
 
-    async def _submit(self, message: SubmitJob, blobs: dict[Hash, bytes]) -> SubmitResponse:
+    async def _submit(
+        self, message: client_protocol.SubmitJob, blobs: dict[Hash, bytes]
+    ) -> client_protocol.SubmitResponse:
         self._master.leading()
         limits = self._master.settings.limits
         for data in blobs.values():
@@ -359,7 +312,7 @@ class RequestDispatcher:
             if spec.tasks > limits.tasks_max:
                 raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
         if message.report is not None:  # A run with nothing to do needs no slot or lock.
-            return SubmitResponse(message.job, await self._master.propose(Submit(message)))
+            return client_protocol.SubmitResponse(message.job, await self._master.propose(commands.Submit(message)))
         if message.job not in self._master.state.jobs:
             self._check_new(message)
         for spec in message.stages:
@@ -372,11 +325,11 @@ class RequestDispatcher:
 
             check_external_lock(lock_service, message.output)
             message = msgspec.structs.replace(message, lock_service=lock_service)
-        command = PutAndSubmit(message, blobs) if blobs else Submit(message)
+        command = commands.PutAndSubmit(message, blobs) if blobs else commands.Submit(message)
         existing: bool = await self._master.propose(command)
-        return SubmitResponse(message.job, existing)
+        return client_protocol.SubmitResponse(message.job, existing)
 
-    def _check_new(self, message: SubmitJob) -> None:
+    def _check_new(self, message: client_protocol.SubmitJob) -> None:
         """Raise Refused if the cluster cannot accept the job."""
         state = self._master.state
         settings = self._master.settings
@@ -389,12 +342,12 @@ class RequestDispatcher:
         if len(state.active) >= settings.limits.jobs_running_max:
             raise Refused(f"{len(state.active)} jobs are already running, which reaches limits.jobs_running_max")
 
-    async def _kill(self, message: KillJob) -> JobStatus:
-        await self._master.propose(Kill(message.job, message.reason))
+    async def _kill(self, message: client_protocol.KillJob) -> JobStatus:
+        await self._master.propose(commands.Kill(message.job, message.reason))
         return self._status(message.job)
 
-    async def _prioritize(self, message: PrioritizeJob) -> JobStatus:
-        await self._master.propose(Prioritize(message.job, message.priority))
+    async def _prioritize(self, message: client_protocol.PrioritizeJob) -> JobStatus:
+        await self._master.propose(commands.Prioritize(message.job, message.priority))
         return self._status(message.job)
 
     def _status(self, job: JobId) -> JobStatus:
@@ -418,7 +371,7 @@ class RequestDispatcher:
         status = with_shortage(self._master.state, status, controller.scaling.shortages)
         return with_throttling(status, controller.rate_limits.throttling(status.id, self._master.now()))
 
-    async def _wait_job(self, message: WaitJob) -> JobStatus:
+    async def _wait_job(self, message: client_protocol.WaitJob) -> JobStatus:
         self._master.leading()
         if message.job not in self._master.state.jobs:
             await self._master.barrier()  # A deposed leader may have missed the submission.
@@ -462,7 +415,7 @@ class RequestDispatcher:
             if not waiter.future.done():
                 waiter.future.set_exception(NotLeader("this master is no longer the leader", leader=""))
 
-    def _list_jobs(self, state: MasterState, message: ListJobs) -> JobList:
+    def _list_jobs(self, state: MasterState, message: client_protocol.ListJobs) -> JobList:
         page = views.job_list(state, message)
         return msgspec.structs.replace(page, jobs=[self._status_for_client(status) for status in page.jobs])
 
@@ -470,7 +423,7 @@ class RequestDispatcher:
         index = self._master.own_info().applied_index
         return self._changes.since(self._master.state, index, message.after)
 
-    async def _get_cluster(self, message: GetCluster) -> msgspec.Struct:
+    async def _get_cluster(self, message: client_protocol.GetCluster) -> msgspec.Struct:
         if not message.stale:
             await self._master.barrier()
         return await self._master.cluster_info(message.after)
@@ -478,5 +431,5 @@ class RequestDispatcher:
     async def _group(self, message: GetMasters | AddMaster | PromoteMaster | RemoveMaster) -> MasterList:
         return await self._master.membership.handle(message)
 
-    async def _transfer(self, message: TransferLeadership) -> TransferResponse:
-        return TransferResponse(await self._master.transfer(message.master))
+    async def _transfer(self, message: client_protocol.TransferLeadership) -> client_protocol.TransferResponse:
+        return client_protocol.TransferResponse(await self._master.transfer(message.master))

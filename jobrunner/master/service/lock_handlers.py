@@ -15,30 +15,7 @@ from jobrunner.master.locks.named_locks import Ticket
 from jobrunner.master.locks.service import LockService
 from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, RunOperation, TakeLock
 from jobrunner.master.state.model import MasterState
-from jobrunner.protocol.locks import (
-    AnyOutcome,
-    AwaitGrant,
-    CloseClient,
-    ForceRelease,
-    KeepAlive,
-    KeepAliveResponse,
-    KeyChanges,
-    KeyPage,
-    ListLocks,
-    LockGrant,
-    LockInfo,
-    LockList,
-    OpenClient,
-    OpenClientResponse,
-    OperationRefusal,
-    OperationRequest,
-    OperationResponse,
-    QueuePosition,
-    ReadKeys,
-    ReleaseResult,
-    Transact,
-    WatchKeys,
-)
+from jobrunner.protocol import locks as lock_protocol
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.protocol.rpc.connection import Respond
@@ -90,15 +67,15 @@ class LockRequests:
         self._revision_seen = 0
         self._clients_seen = 0
         self.handlers: dict[type, Handler] = {
-            OpenClient: self._open,
-            KeepAlive: self._keep_alive,
-            CloseClient: self._close,
-            OperationRequest: self._run_operation,
-            AwaitGrant: self._await_grant,
-            ListLocks: self._list,
-            ForceRelease: self._force,
-            ReadKeys: self._read,
-            WatchKeys: self._watch,
+            lock_protocol.OpenClient: self._open,
+            lock_protocol.KeepAlive: self._keep_alive,
+            lock_protocol.CloseClient: self._close,
+            lock_protocol.OperationRequest: self._run_operation,
+            lock_protocol.AwaitGrant: self._await_grant,
+            lock_protocol.ListLocks: self._list,
+            lock_protocol.ForceRelease: self._force,
+            lock_protocol.ReadKeys: self._read,
+            lock_protocol.WatchKeys: self._watch,
         }
 
     @property
@@ -107,16 +84,16 @@ class LockRequests:
 
     # --- sessions ----------------------------------------------------------------------------------------------------
 
-    async def _open(self, message: OpenClient) -> OpenClientResponse:
+    async def _open(self, message: lock_protocol.OpenClient) -> lock_protocol.OpenClientResponse:
         controller = self._master.leading()
         existing = self._service.clients.by_key.get(message.key)
         if existing is not None:  # A retry: the lease must not expire before the response is sent.
             controller.lock_timers.renew(self._service, existing, self._master.now())
         client: ClientId = await self._master.propose(BeginClient(message.key, message.owner, message.ttl_ms))
         controller.lock_timers.renew(self._service, client, self._master.now())
-        return OpenClientResponse(client)
+        return lock_protocol.OpenClientResponse(client)
 
-    async def _keep_alive(self, message: KeepAlive) -> KeepAliveResponse:
+    async def _keep_alive(self, message: lock_protocol.KeepAlive) -> lock_protocol.KeepAliveResponse:
         controller = self._master.leading()
         controller.lock_timers.renew(self._service, message.client, self._master.now())
         await self._master.barrier()
@@ -126,19 +103,19 @@ class LockRequests:
         if controller.lock_timers.is_ending(message.client):
             raise Unavailable(f"the session of client {message.client} is expiring")
         held = self._service.names.tokens(message.client)
-        return KeepAliveResponse([token for token in message.held if token not in held])
+        return lock_protocol.KeepAliveResponse([token for token in message.held if token not in held])
 
-    async def _close(self, message: CloseClient) -> Ack:
+    async def _close(self, message: lock_protocol.CloseClient) -> Ack:
         await self._master.propose(EndClient(message.client, False, "closed by its client"))
         return Ack()
 
-    async def _run_operation(self, message: OperationRequest) -> OperationResponse:
+    async def _run_operation(self, message: lock_protocol.OperationRequest) -> lock_protocol.OperationResponse:
         self._master.leading()
-        if isinstance(message.operation, Transact):
+        if isinstance(message.operation, lock_protocol.Transact):
             self._check_response_size(message, message.operation)
         return _to_response(await self._master.propose(_operation(message)))
 
-    def _check_response_size(self, message: OperationRequest, request: Transact) -> None:
+    def _check_response_size(self, message: lock_protocol.OperationRequest, request: lock_protocol.Transact) -> None:
         """Raise Refused if a transaction's response would not fit in a frame. This must precede applying it."""
         session = self._service.clients.live.get(message.client)
         if session is not None and message.sequence in session.responses:
@@ -151,10 +128,10 @@ class LockRequests:
 
     # --- locks -------------------------------------------------------------------------------------------------------
 
-    async def _await_grant(self, message: AwaitGrant) -> OperationResponse:
+    async def _await_grant(self, message: lock_protocol.AwaitGrant) -> lock_protocol.OperationResponse:
         self._master.leading()
         ticket = (message.client, message.ticket)
-        if isinstance(self._outcome(message), QueuePosition):
+        if isinstance(self._outcome(message), lock_protocol.QueuePosition):
             try:
                 await self._wait(self._grants.setdefault(ticket, set()), message.timeout_ms)
             finally:
@@ -166,24 +143,26 @@ class LockRequests:
             self._service.clients.session(message.client)
             outcome = self._outcome(message)
         self._master.leading()
-        return OperationResponse(outcome or ReleaseResult(False))
+        return lock_protocol.OperationResponse(outcome or lock_protocol.ReleaseResult(False))
 
-    def _outcome(self, message: AwaitGrant) -> LockGrant | QueuePosition | None:
+    def _outcome(
+        self, message: lock_protocol.AwaitGrant
+    ) -> lock_protocol.LockGrant | lock_protocol.QueuePosition | None:
         return self._service.names.outcome(message.client, message.name, message.ticket)
 
-    async def _list(self, message: ListLocks) -> LockList:
+    async def _list(self, message: lock_protocol.ListLocks) -> lock_protocol.LockList:
         await self._master.barrier()
-        locks: list[LockInfo] = []
+        locks: list[lock_protocol.LockInfo] = []
         shown = 0
         names = self._service.names
         for info in names.infos(message.prefix, message.after, self._master.wall_ms()):
             if shown >= _OWNERS_SHOWN_MAX:
-                return LockList(locks, list(names.forced), next=locks[-1].name)
+                return lock_protocol.LockList(locks, list(names.forced), next=locks[-1].name)
             locks.append(info)
             shown += 1 + len(info.holders) + len(info.waiters) + len(info.delayed_by)
-        return LockList(locks, list(names.forced))
+        return lock_protocol.LockList(locks, list(names.forced))
 
-    async def _force(self, message: ForceRelease) -> Ack:
+    async def _force(self, message: lock_protocol.ForceRelease) -> Ack:
         self._master.leading()
         if not message.reason.strip() or len(message.reason.encode()) > self._service.limits.name_bytes_max:
             raise Refused(f"the reason must have 1 to {self._service.limits.name_bytes_max} bytes")
@@ -197,19 +176,19 @@ class LockRequests:
 
     # --- key-value store ---------------------------------------------------------------------------------------------
 
-    async def _read(self, message: ReadKeys) -> KeyPage:
+    async def _read(self, message: lock_protocol.ReadKeys) -> lock_protocol.KeyPage:
         await self._master.barrier()
         keys = self._service.keys
         return keys.read(message.prefix, exact=message.exact, after=message.after, bytes_max=_PAGE_BYTES_MAX)
 
-    async def _watch(self, message: WatchKeys) -> KeyChanges:
+    async def _watch(self, message: lock_protocol.WatchKeys) -> lock_protocol.KeyChanges:
         self._master.leading()
         deadline = self._master.now() + message.timeout_ms / 1000
         while True:
             changes, after = self._service.keys.changes(message.prefix, message.revision, bytes_max=_PAGE_BYTES_MAX)
             left_s = deadline - self._master.now()
             if changes or left_s <= 0:
-                return KeyChanges(changes, after)
+                return lock_protocol.KeyChanges(changes, after)
             await self._wait(self._watchers, int(left_s * 1000) + 1)
 
     # --- waiting requests --------------------------------------------------------------------------------------------
@@ -254,10 +233,10 @@ def begin(message: msgspec.Struct, submit: Submit, respond: Respond) -> bool:
     Return False, and do nothing, for other requests and for multi-step transactions. `submit(command, done)` proposes a
     command. It either raises NotLeader or calls `done` with the result or error.
     """
-    if not isinstance(message, OperationRequest):
+    if not isinstance(message, lock_protocol.OperationRequest):
         return False
     operation = message.operation
-    if isinstance(operation, Transact) and len(operation.then) + len(operation.otherwise) > 1:
+    if isinstance(operation, lock_protocol.Transact) and len(operation.then) + len(operation.otherwise) > 1:
         return False
 
     def done(outcome: Any) -> None:
@@ -273,15 +252,15 @@ def begin(message: msgspec.Struct, submit: Submit, respond: Respond) -> bool:
     return True
 
 
-def _operation(message: OperationRequest) -> RunOperation:
+def _operation(message: lock_protocol.OperationRequest) -> RunOperation:
     return RunOperation(message.client, message.sequence, message.lowest, message.operation)
 
 
-def _to_response(outcome: AnyOutcome) -> OperationResponse:
+def _to_response(outcome: lock_protocol.AnyOutcome) -> lock_protocol.OperationResponse:
     """Convert an operation's outcome to a response. Raises Refused."""
-    if isinstance(outcome, OperationRefusal):
+    if isinstance(outcome, lock_protocol.OperationRefusal):
         raise Refused(outcome.reason)
-    return OperationResponse(outcome)
+    return lock_protocol.OperationResponse(outcome)
 
 
 def _wake(futures: Iterable[asyncio.Future[None]]) -> None:

@@ -59,6 +59,7 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
 from jobrunner.master.views import jobs as views
+from jobrunner.protocol import worker as worker_protocol
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
 from jobrunner.protocol.host import same_pid_space
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
@@ -73,16 +74,6 @@ from jobrunner.protocol.rpc.transfer import PATH as LARGE_BLOBS_PATH
 from jobrunner.protocol.rpc.turns import RoundRobin, TurnQuota
 from jobrunner.protocol.status import ClusterInfo, MasterInfo
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import (
-    AttemptFailure,
-    CommitTaskResult,
-    GetBlobRecord,
-    Instruct,
-    OfferBlocks,
-    RegisterWorker,
-    Start,
-    WorkerHeartbeat,
-)
 from jobrunner.support.errors import CorruptData, JobrunnerError, NotLeader, SpecError, Unavailable
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import Epoch, Hash, MemberId, SessionId
@@ -112,9 +103,9 @@ def pass_failpoints(command: AnyCommand, result: object, state: MasterState) -> 
                 continue
             if stage.spec.final:
                 failpoint("master.seal.applied")
-            elif isinstance(item, CommitTaskResult) and stage.spec.kind == TaskKind.PUBLISH:
+            elif isinstance(item, worker_protocol.CommitTaskResult) and stage.spec.kind == TaskKind.PUBLISH:
                 failpoint("master.committed.applied")
-            elif isinstance(item, CommitTaskResult) and stage.spec.kind == TaskKind.CLEANUP:
+            elif isinstance(item, worker_protocol.CommitTaskResult) and stage.spec.kind == TaskKind.CLEANUP:
                 failpoint("master.cleaned.applied")
 
 
@@ -523,7 +514,7 @@ class MasterServer:
         if since_s < 2 * _FAILURE_REPORT_S:
             self._start_task(self.hand_over())
 
-    def _instruct(self, controller: Controller, instruct: Instruct) -> None:
+    def _instruct(self, controller: Controller, instruct: worker_protocol.Instruct) -> None:
         """Push an instruction. If it is lost, the worker's heartbeats reveal that, and it is resent."""
         session = self.state.sessions.live[instruct.session]
         connection = self._workers.get(session.directory)
@@ -532,10 +523,10 @@ class MasterServer:
         try:
             connection.push(instruct)
         except SpecError as error:  # The frame is too large. Only schemas are unbounded in size.
-            starts = [item for item in instruct.items if isinstance(item, Start)]
+            starts = [item for item in instruct.items if isinstance(item, worker_protocol.Start)]
             start = max(starts, key=lambda item: item.schema_bytes)
             message = f"the schema of the output is too large: {error}"
-            failed = AttemptFailure(start.attempt, start.token, EndCause.FATAL, message)
+            failed = worker_protocol.AttemptFailure(start.attempt, start.token, EndCause.FATAL, message)
             self._propose_for(controller, Proposal(f"fail {start.token}", EndAttempts(instruct.session, [failed])))
 
     def _propose_for(self, controller: Controller, proposal: Proposal) -> None:
@@ -603,19 +594,19 @@ class MasterServer:
             await self._server.check_valid(grant)
             await check_permitted(grant, message, self)
         if peer.peer.role == "worker":
-            if isinstance(message, RegisterWorker):
+            if isinstance(message, worker_protocol.RegisterWorker):
                 await self._refuse_clone(message, peer)
-            elif isinstance(message, WorkerHeartbeat | OfferBlocks):
+            elif isinstance(message, worker_protocol.WorkerHeartbeat | worker_protocol.OfferBlocks):
                 self._clones.heard(message.session, peer)
             self._workers[peer.peer.identity] = peer
         if isinstance(message, NewTemporaryUrl):
             root = self.settings.output.temporary_url
             return TemporaryUrl(root and new_temporary_url(root, self._config.cluster_id, self.wall_ms()))
-        if isinstance(message, GetBlobRecord):
+        if isinstance(message, worker_protocol.GetBlobRecord):
             return await self._large_blobs.record(message)
         return await self._requests.handle(message)
 
-    async def _refuse_clone(self, message: RegisterWorker, peer: Connection) -> None:
+    async def _refuse_clone(self, message: worker_protocol.RegisterWorker, peer: Connection) -> None:
         """Raise DirectoryCopied if another live process uses the directory of a registering worker."""
         self.leading()
         sessions = self.state.sessions

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from jobrunner.engine.functions.rate_limit import RATE_MAX, RATE_MIN
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.tasks import check_stages
+from jobrunner.protocol import worker as worker_protocol
 from jobrunner.protocol.client import (
     GetAttempts,
     KillJob,
@@ -36,20 +37,6 @@ from jobrunner.protocol.cluster import AddMaster, DrainWorker, ScaleWorkers
 from jobrunner.protocol.rpc.address import parse_host_port
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.values import INPUT_PATHS_MAX, KEYS_MAX, PARTITIONS_MAX, EndCause, Weights
-from jobrunner.protocol.worker import (
-    AttemptFailure,
-    BlockOffer,
-    CommitTaskResult,
-    Ended,
-    GetMapOutputs,
-    GetWinners,
-    MapResult,
-    OutputResult,
-    RegisterWorker,
-    Report,
-    ReserveCalls,
-    WorkerHeartbeat,
-)
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JOB_ID_PATTERN
 from jobrunner.support.spec.column_types import is_schema
@@ -69,7 +56,7 @@ _LARGE_BLOBS_MAX = 1_000
 _JOB_ID = re.compile(JOB_ID_PATTERN)
 _MEMBER_ID = re.compile(r"[0-9a-f]{32}")
 
-_Output = TypeVar("_Output", MapResult, BlockOffer)
+_Output = TypeVar("_Output", worker_protocol.MapResult, worker_protocol.BlockOffer)
 
 
 def validate(message: msgspec.Struct) -> msgspec.Struct:
@@ -170,7 +157,7 @@ def _truncate_reason(message: KillJob | DrainWorker) -> KillJob | DrainWorker:
 # --- workers ---------------------------------------------------------------------------------------------------------
 
 
-def _check_worker(worker: RegisterWorker) -> None:
+def _check_worker(worker: worker_protocol.RegisterWorker) -> None:
     _check_range("worker", worker.name, 0, _INT32_MAX)
     _check_range("pid", worker.pid, 0, _INT32_MAX)
     _check_range("worker.slots", worker.slots, 0 if worker.capacity.reserved else 1, SLOTS_MAX)
@@ -186,30 +173,30 @@ def _check_scaling(scaling: ScaleWorkers) -> None:
         _check_lengths(NAME_CHARS_MAX, {"reason": shortage.reason})
 
 
-def _without_invalid_load(heartbeat: WorkerHeartbeat) -> WorkerHeartbeat | None:
+def _without_invalid_load(heartbeat: worker_protocol.WorkerHeartbeat) -> worker_protocol.WorkerHeartbeat | None:
     """Drop an invalid load. Rejecting the heartbeat instead would cost the worker its session."""
     if heartbeat.load is None or all(0 <= number < math.inf for number in msgspec.structs.astuple(heartbeat.load)):
         return None
     return replace(heartbeat, load=None)
 
 
-def _check_report(report: Report) -> Report | None:
+def _check_report(report: worker_protocol.Report) -> worker_protocol.Report | None:
     _check_range("session", report.session, 1, _INT64_MAX)
     if report.run_us < 0:
         return replace(report, run_us=0)
     return None
 
 
-def validate_result(job: JobRecord | None, item: Ended) -> Ended:
+def validate_result(job: JobRecord | None, item: worker_protocol.Ended) -> worker_protocol.Ended:
     """Return a sanitized attempt result for the log.
 
     A retried report must get the same verdict, so this depends only on the item and the submission.
     """
-    if isinstance(item, MapResult):
+    if isinstance(item, worker_protocol.MapResult):
         return without_invalid_weights(job, item)
-    if isinstance(item, CommitTaskResult):
+    if isinstance(item, worker_protocol.CommitTaskResult):
         return replace(item, detail=item.detail[:MESSAGE_CHARS_MAX])
-    if isinstance(item, AttemptFailure):
+    if isinstance(item, worker_protocol.AttemptFailure):
         position = item.position and replace(item.position, url=item.position.url[:URL_CHARS_MAX])
         reported = item.denials[: INPUT_PATHS_MAX + 1]
         denials = tuple(replace(denial, reason=denial.reason[:NAME_CHARS_MAX]) for denial in reported)
@@ -224,11 +211,13 @@ def validate_result(job: JobRecord | None, item: Ended) -> Ended:
     try:
         _check_files(item)
     except SpecError as error:
-        return AttemptFailure(item.attempt, item.token, EndCause.FATAL, f"the worker reported invalid output: {error}")
+        return worker_protocol.AttemptFailure(
+            item.attempt, item.token, EndCause.FATAL, f"the worker reported invalid output: {error}"
+        )
     return item
 
 
-def _check_files(item: OutputResult) -> None:
+def _check_files(item: worker_protocol.OutputResult) -> None:
     for file in item.files:
         _check_range("records", file.records, 0, _INT64_MAX)
         _check_range("bytes", file.bytes, 0, _INT64_MAX)
@@ -259,7 +248,7 @@ def _are_valid(weights: Weights, partitions: int) -> bool:
     )
 
 
-def _check_reservation(request: ReserveCalls) -> None:
+def _check_reservation(request: worker_protocol.ReserveCalls) -> None:
     _check_range("rate", request.rate, RATE_MIN, RATE_MAX)
     _check_range("group", request.group, 0, _INT32_MAX)
 
@@ -275,10 +264,10 @@ _CHECKS: dict[type, Callable[[Any], msgspec.Struct | None]] = {
     ListJobs: lambda request: _check_lengths(NAME_CHARS_MAX, {"name": request.name}),
     GetAttempts: lambda request: _check_lengths(NAME_CHARS_MAX, {"after": request.after}),
     ScaleWorkers: _check_scaling,
-    RegisterWorker: _check_worker,
-    WorkerHeartbeat: _without_invalid_load,
-    Report: _check_report,
-    ReserveCalls: _check_reservation,
-    GetMapOutputs: lambda request: _check_range("offset", request.offset, 0, _INT32_MAX),
-    GetWinners: lambda request: _check_range("offset", request.offset, 0, _INT32_MAX),
+    worker_protocol.RegisterWorker: _check_worker,
+    worker_protocol.WorkerHeartbeat: _without_invalid_load,
+    worker_protocol.Report: _check_report,
+    worker_protocol.ReserveCalls: _check_reservation,
+    worker_protocol.GetMapOutputs: lambda request: _check_range("offset", request.offset, 0, _INT32_MAX),
+    worker_protocol.GetWinners: lambda request: _check_range("offset", request.offset, 0, _INT32_MAX),
 }

@@ -24,21 +24,9 @@ from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, 
 from jobrunner.master.state.tasks import AssignedAttempt, StageRecord, TaskState
 from jobrunner.master.views.timeline import timeline_of
 from jobrunner.master.views.wait_reasons import external_lock_status, wait_reason, waiting_for, with_wait_reason
+from jobrunner.protocol import client as client_protocol
 from jobrunner.protocol.advice import advise
 from jobrunner.protocol.balancing import PartitionSizes, tasks_reading
-from jobrunner.protocol.client import (
-    NO_TASK,
-    EdgeKind,
-    GetClusterEvents,
-    GetHistory,
-    HistoryEvent,
-    JobError,
-    JobMatches,
-    JobState,
-    ListJobs,
-    OutputTotals,
-    WorkRetention,
-)
 from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.rpc.channel import PAGE_BYTES
 from jobrunner.protocol.run_report import RunOutcome, make_report
@@ -176,7 +164,7 @@ def _with_outcome(status: JobStatus, job: JobRecord) -> JobStatus:
     """Add the end time and the error of a job that has ended."""
     assert job.finished_ms is not None
     status = replace(status, finished_at=rfc3339(job.finished_ms), error=job.error)
-    if job.state is JobState.COMMITTED:
+    if job.state is client_protocol.JobState.COMMITTED:
         status = _with_report(status, job)
     if not job.cleanup_error:
         return status
@@ -192,7 +180,7 @@ def _with_report(status: JobStatus, job: JobRecord) -> JobStatus:
     if report is None:  # A retraction found that the job had been published, but its output was already replaced.
         report = make_report(submit.job, submit.key, submit.output, job.counters, rows_written=job.written.records)
     if report.outcome is not RunOutcome.COMMITTED:  # The job's files were discarded.
-        return replace(status, report=report, written=OutputTotals())
+        return replace(status, report=report, written=client_protocol.OutputTotals())
     return replace(status, report=report)
 
 
@@ -204,7 +192,7 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
     if len(big_integers.encode(status)) <= bytes_max:
         return status
     if (error := status.error) is not None:
-        status = replace(status, error=JobError(error.kind, error.message[:_TEXT_MAX], error.task))
+        status = replace(status, error=client_protocol.JobError(error.kind, error.message[:_TEXT_MAX], error.task))
     if status.params:
         status = replace(status, params={OMITTED: str(len(status.params))})
     warnings = tuple(text[:_TEXT_MAX] for text in status.warnings[:_MATCHES_MAX])
@@ -256,7 +244,7 @@ def _shown_partition(stage: StageRecord, sizes: PartitionSizes, partition: int) 
     return ShownPartition(partition, bytes=sizes.bytes[partition], rows=sizes.rows[partition], parts=parts)
 
 
-def job_list(state: MasterState, request: ListJobs, *, bytes_max: int = PAGE_BYTES) -> JobList:
+def job_list(state: MasterState, request: client_protocol.ListJobs, *, bytes_max: int = PAGE_BYTES) -> JobList:
     """Return a page of the jobs that match the request, newest first.
 
     The page is empty if `request.after` was evicted, because all older jobs were then evicted too.
@@ -279,7 +267,7 @@ def job_list(state: MasterState, request: ListJobs, *, bytes_max: int = PAGE_BYT
     return JobList(page)
 
 
-def _job_filter(request: ListJobs) -> Callable[[JobRecord], bool]:
+def _job_filter(request: client_protocol.ListJobs) -> Callable[[JobRecord], bool]:
     has_name = re.compile(fnmatch.translate(request.name or "*")).match
     until_ms = math.inf if request.until_ms is None else request.until_ms
 
@@ -296,17 +284,17 @@ def _job_filter(request: ListJobs) -> Callable[[JobRecord], bool]:
     return wanted
 
 
-def jobs_found(state: MasterState, prefix: str) -> JobMatches:
+def jobs_found(state: MasterState, prefix: str) -> client_protocol.JobMatches:
     """Find jobs by id prefix."""
     matches = [id for id in state.jobs if id.startswith(prefix)]
     matches.reverse()
-    return JobMatches(matches[:_MATCHES_MAX], len(matches))
+    return client_protocol.JobMatches(matches[:_MATCHES_MAX], len(matches))
 
 
 # --- event history ---------------------------------------------------------------------------------------------------
 
 
-def job_history(state: MasterState, request: GetHistory, *, bytes_max: int = PAGE_BYTES) -> JobHistory:
+def job_history(state: MasterState, request: client_protocol.GetHistory, *, bytes_max: int = PAGE_BYTES) -> JobHistory:
     """Return a page of events, and the job's or task's current activity. Raises UnknownJob, UnknownTask."""
     job = state.job(request.job)
     task = request.task
@@ -323,19 +311,21 @@ def job_history(state: MasterState, request: GetHistory, *, bytes_max: int = PAG
     return history
 
 
-def _history_entry(event: HistoryEvent) -> JobHistoryEntry:
+def _history_entry(event: client_protocol.HistoryEvent) -> JobHistoryEntry:
     return JobHistoryEntry(
         number=event.number,
         at=rfc3339(event.at_ms),
         what=event.what,
         task=f"{event.stage}/{event.partition}" if event.stage else None,
-        attempt=None if event.attempt == NO_TASK else event.attempt,
+        attempt=None if event.attempt == client_protocol.NO_TASK else event.attempt,
         worker=event.worker or None,
         cause=event.cause or None,
     )
 
 
-def cluster_events(state: MasterState, request: GetClusterEvents, *, bytes_max: int = PAGE_BYTES) -> ClusterHistory:
+def cluster_events(
+    state: MasterState, request: client_protocol.GetClusterEvents, *, bytes_max: int = PAGE_BYTES
+) -> ClusterHistory:
     """Return a page of the cluster event log."""
     log = state.event_log
     entries = (
@@ -432,13 +422,13 @@ def outputs_needed(state: MasterState, session: SessionId) -> int:
     """Count the map outputs on a worker that a task may still read or copy, and that no checkpoint holds."""
     count = 0
     for job in state.active.values():
-        if job.submit.keeps is WorkRetention.CHECKPOINT:
+        if job.submit.keeps is client_protocol.WorkRetention.CHECKPOINT:
             continue
         for stage in job.stages.values():
             name = stage.spec.name
             if not job.output_needed(name):
                 continue
-            if stage.moving or any(kind == EdgeKind.ONE_TO_ONE for _, kind in job.edges_from(name)):
+            if stage.moving or any(kind == client_protocol.EdgeKind.ONE_TO_ONE for _, kind in job.edges_from(name)):
                 count += len(job.needed_outputs(name, stage.recorded_at(session)))
             else:
                 count += stage.outputs.get(session, 0)

@@ -14,23 +14,8 @@ A slot runs the code of one job, its owner. Commit tasks have dedicated slots, s
 from collections.abc import Iterable
 from heapq import heappop, heappush
 
+from jobrunner.protocol import worker as worker_protocol
 from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
-from jobrunner.protocol.worker import (
-    AttemptFailure,
-    Ended,
-    Forget,
-    GetMapOutputs,
-    GetWinners,
-    HeldAttempt,
-    Instruct,
-    MapResult,
-    OutputResult,
-    Reclaim,
-    Resize,
-    Start,
-    Stop,
-    Verdict,
-)
 from jobrunner.support.ids import AttemptId, Epoch, JobId, SessionId, Token
 from jobrunner.worker.core.actions import (
     Action,
@@ -61,11 +46,11 @@ _COMMIT_SLOTS_MAX = 2
 USER_KINDS = frozenset({TaskKind.MAP, TaskKind.REDUCE})
 
 
-def requests_of(start: Start) -> list[GetMapOutputs | GetWinners]:
+def requests_of(start: worker_protocol.Start) -> list[worker_protocol.GetMapOutputs | worker_protocol.GetWinners]:
     """Return the requests whose responses an attempt needs before it can run."""
     if start.kind is TaskKind.PUBLISH:
-        return [GetWinners(start.attempt.job)]
-    return [GetMapOutputs(start.attempt.job, edge.stage, edge.version) for edge in start.inputs]
+        return [worker_protocol.GetWinners(start.attempt.job)]
+    return [worker_protocol.GetMapOutputs(start.attempt.job, edge.stage, edge.version) for edge in start.inputs]
 
 
 class AttemptTable:
@@ -107,7 +92,7 @@ class AttemptTable:
         self._sequence_last = 0
         return True
 
-    def instruct(self, message: Instruct) -> list[Action]:
+    def instruct(self, message: worker_protocol.Instruct) -> list[Action]:
         """Apply or reject an instruction from the leader."""
         if message.session != self.session:
             return [RefuseAttempt(f"instruction for session {message.session}, current session is {self.session}")]
@@ -122,19 +107,21 @@ class AttemptTable:
             self.sequence = message.sequence
         actions: list[Action] = []
         for item in message.items:
-            if isinstance(item, Start):
+            if isinstance(item, worker_protocol.Start):
                 actions += self._start(item)
-            elif isinstance(item, Stop):
+            elif isinstance(item, worker_protocol.Stop):
                 actions += self._withdraw(item.token, f"stopped: {item.cause}")
-            elif isinstance(item, Reclaim):
+            elif isinstance(item, worker_protocol.Reclaim):
                 actions += self._give_back(item.token)
-            elif isinstance(item, Resize):
+            elif isinstance(item, worker_protocol.Resize):
                 actions += self._resize(item.slots)
             else:
                 actions += self._forget(item)
         return actions + self._fill_slots()
 
-    def verdicts(self, reports: Iterable[Ended], verdicts: Iterable[Verdict]) -> list[Action]:
+    def verdicts(
+        self, reports: Iterable[worker_protocol.Ended], verdicts: Iterable[worker_protocol.Verdict]
+    ) -> list[Action]:
         """Apply the leader's verdicts on these reports."""
         actions: list[Action] = []
         for report, verdict in zip(reports, verdicts, strict=True):
@@ -142,12 +129,14 @@ class AttemptTable:
             if attempt is None or attempt.phase is not AttemptPhase.ENDED:
                 continue  # The job has since been forgotten.
             self._drop(report.token)
-            if verdict in (Verdict.ACCEPTED, Verdict.WON):
+            if verdict in (worker_protocol.Verdict.ACCEPTED, worker_protocol.Verdict.WON):
                 actions.append(KeepResult(report, verdict))
-            if verdict is Verdict.REFUSED:
+            if verdict is worker_protocol.Verdict.REFUSED:
                 reason = f"{report.attempt}: its token sealed a different result; keeping its files"
                 actions.append(RefuseAttempt(reason))
-            if verdict in (Verdict.LOST, Verdict.GONE) or isinstance(report, AttemptFailure):
+            if verdict in (worker_protocol.Verdict.LOST, worker_protocol.Verdict.GONE) or isinstance(
+                report, worker_protocol.AttemptFailure
+            ):
                 actions.append(DeleteFiles(attempt.start))
         return actions
 
@@ -160,10 +149,10 @@ class AttemptTable:
         for token, attempt in list(self._attempts.items()):
             if attempt.phase is not AttemptPhase.ENDED:
                 actions += self._withdraw(token, "session expired")
-            elif not isinstance(attempt.report, OutputResult):
+            elif not isinstance(attempt.report, worker_protocol.OutputResult):
                 # Map output is offered again after registration. Failures expire with the session.
                 self._drop(token)
-                if not isinstance(attempt.report, MapResult):
+                if not isinstance(attempt.report, worker_protocol.MapResult):
                     actions.append(DeleteFiles(attempt.start))
         for number, slot in self._slots.items():
             if not slot.is_dying:
@@ -222,7 +211,7 @@ class AttemptTable:
         heappush(self._ready[True], (Token(self.token_peak + 1), token))
         return self._fill_slots()
 
-    def ended(self, report: Ended, run_us: int = 0, *, spent: bool = False) -> list[Action]:
+    def ended(self, report: worker_protocol.Ended, run_us: int = 0, *, spent: bool = False) -> list[Action]:
         """Handle an attempt that finished or could not be prepared. If `spent`, its slot must not be reused."""
         attempt = self._attempts.get(report.token)
         if attempt is None or attempt.phase is AttemptPhase.ENDED:
@@ -233,7 +222,7 @@ class AttemptTable:
             slot.vacate()
             if slot.is_dying:
                 slot.end = None  # The attempt finished just before its slot was killed.
-            elif spent or isinstance(report, AttemptFailure) or slot.sent >= self.slot_attempts_max:
+            elif spent or isinstance(report, worker_protocol.AttemptFailure) or slot.sent >= self.slot_attempts_max:
                 actions.append(self._kill(attempt.slot, "the next attempt needs a fresh process"))
         attempt.run_us = run_us
         self._end(attempt, report)
@@ -263,7 +252,7 @@ class AttemptTable:
             attempt = self._attempts[token]
             if has_begun:
                 ran_ms = int(1000 * ((self._now or 0.0) - attempt.started_at))
-                failure = AttemptFailure(
+                failure = worker_protocol.AttemptFailure(
                     attempt.start.attempt, token, cause, message, tail=tail, ran_ms=ran_ms, is_crash=is_crash
                 )
                 self._end(attempt, failure)
@@ -310,18 +299,18 @@ class AttemptTable:
             attempt.delayed_until = max(attempt.delayed_until, (self._now or 0.0) + seconds)
             attempt.progress_at = attempt.delayed_until
 
-    def held(self) -> list[HeldAttempt]:
+    def held(self) -> list[worker_protocol.HeldAttempt]:
         """Return all attempts, ordered by token."""
         now = self._now or 0.0
         waiting_stages = self._waiting_stages()
         return [attempt.describe(now, waiting_stages) for _, attempt in sorted(self._attempts.items())]
 
-    def reports(self, count_max: int) -> list[Ended]:
+    def reports(self, count_max: int) -> list[worker_protocol.Ended]:
         """Return the reports awaiting a verdict, oldest token first."""
         reports = (self._attempts[token].report for token in sorted(self._ended)[:count_max])
         return [report for report in reports if report is not None]
 
-    def run_us(self, reports: Iterable[Ended]) -> int:
+    def run_us(self, reports: Iterable[worker_protocol.Ended]) -> int:
         """Return the total run time of the attempts in `reports` that ran user code."""
         attempts = (self._attempts.get(report.token) for report in reports)
         return sum(attempt.run_us for attempt in attempts if attempt is not None and attempt.start.kind in USER_KINDS)
@@ -341,14 +330,14 @@ class AttemptTable:
             return BATCH_DELAY_S
         return 0.0
 
-    def running_on(self, number: int) -> Start | None:
+    def running_on(self, number: int) -> worker_protocol.Start | None:
         """Return the attempt that a slot is running, if any."""
         slot = self._slots.get(number)
         if slot is None or slot.token is None:
             return None
         return self._attempts[slot.token].start
 
-    def running(self) -> list[tuple[int, Start]]:
+    def running(self) -> list[tuple[int, worker_protocol.Start]]:
         """Return the slots that are running user code, with their attempts."""
         running = ((number, self.running_on(number)) for number, slot in self._slots.items() if not slot.is_dying)
         return [(number, start) for number, start in running if start is not None and start.kind in USER_KINDS]
@@ -367,7 +356,7 @@ class AttemptTable:
         """Return the jobs that have an attempt on this worker."""
         return {attempt.start.attempt.job for attempt in self._attempts.values()}
 
-    def requests(self) -> set[GetMapOutputs | GetWinners]:
+    def requests(self) -> set[worker_protocol.GetMapOutputs | worker_protocol.GetWinners]:
         """Return the requests whose responses the attempts on this worker need."""
         return {request for attempt in self._attempts.values() for request in requests_of(attempt.start)}
 
@@ -385,7 +374,7 @@ class AttemptTable:
 
     # --- attempts ----------------------------------------------------------------------------------------------------
 
-    def _start(self, start: Start) -> list[Action]:
+    def _start(self, start: worker_protocol.Start) -> list[Action]:
         if start.token <= self.token_peak:
             return [RefuseAttempt(f"{start.attempt}: token {start.token} is not above {self.token_peak}")]
         self.token_peak = start.token
@@ -397,7 +386,7 @@ class AttemptTable:
         attempt.slot = 0
         heappush(self._ready[attempt.start.kind in USER_KINDS], (attempt.start.token, attempt.start.token))
 
-    def _end(self, attempt: LocalAttempt, report: Ended) -> None:
+    def _end(self, attempt: LocalAttempt, report: worker_protocol.Ended) -> None:
         """Store the report until its verdict arrives."""
         attempt.phase = AttemptPhase.ENDED
         attempt.report = report
@@ -430,7 +419,7 @@ class AttemptTable:
         self._drop(token)
         return [CancelPreparation(token)]
 
-    def _forget(self, item: Forget) -> list[Action]:
+    def _forget(self, item: worker_protocol.Forget) -> list[Action]:
         actions: list[Action] = []
         for number, slot in self._slots.items():
             if slot.job == item.job and (slot.token or slot.is_dying):

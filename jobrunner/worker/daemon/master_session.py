@@ -21,29 +21,13 @@ import msgspec
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.storage.filesystem import use_config_dir
 from jobrunner.engine.planner.plan import JobPlan
+from jobrunner.protocol import worker as worker_protocol
 from jobrunner.protocol.client import GetJob
 from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause, WorkerLoad
-from jobrunner.protocol.worker import (
-    AttemptFailure,
-    BlockOffer,
-    DrainSession,
-    Ended,
-    LeaveCluster,
-    LossKind,
-    OfferBlocks,
-    OfferResponse,
-    RegisterWorker,
-    Registration,
-    Report,
-    ReportLostOutput,
-    ReportResponse,
-    WorkerHeartbeat,
-    WorkerHeartbeatAck,
-)
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import (
     Denied,
@@ -72,7 +56,7 @@ _OFFER_COUNT_MAX = 2_000
 _REPORT_BYTES_MAX = 786_432  # A report becomes one log entry, so this is ConsensusSettings.bulk_bytes_max.
 _ENVELOPE_BYTES = 2_048  # Overhead for a single report in a frame or log entry.
 _Reply = TypeVar("_Reply", bound=msgspec.Struct)
-_Row = TypeVar("_Row", Ended, BlockOffer, AttemptId)
+_Row = TypeVar("_Row", worker_protocol.Ended, worker_protocol.BlockOffer, AttemptId)
 
 
 class SessionOwner(Protocol):
@@ -84,7 +68,7 @@ class SessionOwner(Protocol):
         """Apply the instructions that arrived before the registration response."""
         ...
 
-    def without_secrets(self, failed: AttemptFailure) -> AttemptFailure:
+    def without_secrets(self, failed: worker_protocol.AttemptFailure) -> worker_protocol.AttemptFailure:
         """Mask the secrets that only a worker knows."""
         ...
 
@@ -92,11 +76,11 @@ class SessionOwner(Protocol):
         """Wait until all slots have exited."""
         ...
 
-    async def find_blocks(self) -> list[BlockOffer]:
+    async def find_blocks(self) -> list[worker_protocol.BlockOffer]:
         """List the block files on disk. Called only while no attempt is running."""
         ...
 
-    async def delete_blocks(self, blocks: Sequence[BlockOffer]) -> None: ...
+    async def delete_blocks(self, blocks: Sequence[worker_protocol.BlockOffer]) -> None: ...
 
     def forget_all_but(self, jobs: set[JobId]) -> None:
         """Delete the local state of all other jobs, since no master knows that this worker has it."""
@@ -111,7 +95,7 @@ class MasterSession:
         owner: SessionOwner,
         core: AttemptTable,
         masters: MasterClient,
-        hello: RegisterWorker,
+        hello: worker_protocol.RegisterWorker,
         settings: Settings,
         check_directory: Callable[[], None] = lambda: None,
     ) -> None:
@@ -132,7 +116,7 @@ class MasterSession:
         self._heartbeat_due = asyncio.Event()
         self._report_due = asyncio.Event()
         self._batching: asyncio.TimerHandle | None = None
-        self._lost: deque[tuple[AttemptId, list[AttemptId], LossKind]] = deque()
+        self._lost: deque[tuple[AttemptId, list[AttemptId], worker_protocol.LossKind]] = deque()
         self.load: WorkerLoad | None = None  # Sent with the next heartbeat.
 
     def may_retry(self, since: float) -> bool:
@@ -160,7 +144,7 @@ class MasterSession:
         self._batching = None
         self._report_due.set()
 
-    def report_lost(self, reader: AttemptId, lost: list[AttemptId], kind: LossKind) -> None:
+    def report_lost(self, reader: AttemptId, lost: list[AttemptId], kind: worker_protocol.LossKind) -> None:
         """Report map outputs that an attempt could not read, unless its previous report is still pending.
 
         The list is truncated to fit in one message. The attempt reports the rest after its next try.
@@ -174,7 +158,7 @@ class MasterSession:
         """Run forever. Raises Denied or DirectoryCopied if rejected, or CorruptData if the directory is missing."""
         while True:
             blocks = await self._owner.find_blocks()
-            registered = await self._call(self._hello, Registration)
+            registered = await self._call(self._hello, worker_protocol.Registration)
             self._core.registered(registered.session, registered.epoch)
             self._heartbeat_s = registered.heartbeat_ms / 1000
             logger.info("session %d of epoch %d", registered.session, registered.epoch)
@@ -186,7 +170,7 @@ class MasterSession:
             self._owner.perform(self._core.session_ended())
             await self._owner.wait_for_slots()
 
-    async def _run_session(self, blocks: list[BlockOffer]) -> None:
+    async def _run_session(self, blocks: list[worker_protocol.BlockOffer]) -> None:
         """Run until the session expires."""
         try:
             await self._offer_blocks(blocks)
@@ -211,7 +195,7 @@ class MasterSession:
             self._check_directory()
             self._heartbeat_due.clear()
             core = self._core
-            heartbeat = WorkerHeartbeat(
+            heartbeat = worker_protocol.WorkerHeartbeat(
                 session=core.session, epoch=core.epoch, sequence=core.sequence, held=core.held(), load=self.load
             )
             self.load = None
@@ -225,7 +209,7 @@ class MasterSession:
                 logger.debug("heartbeat: %s", error)
                 self._leaderless_at = time.monotonic()
             else:
-                assert isinstance(response, WorkerHeartbeatAck), response
+                assert isinstance(response, worker_protocol.WorkerHeartbeatAck), response
                 core.leader(response.epoch)
                 self._heartbeat_s = response.heartbeat_ms / 1000 or self._heartbeat_s
             # Avoid asyncio.wait_for: in Python 3.11 it can swallow a cancellation that races with the event.
@@ -233,7 +217,7 @@ class MasterSession:
                 async with asyncio.timeout(self._heartbeat_s):
                     await self._heartbeat_due.wait()
 
-    async def _offer_blocks(self, blocks: list[BlockOffer]) -> None:
+    async def _offer_blocks(self, blocks: list[worker_protocol.BlockOffer]) -> None:
         """Offer results from earlier sessions to the masters, and delete those that they do not need.
 
         This precedes the first heartbeat, which triggers assignments, so that tasks with accepted output are not rerun.
@@ -243,7 +227,7 @@ class MasterSession:
         while blocks:
             batch = self._prefix_that_fits(blocks[:_OFFER_COUNT_MAX])
             blocks = blocks[len(batch) :]
-            offered = await self._call(OfferBlocks(session, batch), OfferResponse)
+            offered = await self._call(worker_protocol.OfferBlocks(session, batch), worker_protocol.OfferResponse)
             verdicts = list(zip(batch, offered.keep, strict=True))
             await self._owner.delete_blocks([block for block, keep in verdicts if not keep])
             kept |= {block.attempt.job for block, keep in verdicts if keep}
@@ -265,16 +249,16 @@ class MasterSession:
     async def _report(self) -> None:
         while self._lost:
             reader, lost, kind = self._lost[0]
-            await self._call(ReportLostOutput(self._core.session, reader, lost, kind), Ack)
+            await self._call(worker_protocol.ReportLostOutput(self._core.session, reader, lost, kind), Ack)
             self._lost.popleft()
         reports = self._prefix_that_fits([self._masked(ended) for ended in self._core.reports(_REPORT_COUNT_MAX)])
         if len(reports) == 1:  # A single report may exceed the limit.
             reports = [self._fail_if_too_large(reports[0])]
         if reports:
-            if any(isinstance(report, AttemptFailure) for report in reports):
+            if any(isinstance(report, worker_protocol.AttemptFailure) for report in reports):
                 self._check_directory()
-            report = Report(self._core.session, reports, self._core.run_us(reports))
-            response = await self._call(report, ReportResponse)
+            report = worker_protocol.Report(self._core.session, reports, self._core.run_us(reports))
+            response = await self._call(report, worker_protocol.ReportResponse)
             self._owner.perform(self._core.verdicts(reports, response.verdicts))
 
     async def drain(self) -> None:
@@ -282,7 +266,7 @@ class MasterSession:
 
         Give up if the session ends, or if no leader responds for session.ttl_ms.
         """
-        request = DrainSession(self._core.session)
+        request = worker_protocol.DrainSession(self._core.session)
         backoff = Backoff(first_s=_DRAIN_POLL_S, max_s=self._heartbeat_s)
         for polls in itertools.count():
             try:
@@ -301,7 +285,7 @@ class MasterSession:
         """Notify the leader of a graceful shutdown, so that the lost attempts do not count as task failures."""
         if self._core.session and (self._core.has_unfinished or self._is_drained):
             with contextlib.suppress(JobrunnerError):  # The masters may be shutting down too.
-                await self._masters.call(LeaveCluster(self._core.session), deadline_s=self._leave_s)
+                await self._masters.call(worker_protocol.LeaveCluster(self._core.session), deadline_s=self._leave_s)
 
     async def clean_up_late(self, plan: JobPlan) -> None:
         """Repeat the cleanup of a finished job, because an attempt may have written files after the first one."""
@@ -325,19 +309,19 @@ class MasterSession:
         except (JobrunnerError, OSError) as error:
             logger.warning("%s: cannot delete its staging directory: %s", plan.job, error)
 
-    def _masked(self, report: Ended) -> Ended:
-        if isinstance(report, AttemptFailure):
+    def _masked(self, report: worker_protocol.Ended) -> worker_protocol.Ended:
+        if isinstance(report, worker_protocol.AttemptFailure):
             return self._owner.without_secrets(report)
         return report
 
-    def _fail_if_too_large(self, report: Ended) -> Ended:
+    def _fail_if_too_large(self, report: worker_protocol.Ended) -> worker_protocol.Ended:
         """Replace an oversized result with a fatal failure. Otherwise it would be retried forever."""
         size = len(msgspec.msgpack.encode(report))
         size_max = _REPORT_BYTES_MAX - _ENVELOPE_BYTES
         if size <= size_max:
             return report
         message = f"the attempt's report, with its counters and column names, has {size} bytes; the limit is {size_max}"
-        return AttemptFailure(report.attempt, report.token, EndCause.FATAL, message)
+        return worker_protocol.AttemptFailure(report.attempt, report.token, EndCause.FATAL, message)
 
     def _prefix_that_fits(self, rows: list[_Row]) -> list[_Row]:
         """Return the longest prefix of `rows` that fits in one message, but at least one row."""
