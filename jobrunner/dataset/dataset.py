@@ -1236,6 +1236,7 @@ class GroupedDataset(Generic[T]):
         Args:
             fn: A function or class. `records` is a single-pass iterator, so a group need not fit in memory. A key of
                 several fields is a tuple. It may also return a single row, a pyarrow table or a data frame.
+                A returned dict that holds only arrays is a table of those columns. A yielded dict is always one row.
             sort_by: The key by which the records of a group are ordered, as in `Dataset.sort`.
             descending: With `sort_by`, True puts the greatest first.
             schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked

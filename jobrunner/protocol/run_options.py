@@ -41,7 +41,7 @@ Group = TypeVar("Group", bound=Mapping[str, object])
 
 # The places where a job can run, each with the options that cannot be combined with it.
 EXCLUDED_OPTIONS = {
-    "inline": ("cluster", "ray", "masters", "workers"),
+    "inline": ("cluster", "ray", "masters", "workers", "checkpoint"),
     "ray": ("cluster", "inline"),
     "cluster": ("ray", "inline", "masters", "workers", "slots"),
 }

@@ -41,8 +41,10 @@ def public_call(function: Callable[Parameters, Result]) -> Callable[Parameters, 
         except JobrunnerError as error:
             _hide_internals(error)
             raise
-        except TypeError:
+        except TypeError as error:
             _check_keywords(function, keywords)
+            if str(error).startswith("unknown option") and _is_internal(error):
+                error.__traceback__ = None
             raise
 
     return call
@@ -67,7 +69,7 @@ def _check_keywords(function: Callable[..., object], keywords: Iterable[str]) ->
     signature = inspect.getfullargspec(inspect.unwrap(function))
     known = [name for name in (*signature.args, *signature.kwonlyargs) if name != "self"]
     for name in keywords:
-        if name not in known and signature.varkw is None:
+        if name not in known and (signature.varkw is None or _KEYWORDS.get(name) in known):
             raise TypeError(f"{function.__name__}: {unknown_option(name, known)}") from None
 
 

@@ -107,7 +107,7 @@ def common_metadata(name: str, sources: Sequence[tuple[str, ColumnMetadata]]) ->
         if meaning and differing:
             raise SpecError(
                 f"the column {name!r} has different {meaning} in {origins[first]} and {differing[0]}; "
-                "leave it out, or read the sources separately and convert it"
+                "leave it out with columns=, or convert it in each source before they are combined"
             )
         if meaning and lacking:
             logging.getLogger(__name__).warning("the column %r loses its %s: %s has none", name, meaning, lacking[0])

@@ -20,9 +20,11 @@ from jobrunner.data.columns.types import (
     ENCODED_TEXT,
     NO_CATEGORY_ORDER,
     Family,
+    contains_type,
     family,
     is_list,
     is_ordered_categorical,
+    is_tensor,
 )
 from jobrunner.dataset.expressions import arithmetic, casts, comparisons, hashing, parsing, text, times
 from jobrunner.dataset.expressions.arguments import shown_value
@@ -287,6 +289,8 @@ class Evaluator:
     def _plain_operands(self, call: Call, given: list[Operand], rows: _RowSelection) -> list[Operand]:
         if call.name in ("<", "<=", ">", ">=") and any(is_ordered_categorical(operand.type) for operand in given):
             raise Mismatch(NO_CATEGORY_ORDER)
+        if call.name == "hash" and contains_type(given[0].type, is_tensor):  # Its storage has lost the shape.
+            raise Mismatch("a tensor has no stable hash; hash another column, or convert it with jr.apply() first")
         operands = [operand if isinstance(operand, DeferredArray) else plain(operand) for operand in given]
         if len(operands) == 2:
             for position, node in enumerate(call.operands):

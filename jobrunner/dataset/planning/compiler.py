@@ -61,7 +61,8 @@ def compile_plan(
     """
     compiler = Compiler(msgspec.structs.replace(plan, needs_result=sink != "count"), is_ordered=is_collected)
     stages = compiler.stages
-    schema = plan.result_schema() if sink == "rows" else None
+    result_schema = plan.result_schema()  # Even a count must refuse columns whose meanings conflict.
+    schema = result_schema if sink == "rows" else None
     if schema is not None and plan.unparsed:
         schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
     format = output_format(format)

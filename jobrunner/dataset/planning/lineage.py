@@ -38,10 +38,17 @@ def result_metadata(root: nodes.Node, schemas: _Schemas, scans: Mapping[nodes.No
 
 
 def _carried(schemas: _Schemas, node: nodes.Node, inputs: list[_Columns]) -> _Columns:
+    labels = ("the left", f"the right side of {node.call}")
+
     def common(name: str) -> ColumnMetadata:
-        sides = zip(("the left", f"the right side of {node.call}"), inputs, strict=True)
+        sides = zip(labels, inputs, strict=True)
         return common_metadata(name, [(side, columns[name]) for side, columns in sides if name in columns])
 
+    if isinstance(node, nodes.JoinNode):  # Refuse keys whose equal values mean different things.
+        for pair in zip(node.spec.left.fields, node.spec.right.fields, strict=False):
+            keys = [columns.get(str(field), {}) for columns, field in zip(inputs, pair, strict=True)]
+            if all(keys):
+                common_metadata(str(pair[0]), list(zip(labels, keys, strict=True)))
     names = schemas[node].names
     sources: dict[str, object] = {name: name for name in names}
     match node:

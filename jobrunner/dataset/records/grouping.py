@@ -174,7 +174,8 @@ class MapGroups(operators.Apply, frozen=True):
         if isinstance(result, tuple):
             raise Fatal(f"map_groups: the function returned the tuple {result!r:.200}: yield it, or return a list")
         if isinstance(result, GeneratorType | chain):  # A timed generator is a chain.
-            return chain.from_iterable(map(self._rows, operators.records_of(result, self.method)))
+            yielded = operators.records_of(result, self.method)
+            return chain.from_iterable((item,) if isinstance(item, dict) else self._rows(item) for item in yielded)
         if as_row(result) is None:
             return operators.records_of(result, self.method)
         return self._rows(result)

@@ -205,9 +205,6 @@ def _output_plans(
     request: JobRequest, formats: Mapping[str, OutputFormat], target: OutputTarget, compression: str
 ) -> dict[str, OutputPlan]:
     """Return the plan of each output. `compression` applies only to line-based formats."""
-    if compression != "none" and not any(format.is_text for format in formats.values()):
-        kind = type(formats[MAIN_OUTPUT]).__name__
-        raise SpecError(f"output.compression = {compression} works only with line-based formats, not with {kind}")
     plans = {name: _output_plan(request, format, target, compression) for name, format in formats.items()}
     for name, schema in request.graph.schemas.items():
         plans[name] = with_schema(plans[name], schema)
@@ -222,7 +219,7 @@ def _format_entry(graph: JobGraph, name: str, output: OutputPlan) -> FormatEntry
 def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget, compression: str) -> OutputPlan:
     if format.is_text and compression in _HADOOP_CODECS and not isinstance(format, Text | Lines | HadoopText):
         fix = "use gzip or zstd, which programs that read tables understand"
-        raise SpecError(f"output.compression = {compression} does not work with {type(format).__name__}; {fix}")
+        raise SpecError(f"the compression {compression} does not work with {type(format).__name__}; {fix}")
     extension = format.extension
     if format.is_text:
         extension += _COMPRESSED[compression]

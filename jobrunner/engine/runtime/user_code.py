@@ -48,7 +48,7 @@ _NO_MODULE = (
     "(not installed on this worker: install the package there, or list it in requirements= (--requirements FILE); "
     "your own modules ship with the job if an import statement names them)"
 )
-_BAD_RECORD = "(input.bad_records = skip ignores such records; keep also stores them with the output)"
+_BAD_RECORD = '(on_error="skip" in the source, or input.bad_records = skip, ignores such records; keep stores them)'
 _STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, Refused)
 _BLAMED = "__jobrunner_record__"
 _UNAWAITED = ("error", re.compile("coroutine .* was never awaited"), RuntimeWarning, None, 0)  # A warning filter.

@@ -77,7 +77,7 @@ def closing_lines(
     if records := counters.get(BAD_RECORDS, 0):
         summary = f"{records} bad record{'s' * (records != 1)} skipped"
         kept = counters.get(KEPT, 0)
-        advice = "to keep them, set input.bad_records = keep and on_error='keep'"
+        advice = "to keep them, pass on_error='keep' to the source or function, or set input.bad_records = keep"
         if kept and not output_stays:
             advice = "they are kept only with an output (--output, or output= in Python)"
         elif kept:

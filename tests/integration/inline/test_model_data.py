@@ -79,8 +79,11 @@ def test_lost_metadata_is_reported(caplog):
 
 @pytest.mark.parametrize(("column", "change"), [("label", {"classes": ["dog", "cat"]}), ("place", {"epsg": 25832})])
 def test_sources_that_disagree_are_refused(column, change):
-    united = annotated().union(annotated("b.parquet", **change))
-    for rows in (united, jr.read_parquet("*.parquet")):
+    left, right = annotated(), annotated("b.parquet", **change)
+    matched = left.join(right.rename({column: "key"}), on=column, right_on="key", how="semi")
+    for rows in (left.union(right), matched, jr.read_parquet("*.parquet")):
+        with pytest.raises(jr.SpecError, match=f"'{column}' has different"):
+            rows.distinct(column).count(inline=True)
         with pytest.raises(jr.SpecError, match=f"'{column}' has different"):
             rows.write_parquet("out", inline=True)
     assert jr.read_parquet("*.parquet", columns=["id"]).count(inline=True) == 2
@@ -167,8 +170,19 @@ def test_groups_may_become_frames(make):
         yield returning(key, rows)
 
     groups = jr.from_items([{"key": 2}]).groupby("key")
-    for function in (returning, yielding):
+    for function in [returning] if make is dict else [returning, yielding]:
         assert groups.map_groups(function).collect(inline=True) == [{"n": 0}, {"n": 1}]
+
+
+def test_yielded_dict_of_arrays_is_one_row():
+    groups = jr.from_items([{"tokens": np.arange(3)}]).groupby(len)
+    assert groups.map_groups(lambda key, rows: (row for row in rows)).count(inline=True) == 1
+
+
+def test_hash_of_tensor_is_refused():
+    rows = jr.from_arrow(pa.table({"tensor": pa.FixedShapeTensorArray.from_numpy_ndarray(TENSORS)}))
+    with pytest.raises(jr.SpecError, match="no stable hash"):
+        rows.select(bucket=jr.col("tensor").hash()).collect(inline=True)
 
 
 def test_dict_with_a_scalar_is_one_row():

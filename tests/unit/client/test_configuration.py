@@ -107,3 +107,18 @@ def test_traceback_of_mistake_is_short_and_names_public_error(url: str, column: 
     text = "".join(traceback.format_exception(caught.value))
     assert text.count('  File "') <= 2, text
     assert "\njobrunner.SpecError: " in text
+
+
+def test_defaults_do_not_stop_calls_that_cannot_use_them() -> None:
+    jr.configure(checkpoint="kept", settings={"output.compression": "gzip"})
+    jr.from_items([{"n": 1}]).write_parquet("out", inline=True)
+    assert [part.suffix for part in Path("out").glob("part-*")] == [".parquet"]
+    assert jr.read_parquet("out").collect(inline=True) == [{"n": 1}]
+    assert jr.read_parquet("out").count(inline=True) == 1
+
+
+@pytest.mark.parametrize(("keyword", "advice"), [("if_exists", "use mode="), ("inlin", "inline")])
+def test_unknown_option_gets_advice_and_short_traceback(keyword: str, advice: str) -> None:
+    with pytest.raises(TypeError, match=advice) as caught:
+        jr.from_items([1]).write_json("out", **{keyword: True})
+    assert len(caught.traceback) <= 3
