@@ -214,7 +214,7 @@ class ApplyKeyFilter(OnBatches, frozen=True):
         current = task()
         key_filter = current.cached(self.edge, lambda: _KeyFilter(broadcast([self.edge]), len(self.columns)))
         if self.prunes:
-            if key_filter.is_empty:
+            if key_filter.is_empty and all(source.bad_records != "keep" for source in current.plan.sources):
                 return
             for position, bounds in key_filter.bounds.items():
                 current.scan_hints.key_ranges += (KeyRange(self.columns[position], bounds.type, *bounds_of(bounds)),)

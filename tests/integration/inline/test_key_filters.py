@@ -181,3 +181,10 @@ def test_index_tells_texts_with_one_fingerprint_apart(mask: int, monkeypatch: py
     left = jr.from_arrow(pa.table({"id": list(map(str, range(5_000)))}))
     right = pa.table({"id": list(map(str, range(0, 3_000, 3)))})
     assert left.join(jr.from_arrow(right), "id", broadcast=True).to_arrow() == right
+
+
+def test_bad_records_are_kept_even_if_no_key_can_match() -> None:
+    Path("items.csv").write_text("id\n" + "1\n" * 1_000 + "two,fields\n")
+    rows = jr.read_csv("items.csv", on_error="keep").join(WANTED.filter(c("id") < 0), on="id")
+    _, counters = run(rows)
+    assert (counters["join.filtered_rows"], counters["input.bad_records_kept"]) == (1_000, 1)
