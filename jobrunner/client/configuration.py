@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Unpack, cast
 
+from jobrunner.engine.graph.limits import read_resource_request
 from jobrunner.protocol.run_options import (
     EXCLUDED_OPTIONS,
     DefaultOptions,
@@ -64,7 +65,8 @@ def configure(**options: Unpack[DefaultOptions]) -> AbstractContextManager[None]
     """Set default options for datasets and `Job.run`: where jobs run, and with what.
 
     A plain call applies to the rest of the program. In a `with` statement, it applies only to the block, and only to
-    the current thread or asyncio task. Later calls take precedence, and so do a job's or a run's own options.
+    the current thread or asyncio task. Later calls take precedence, and so do a run's own options, and the arguments
+    of a `Job` that differ from their defaults.
 
     Args:
         **options: The options that `RunOptions` lists under "Where" and "With what". None removes a default.
@@ -81,11 +83,15 @@ def configure(**options: Unpack[DefaultOptions]) -> AbstractContextManager[None]
         ...     jr.from_items([1, 2]).map(str).collect()
         ['1', '2']
     """
+    from jobrunner.support.settings.loader import resolve_settings  # Workers import this module too.
+
     for name in options:
         if name not in declared(DefaultOptions) and name in declared(RunOptions) | declared(WriteOptions):
             raise SpecError(f"{name}= belongs to a single job, so it has no default; pass it to the call that runs it")
     check_names(DefaultOptions, options)
     resolve_options(DefaultOptions, {name: value for name, value in options.items() if value is not None})
+    resolve_settings(options.get("settings"))
+    read_resource_request(options.get("cpus"), options.get("memory"), options.get("gpus"))
     check_combination(options)
     layer = _Layer(options)
     _program_layers.add(layer)

@@ -329,7 +329,7 @@ def test_columns_and_pairs_produce_same_bytes(shape: Any, pairs: list[Any], skip
 )
 def test_invalid_format_options_are_rejected(make: Any) -> None:
     """The error is raised at construction, not on a worker."""
-    with pytest.raises(SpecError, match="found"):
+    with pytest.raises(SpecError, match=r"= must be .*, not "):
         make()
 
 

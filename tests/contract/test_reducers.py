@@ -216,7 +216,7 @@ def test_largest_value_is_independent_of_splits(values: list[Any]) -> None:
 
 def test_nat_of_pandas_is_skipped() -> None:
     times = list(pytest.importorskip("pandas").to_datetime([None, 9, 1], unit="s"))
-    assert (Min().fold(times), Max().fold(times)) == (times[2], times[1])
+    assert (Min()._fold(times), Max()._fold(times)) == (times[2], times[1])
 
 
 @dataclass
@@ -231,7 +231,7 @@ def test_search_for_nans_handles_cycles_and_unset_fields() -> None:
     node.links += [node] * 9
     with patch("jobrunner.engine.functions.reducers.getattr", wraps=getattr, create=True) as reads:
         reads.side_effect = [DEFAULT] * 100  # Any further call fails.
-        assert Max().fold([(1, node), (2, node)])[0] == 2
+        assert Max()._fold([(1, node), (2, node)])[0] == 2
 
 
 @pytest.mark.parametrize(

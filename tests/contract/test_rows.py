@@ -330,7 +330,7 @@ def test_invalid_partitioning_is_refused() -> None:
     for names in (["_k"], ["a b"], ["k", "k"], ["k", "K"], [""], [1]):
         with pytest.raises(jr.SpecError, match="partition_by"):
             jr.Csv(partition_by=names)  # type: ignore[arg-type]
-    with pytest.raises(jr.SpecError, match="partition_by 'score' of type float"):
+    with pytest.raises(jr.SpecError, match="partition by 'score' of type float"):
         jr.Parquet(schema=SCHEMA, partition_by="score")
     with pytest.raises(jr.SpecError, match="partition_by needs rows"):
         jr.Job(map=str.split, reduce=jr.Count(), output_format=jr.Parquet(partition_by="key"))
@@ -513,7 +513,7 @@ def test_bad_records_need_one_side_task_and_leave_the_layout(tmp_path: Path) -> 
 
 def test_bad_records_cannot_be_named_by_user_code() -> None:
     job = jr.Job(map=lambda line: jr.named_output("_bad_records").write({"json": line}), on_error="keep")
-    with pytest.raises(jr.TaskError, match="'_bad_records'"):
+    with pytest.raises(jr.TaskError, match="no named output '_bad_records'"):
         run_inline(job, ["a"])
 
 

@@ -107,7 +107,7 @@ def test_tasks_that_find_different_columns_agree(lake: Lake, tmp_path: Path) -> 
         (tmp_path / f"in/{row['n']}.jsonl").write_text(json.dumps(row))
     text = "delta:mode=append,schema_mode=merge"
     assert output_format(text) == jr.Delta(mode="append", schema_mode="merge")
-    with pytest.raises(SpecError, match="must be 'merge', 'overwrite'"):
+    with pytest.raises(SpecError, match="must be 'merge' or 'overwrite'"):
         output_format("delta:schema_mode=add")
     format = lake.format(mode="append", schema_mode="merge")
     job = jr.Job(map=lambda row: [row], input_format="jsonl", output_format=format)

@@ -397,7 +397,7 @@ def test_dependency_of_a_dataset_is_compared_and_must_exist(project: Project) ->
     project.write("flow.py", "import jobrunner as jr\njob = jr.read_text('in').to_job(depends_on=['tables'])")
     with pytest.raises(SpecError, match="depends_on= names 'tables', but there is no such"):
         project.run()
-    with pytest.raises(SpecError, match=r"depends_on: .* a list of paths"):
+    with pytest.raises(SpecError, match=r"depends_on= must be a list of paths"):
         read_text("in").write_text("out", depends_on="tables")
     project.write("tables/a", "")
     project.run()
