@@ -319,7 +319,7 @@ class Campaign:
                 await self._check_job_views(id)
         if with_metrics:
             parts: Any = SimpleNamespace(master=master, config=SimpleNamespace(settings=SETTINGS))
-            metrics = await master_metrics._of_cluster(parts, master.controller)
+            metrics = await master_metrics._cluster_metrics(parts, master.controller)
             generate_latest(SimpleNamespace(collect=lambda: metrics))  # type: ignore[arg-type]
 
     async def _check_job_views(self, id: JobId) -> None:

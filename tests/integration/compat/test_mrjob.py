@@ -250,7 +250,7 @@ def mapper_raw(self, path, uri):
 def test_option_before_the_dashes_is_explained(tmp_path: Path) -> None:
     result = CliRunner().invoke(make_app("mrjob"), ["mrjob", str(tmp_path / "job.py"), "in.txt", "-r", "local"])
     (line,) = result.output.splitlines()
-    assert result.exit_code == 2 and "found -r" in line and "after --" in line
+    assert result.exit_code == 2 and "-r is not an option" in line and "after --" in line
 
 
 def test_exception_has_the_scripts_traceback(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -70,8 +70,8 @@ def test_merge_has_a_name_and_counts_only_its_rows(tmp_path: Path, monkeypatch: 
 
 
 def test_errors_name_the_fix_in_the_terms_of_a_dataset(tmp_path: Path) -> None:
-    with pytest.raises(TypeError, match='pass mode="overwrite"'):
-        jr.from_items(SALES).write_parquet(tmp_path / "sales", mode="overwrite")
+    with pytest.raises(TypeError, match="use mode="):
+        jr.from_items(SALES).write_parquet(tmp_path / "sales", if_exists="replace")
     with pytest.raises(jr.JobrunnerError, match="with schema="):
         jr.from_items([{"day": None}]).write_delta(tmp_path / "days", inline=True)
     with pytest.raises(jr.JobrunnerError, match="one has no fields at all"):
