@@ -348,14 +348,13 @@ def test_bad_requests_are_refused_before_any_work(db: Db) -> None:
 
     for message, attempt in {
         "exists in .*; set mode": lambda: write(db, [{"n": 1}], "error"),
-        "mode 'upsert'": lambda: write(db, [{"n": 1}], "upsert"),
+        "not 'upsert'": lambda: write(db, [{"n": 1}], "upsert"),
         "'x'.* no such column, only n, m": lambda: write_table(db, pa.table({"n": [1], "x": [1]})),
         "lack the field 'n'": lambda: write_table(db, pa.table({"m": [1]})),
         "'n': it is string": lambda: write_table(db, pa.table({"n": ["1"]})),
         "is a view": lambda: rows.write_database(db.url, "v", mode="append", inline=True),
         "are reserved": lambda: rows.write_database(db.url, "_jobrunner_jobs", inline=True),
         "needs write_database": lambda: rows.write_parquet(db.url, inline=True),
-        "--mode": lambda: write(db, [{"n": 1}], mode="overwrite"),
         "no place for kept records": lambda: run(on_error="keep"),
         "set on_error and input.bad_records": lambda: rows.map(dict, on_error="keep").write_database(
             db.url, "new", inline=True

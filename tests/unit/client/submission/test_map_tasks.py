@@ -227,9 +227,9 @@ def test_inputs_share_mappers() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"items": "a.txt"}, "items: .*use input="),
-        ({"items": {"a": 1}}, r"items: .*items\(\)"),
-        ({"items": 5}, "items: .*int"),
+        ({"items": "a.txt"}, "items must .*use input="),
+        ({"items": {"a": 1}}, r"items must .*items\(\)"),
+        ({"items": 5}, "items must .*int"),
         ({"items": [1], "input": "a"}, "items= cannot be combined with input"),
         ({"items": [*range(99), threading.Lock()]}, r"items\[99\] cannot be sent"),
         ({"items": [1], "mappers": 0}, "mappers= must be .*, not 0"),

@@ -98,7 +98,7 @@ def test_each_reading_stage_has_its_own_splits_paths_and_locations(tmp_path: Pat
 def test_input_argument_is_refused_with_several_reading_stages(tmp_path: Path) -> None:
     graph = GraphBuilder()
     graph.write(graph.reduce("sums", Sum(), graph.read("a", "a", words), graph.read("b", "b", words)))
-    with pytest.raises(SpecError, match="input: found c"):
+    with pytest.raises(SpecError, match="the input c cannot be used"):
         planned(job_from_graph(graph.build()), tmp_path, input="c")
 
 
