@@ -77,4 +77,5 @@ BENCHMARK = Benchmark(
     size=2_000_000,
     tiny_size=2 * _KEYS,
     generate=generate,
+    packages=("ray==2.61.0", "cryptography==51.0.1"),
 )
