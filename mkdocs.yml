@@ -33,7 +33,7 @@ plugins:
         python:
           paths: [.]
           options:
-            extensions: ["docs/_site.py:ParameterLists"]
+            extensions: ["docs/_site.py:FormatFields"]
             heading_level: 3
             show_root_heading: true
             show_root_full_path: false

@@ -27,22 +27,17 @@ OUTSIDE_PAGES = {
     ROOT / "tests/README.md": "tests.md",
     ROOT / "benchmarks/README.md": "benchmarks.md",
 }
-PARAMETER = re.compile(r"^([a-z_]+(?:, [a-z_]+)*): +", re.MULTILINE)
 CODE_OR_LINK = re.compile(
     r"^```.*?^```|`[^`\n]*`|\]\((?P<target>[^)#:\s]+)(?P<anchor>#[^)]*)?\)", re.DOTALL | re.MULTILINE
 )
 
 
-class ParameterLists(griffe.Extension):
-    """A conversion of the aligned `name: description` lines in docstrings into Markdown lists."""
+class FormatFields(griffe.Extension):
+    """Shows the arguments of formats as attributes, because Griffe does not know the constructors of msgspec."""
 
-    def on_instance(self, *, obj: griffe.Object, **kwargs: Any) -> None:
-        if obj.docstring:
-            summary, *paragraphs = obj.docstring.value.split("\n\n")
-            for index, text in enumerate(paragraphs):
-                if PARAMETER.match(text):
-                    paragraphs[index] = PARAMETER.sub(r"- `\1`: ", re.sub(r"\n +", " ", text))
-            obj.docstring.value = "\n\n".join([summary, *paragraphs])
+    def on_class_instance(self, *, cls: griffe.Class, **kwargs: Any) -> None:
+        if cls.docstring and cls.path.startswith("jobrunner.data.formats."):
+            cls.docstring.value = cls.docstring.value.replace("\nArgs:", "\nAttributes:")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:

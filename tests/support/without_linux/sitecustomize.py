@@ -1,7 +1,7 @@
 """Hides Linux-only features from every Python process with this directory on PYTHONPATH, to emulate macOS.
 
-jobrunner then uses its fallbacks. Only psutil may still read /proc and /sys, since it has other sources on macOS. The
-kernel is still Linux.
+jobrunner then uses its fallbacks. Only psutil and threadpoolctl may still read /proc and /sys, since they have other
+sources on macOS. The kernel is still Linux.
 """
 
 import errno
@@ -31,7 +31,7 @@ def _check_path(path: object) -> None:
         return
     frame = sys._getframe()
     while frame is not None:
-        if frame.f_globals.get("__name__", "").startswith("psutil"):
+        if frame.f_globals.get("__name__", "").startswith(("psutil", "threadpoolctl")):
             return
         frame = frame.f_back
     raise FileNotFoundError(errno.ENOENT, "only Linux has this", path)
