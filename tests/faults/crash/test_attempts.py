@@ -117,7 +117,11 @@ def check_failed(
     assert shown["state"] == "failed"
     assert shown["error"]["kind"] == cause and words in shown["error"]["message"]
     ends = next(each for each in shown["stages"] if each["name"] == stage)["attempts"]
-    assert ends[cause] == ends["failed"] == attempts
+    assert ends["failed"] == attempts
+    if "ProcessCrash" in shown["error"]["message"]:  # The first attempt died, and the second one found the record.
+        assert ends[cause] == ends.get("exited", 0) + ends.get("signal", 0) == 1
+    else:
+        assert ends[cause] == attempts
     logs = jobrunner(cluster, "logs", job, "--failed").stdout
     assert f"({cause})" in logs
     assert words in logs or "Segmentation fault" in logs  # Its own output, or our message.
