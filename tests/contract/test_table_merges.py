@@ -18,6 +18,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pyroaring
 import pytest
+from deltalake import DeltaTable
 from pyiceberg import manifest
 
 import jobrunner as jr
@@ -495,6 +496,9 @@ def test_delta_settings_that_forbid_a_merge(delta: Lake, setting: str) -> None:
     append(delta, numbers([1]), configuration={setting: "true"})
     with pytest.raises(jr.SpecError, match=setting):
         merge(delta, [{"id": 1}])
+    DeltaTable(delta.name).alter.set_table_properties({setting: "false"})
+    merge(delta, [{"id": 1}, {"id": 2}])
+    assert sorted(row["id"] for row in delta.rows()) == [1, 2]
 
 
 def test_delta_file_with_a_deletion_vector_is_searched_but_not_rewritten(delta: Lake, tmp_path: Path) -> None:
@@ -560,3 +564,20 @@ def test_advice_for_repeated_keys_leads_to_the_right_table(delta: Lake) -> None:
         merge(delta, new, sequence_by="seq")
     merge(delta, new, sequence_by="n")
     assert delta.rows() == [{"id": 1, "seq": 5, "n": 2}]
+
+
+@pytest.mark.extended
+@needs_spark(TABLES_PYTHON)
+def test_merge_works_after_a_purge_in_spark(delta: Lake, tmp_path: Path) -> None:
+    delta.write([{"id": id, "n": 0} for id in (1, 2, 3)])
+    table = f"delta.`{delta.name}`"
+    statements = [
+        f"ALTER TABLE {table} SET TBLPROPERTIES ('delta.enableDeletionVectors'='true')",
+        f"DELETE FROM {table} WHERE id = 1",
+        f"REORG TABLE {table} APPLY (PURGE)",
+    ]
+    settings = table_settings({"type": "hadoop", "warehouse": str(tmp_path)})
+    run_spark(TABLES_PYTHON, f"for statement in {statements}: spark.sql(statement)", tmp_path, settings)
+    assert list(Path(delta.name).rglob("deletion_vector_*"))
+    merge(delta, [{"id": 2, "n": 5}])
+    assert delta.read() == [{"id": 2, "n": 5}, {"id": 3, "n": 0}]

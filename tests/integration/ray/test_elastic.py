@@ -73,7 +73,7 @@ def test_cluster_up_starts_ray_for_a_new_user(tmp_path: Path, first_ray: Path) -
     cluster = RayCluster(tmp_path, "", masters=1, workers=1, settings={})
     try:
         cluster.run("cluster", "up", "--ray", "--masters", "1", "--workers", "1", *cluster.set_words())
-        assert cluster.live_workers()
+        cluster.wait_healthy()
         assert (tmp_path / ".ray/auth_token").stat().st_mode & 0o077 == 0
     finally:
         cluster.down()

@@ -368,6 +368,23 @@ def test_bad_requests_are_refused_before_any_work(db: Db) -> None:
 
 
 @only_postgresql
+def test_advice_on_schemas_and_roles_leads_to_the_right_table(db: Db) -> None:
+    db.run(
+        "CREATE ROLE tenant LOGIN", "CREATE SCHEMA own AUTHORIZATION tenant", "ALTER ROLE tenant SET search_path = ''"
+    )
+    url = db.url.replace("postgres@", "tenant@")
+    rows = jr.from_arrow(pa.table({"n": [1]}))
+    with pytest.raises(SpecError, match=r"name one, as SCHEMA\.NAME"):
+        rows.write_database(url, "t", inline=True)
+    rows.write_database(url, "own.t", inline=True)
+    db.run("ALTER TABLE own.t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")
+    with pytest.raises(SpecError, match="use a role that bypasses it"):
+        rows.write_database(url, "own.t", mode="append", inline=True)
+    rows.write_database(db.url, "own.t", mode="append", inline=True)
+    assert db.run("SELECT n FROM own.t") == [(1,), (1,)]
+
+
+@only_postgresql
 def test_role_needs_rights_only_in_the_schema_of_its_table(db: Db) -> None:
     db.run("CREATE ROLE loader LOGIN", 'CREATE SCHEMA "Own.schema" AUTHORIZATION loader')
     url = db.url.replace("postgres@", "loader@")

@@ -391,3 +391,12 @@ def test_spark_reads_200_appends_despite_faults(rest: Gateway, catalog: Catalog,
     run_spark(TABLES_PYTHON, program, tmp_path, table_settings({"type": "rest", "uri": catalog.rest_uri}))
     lines = [line for part in tmp_path.glob("found/part-*") for line in part.read_text().splitlines()]
     assert in_order(map(json.loads, lines)) == in_order(rows)
+
+
+def test_load_succeeds_once_its_namespace_is_created(catalog: Catalog) -> None:
+    rows = jr.from_items([{"n": 1}])
+    with pytest.raises(jr.SpecError, match=r"no namespace later .* create it first"):
+        rows.write_iceberg("later.t", catalog=catalog.rest_uri, inline=True)
+    load_catalog("default", uri=catalog.rest_uri).create_namespace("later")
+    rows.write_iceberg("later.t", catalog=catalog.rest_uri, inline=True)
+    assert jr.read_iceberg("later.t", catalog=catalog.rest_uri).collect(inline=True) == [{"n": 1}]
