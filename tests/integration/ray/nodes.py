@@ -90,7 +90,9 @@ class RayCluster:
         self._jobs = 0
 
     def up(self) -> subprocess.CompletedProcess[str]:
-        counts = ["--masters", str(self.masters), "--workers", str(self.workers), "--slots", "1"]
+        counts = ["--masters", str(self.masters), "--slots", "1"]
+        if self.workers:
+            counts += ["--workers", str(self.workers)]
         return self.run("cluster", "up", "--ray", self.address, *counts, *self.set_words())
 
     def set_words(self) -> list[str]:
