@@ -62,8 +62,8 @@ def run_inline(
 
     Args:
         job: The job to run. Its own inputs are not read.
-        records: Records as the input format would pass them to `map`, such as lines. If `Job.inputs` use different map
-            functions or formats, pass one list per input.
+        records: The records for `map`, such as lines or dicts, or an Arrow table or batch. If `Job.inputs` use
+            different map functions or formats, pass one list per input.
         params: The values that functions read with `param("name")`, by name.
         mappers: The number of map tasks per input, each of which reads consecutive records. The default exposes
             functions that work only if a single task sees all records.
