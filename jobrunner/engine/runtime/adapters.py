@@ -24,6 +24,7 @@ from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, i
 from jobrunner.engine.runtime.inputs import MapInput, StepOutput
 from jobrunner.engine.runtime.record_errors import ErrorGuard, guard_for
 from jobrunner.engine.runtime.user_code import BatchPositions, ProgressMeter, RecordCursor, next_step
+from jobrunner.engine.shipping.loading.input_paths import refuse_package_paths
 from jobrunner.engine.shuffle.kernels.groups import read_once
 from jobrunner.engine.shuffle.timing import phased
 from jobrunner.support.spec.error_policy import ErrorPolicy
@@ -84,9 +85,14 @@ class InputReader:
             self._records += len(records)
             yield records
 
+    def _check_paths(self, records: list[object] | pa.RecordBatch) -> None:
+        if not isinstance(self.input, StepOutput):
+            refuse_package_paths(records)
+
     def _lists(self) -> Iterator[list[object]]:
         for source in self.input.readers(batches=False):
             for records in phased("read", source):
+                self._check_paths(records)
                 self.cursor.enter(source, len(records))
                 yield records
                 self.cursor.leave()
@@ -95,6 +101,7 @@ class InputReader:
     def _batches(self, *, tracks_position: bool) -> Iterator[pa.RecordBatch]:
         for source in self.input.readers(batches=True):
             for batch in phased("read", source.batches()):
+                self._check_paths(batch)
                 if tracks_position:
                     self.cursor.enter(source)
                 self._records += len(batch)

@@ -194,6 +194,28 @@ def test_paths_in_items_match_those_in_globals(project: Project) -> None:
     subprocess.run([sys.executable, "-c", program], cwd=project.directory, check=True)
 
 
+@pytest.mark.ci_cases("records")
+@pytest.mark.parametrize("function", ["records", "batches"])
+def test_paths_in_records_never_miss_those_in_globals(project: Project, function: str) -> None:
+    package = "IMAGES = [__path__[0] + '/cat.png']"
+    project.write("pets/__init__.py", package)
+    project.write("pets/cat.png", "")
+    project.write("../in.txt", f"{project.directory}/pets/cat.png")
+    job = (
+        "import pets, pyarrow, jobrunner\n"
+        "def records(path): yield 'known', pets.IMAGES.count(path)\n"
+        "@jobrunner.batch\n"
+        "def batches(batch):\n"
+        "    return pyarrow.table({'key': ['known'], 'value': [pets.IMAGES.count(batch[0][0].as_py())]})\n"
+        f"job = jobrunner.Job(map={function})"
+    )
+    error = project.submit(job).ended(60).error
+    assert error is not None and "pets/.jobrunner-skip" in error.message
+    project.write("pets/__init__.py", package)
+    project.write("pets/.jobrunner-skip", "")
+    assert project.run(job) == ["known\t1"]
+
+
 def test_status_shows_installation_and_kill_ends_it(project: Project) -> None:
     with socket.create_server(("127.0.0.1", 0)) as index:
         index.settimeout(120)

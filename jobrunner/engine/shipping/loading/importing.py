@@ -129,6 +129,7 @@ class PackageCopy:
     def __init__(self) -> None:
         self.directory = ""
         self.roots: dict[str, str] = {}  # As in PackageFiles.
+        self.redirected_path = ""  # A path in one of the job's variables that now leads to the copy, if there is any.
 
     def path_of(self, submitted: str) -> str:
         for root, real in self.roots.items():

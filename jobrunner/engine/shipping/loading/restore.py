@@ -195,7 +195,10 @@ class _Restorer(Fingerprinter):
             return self._class(key)
         if kind == "value":
             return self._values[key]
-        path = package_copy.path_of(os.fsdecode(key))
+        submitted = os.fsdecode(key)
+        path = package_copy.path_of(submitted)
+        if path != submitted:
+            package_copy.redirected_path = submitted
         return path if kind == "str" else Path(path)
 
     def _owner(self, place: Place) -> ModuleType | type:

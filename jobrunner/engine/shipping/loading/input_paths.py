@@ -1,0 +1,47 @@
+"""The check that a job's input has no path into a package whose paths in variables lead to the worker's copy.
+
+The two would name one file differently, so every comparison between them would silently fail. The submitter avoids
+that where it can see it (`packing/compared_paths.py`), but only tasks see the records.
+"""
+
+import os
+import re
+
+import msgspec
+import pyarrow as pa
+
+from jobrunner.engine.shipping.loading.importing import package_copy
+from jobrunner.support.errors import Fatal
+
+_NO_SOURCE_FILE = rb"(?![\w/]+\.py)"  # Logs and kept records have such paths in their tracebacks.
+
+
+def refuse_package_paths(records: list[object] | pa.RecordBatch) -> None:
+    """Raise Fatal if a variable's path was redirected, and any text in `records` has a path into a package."""
+    if not package_copy.redirected_path:
+        return
+    data = _serialized(records)
+    for root in package_copy.roots:
+        if re.search(re.escape(os.fsencode(root + os.sep)) + _NO_SOURCE_FILE, data):
+            raise Fatal(
+                f"the input has paths into the package {root}, which would not match the job's own path "
+                f"{package_copy.redirected_path}, because that leads to a worker's copy; make the input's paths "
+                f"relative, or create {root}/.jobrunner-skip, so that workers use the original files"
+            )
+
+
+def _serialized(records: list[object] | pa.RecordBatch) -> bytes | memoryview:
+    """Return bytes that contain all text of the records. Searching them is much faster than visiting each value."""
+    if isinstance(records, pa.RecordBatch):
+        sink = pa.BufferOutputStream()
+        with pa.ipc.new_stream(sink, records.schema) as writer:
+            writer.write_batch(records)
+        return memoryview(sink.getvalue())
+    try:
+        return msgspec.msgpack.encode(records, enc_hook=_path_as_text)
+    except (TypeError, ValueError, OverflowError, RecursionError):  # For example, an integer of over 64 bits.
+        return repr(records).encode(errors="replace")
+
+
+def _path_as_text(value: object) -> str | None:
+    return str(value) if isinstance(value, str | os.PathLike) else None
