@@ -56,22 +56,22 @@ def record_failover() -> dict[str, object]:
         cluster.kill_worker(_WORKERS - 1)
         lines = list(handle.wait().results())
         committed = time.time()
-        final = {one.attempt: one for one in handle.attempts()}
-    known = {one.attempt: one for one in earlier} | final
-    attempts = [one for one in known.values() if one.attempt.stage in ("map", "reduce") and one.ended_ms]
+        final = {status.attempt: status for status in handle.attempts()}
+    known = {status.attempt: status for status in earlier} | final
+    attempts = [status for status in known.values() if status.attempt.stage in ("map", "reduce") and status.ended_ms]
     if sorted(text.strip() for text in lines) != sorted(f"{word}\t{_FILES}" for word in line.split()):
         sys.exit("the output is wrong")
-    start = min(one.began_ms for one in attempts) / 1000
+    start = min(status.began_ms for status in attempts) / 1000
     rows = [
         {
-            "worker": one.worker_id,
-            "stage": one.attempt.stage,
-            "attempt": one.attempt.attempt,
-            "is_used": one.state == "done" and one.attempt in final,
-            "began_s": round(one.began_ms / 1000 - start, 3),
-            "ended_s": round(one.ended_ms / 1000 - start, 3),
+            "worker": status.worker_id,
+            "stage": status.attempt.stage,
+            "attempt": status.attempt.attempt,
+            "is_used": status.state == "done" and status.attempt in final,
+            "began_s": round(status.began_ms / 1000 - start, 3),
+            "ended_s": round(status.ended_ms / 1000 - start, 3),
         }
-        for one in attempts
+        for status in attempts
     ]
     moments = {"leader killed": leader_killed, "worker killed": worker_killed, "output committed": committed}
     return {"attempts": rows, "events_s": {name: round(at - start, 3) for name, at in moments.items()}}

@@ -30,7 +30,8 @@ class Embed:
 
     def __call__(self, documents: pa.RecordBatch) -> pa.RecordBatch:
         tokens = self.tokenizer.encode_batch(documents["text"].to_pylist())
-        ids, mask = np.array([one.ids for one in tokens]), np.array([one.attention_mask for one in tokens])
+        ids = np.array([encoding.ids for encoding in tokens])
+        mask = np.array([encoding.attention_mask for encoding in tokens])
         states = self.model.run(None, {"input_ids": ids, "attention_mask": mask, "token_type_ids": 0 * ids})[0]
         vectors = (states * mask[..., None]).sum(axis=1, dtype=np.float32)
         vectors /= np.linalg.norm(vectors, axis=1, keepdims=True)

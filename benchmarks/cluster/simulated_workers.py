@@ -297,7 +297,7 @@ class Simulation:
         for number in range(self.load.workers):
             self._workers.append(SimulatedWorker(self, number))
             await self._until(lambda: len(self._workers) - self.sessions < JOINING_MAX)
-        await self._until(lambda: all(one.core.session for one in self._workers))
+        await self._until(lambda: all(worker.core.session for worker in self._workers))
 
     async def _submit(self) -> None:
         maps = client.StageSpec(MAP, TaskKind.MAP, self.load.maps, final=False)
@@ -351,7 +351,7 @@ class Simulation:
                 return await self._measure_job()
             return await self._measure_idle()
         finally:
-            await asyncio.gather(self._client.close(), *(one.stop() for one in self._workers))
+            await asyncio.gather(self._client.close(), *(worker.stop() for worker in self._workers))
 
 
 def run_load(directory: Path, load: Load) -> Figures:

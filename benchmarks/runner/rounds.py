@@ -52,7 +52,7 @@ def measure(benchmark: Benchmark, sides: Sequence[InstalledSide], data: Path) ->
     with _workspace() as workspace:
         for workload in benchmark.workloads:
             trial = Trial(workload=workload, size=benchmark.size, data=data, output=workspace / "trial/output")
-            able = [one for one in sides if one.side.workloads is None or workload in one.side.workloads]
+            able = [entry for entry in sides if entry.side.workloads is None or workload in entry.side.workloads]
             record.samples.update(_run_rounds(benchmark, able, trial, workspace))
     return record
 
@@ -89,7 +89,7 @@ def _run_rounds(benchmark: Benchmark, sides: Sequence[InstalledSide], trial: Tri
         if number == 0 and trial.workload in samples:
             seconds = samples[trial.workload]
             limit_s = max(_SLOW_S, _SLOW_RATIO * seconds[first_name][0])
-            sides = [one for one in sides if one.side.peer is None or seconds[one.side.name][0] < limit_s]
+            sides = [entry for entry in sides if entry.side.peer is None or seconds[entry.side.name][0] < limit_s]
         sides = sides[::-1]  # No side always follows the same other side.
     return samples
 

@@ -131,5 +131,5 @@ BENCHMARK = Benchmark(
     tiny_size=20_000,
     generate=generate,
     answer=answer,
-    is_same=lambda one, other: len(one) == len(other) and all(map(math.isclose, one, other)),
+    is_same=lambda left, right: len(left) == len(right) and all(map(math.isclose, left, right)),
 )
