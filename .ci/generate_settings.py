@@ -12,7 +12,7 @@ from pydantic.fields import FieldInfo
 
 from jobrunner.support.settings import models
 from jobrunner.support.settings.cluster_file import toml_line
-from jobrunner.support.settings.models import NotificationEvent, QueueSection, Section, Settings, SinkSection
+from jobrunner.support.settings.models import QueueSection, Section, Settings, SinkSection
 from jobrunner.support.settings.validator import allowed_values
 
 _MODULE_HEAD = '''\
@@ -128,7 +128,9 @@ def _page_default(name: str, value: object) -> str:
 
 
 def _module_text() -> str:
-    lines = [_MODULE_HEAD, f"NotificationEvent = {_type_text(NotificationEvent)}"]
+    lines = [_MODULE_HEAD]
+    for alias in ("NotificationEvent", "TextCompression"):
+        lines.append(f"{alias} = {_type_text(getattr(models, alias))}")
     for model in vars(models).values():
         if model in Section.__subclasses__():
             lines += ["", "", *_struct_lines(model)]

@@ -35,6 +35,8 @@ class _Layer:
         self.number = next(_call_numbers)
         self.thread = threading.get_ident()
         self.scope_known = threading.Event()
+        self.is_block = False
+        self.is_final = False  # No `with` statement can enter it any more.
 
 
 _program_layers: set[_Layer] = set()
@@ -46,6 +48,7 @@ class _ConfigureBlock(AbstractContextManager[None]):
         self._layer = layer
 
     def __enter__(self) -> None:
+        self._layer.is_block = True
         _program_layers.discard(self._layer)
         _block_layers.set(_block_layers.get() | {self._layer})
         self._layer.scope_known.set()
@@ -54,6 +57,7 @@ class _ConfigureBlock(AbstractContextManager[None]):
         _block_layers.set(_block_layers.get() - {self._layer})
 
     def __del__(self) -> None:
+        self._layer.is_final = True
         self._layer.scope_known.set()
 
     def __repr__(self) -> str:
@@ -65,8 +69,7 @@ def configure(**options: Unpack[DefaultOptions]) -> AbstractContextManager[None]
     """Set default options for datasets and `Job.run`: where jobs run, and with what.
 
     A plain call applies to the rest of the program. In a `with` statement, it applies only to the block, and only to
-    the current thread or asyncio task. Later calls take precedence, and so do a run's own options, and the arguments
-    of a `Job` that differ from their defaults.
+    the current thread or asyncio task. Later calls take precedence, and so do the arguments of a run or a `Job`.
 
     Args:
         **options: The options that `RunOptions` lists under "Where" and "With what". None removes a default.
@@ -83,16 +86,21 @@ def configure(**options: Unpack[DefaultOptions]) -> AbstractContextManager[None]
         ...     jr.from_items([1, 2]).map(str).collect()
         ['1', '2']
     """
-    from jobrunner.support.settings.loader import resolve_settings  # Workers import this module too.
-
     for name in options:
         if name not in declared(DefaultOptions) and name in declared(RunOptions) | declared(WriteOptions):
             raise SpecError(f"{name}= belongs to a single job, so it has no default; pass it to the call that runs it")
     check_names(DefaultOptions, options)
     resolve_options(DefaultOptions, {name: value for name, value in options.items() if value is not None})
-    resolve_settings(options.get("settings"))
+    if options.get("settings") is not None:
+        from jobrunner.support.settings.loader import resolve_settings  # Workers import this module too.
+
+        resolve_settings(options["settings"])
     read_resource_request(options.get("cpus"), options.get("memory"), options.get("gpus"))
     check_combination(options)
+    for later, earlier in itertools.permutations(_program_layers.copy(), 2):
+        is_in_force = later.is_final and not later.is_block and later.number > earlier.number
+        if is_in_force and _affected_names(later.options) >= _affected_names(earlier.options):
+            _program_layers.discard(earlier)  # It can never have an effect again.
     layer = _Layer(options)
     _program_layers.add(layer)
     return _ConfigureBlock(layer)
@@ -106,7 +114,7 @@ def configured_options() -> DefaultOptions:
         if layer.thread != threading.get_ident():
             layer.scope_known.wait(_ENTER_TIMEOUT_S)
             layer.scope_known.set()
-    visible = (layers & _program_layers) | _block_layers.get()
+    visible = {layer for layer in layers if not layer.is_block} | _block_layers.get()
     defaults: dict[str, object] = {}
     for layer in sorted(visible, key=lambda layer: layer.number):
         defaults = _override(defaults, layer.options)
@@ -123,11 +131,20 @@ def with_defaults(group: type[Group], given: Mapping[str, object]) -> Group:
     return select_options(group, _override(configured_options(), given))
 
 
+def _excluded_names(options: Mapping[str, object]) -> set[str]:
+    return {name for place, excluded in EXCLUDED_OPTIONS.items() if options.get(place) for name in excluded}
+
+
+def _affected_names(options: Mapping[str, object]) -> set[str]:
+    names = options.keys() | _excluded_names(options)
+    if isinstance(settings := options.get("settings"), Mapping):
+        return (names - {"settings"}) | {f"settings.{key}" for key in settings}
+    return names
+
+
 def _override(defaults: Mapping[str, object], given: Mapping[str, object]) -> dict[str, object]:
-    options = dict(defaults)
-    for place, excluded in EXCLUDED_OPTIONS.items():
-        if given.get(place):
-            options = {name: value for name, value in options.items() if name not in excluded}
+    excluded = _excluded_names(given)
+    options = {name: value for name, value in defaults.items() if name not in excluded}
     options.update(given)
     default_settings = defaults.get("settings")
     given_settings = given.get("settings")

@@ -2,11 +2,12 @@
 
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Unpack, get_args
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from jobrunner.client.configuration import configured_options, with_defaults
 from jobrunner.data.formats.inputs import InputFormat
@@ -27,7 +28,7 @@ from jobrunner.engine.graph.stages import (
     Stage,
     StageFunctions,
 )
-from jobrunner.protocol.run_options import RunOptions, TaskOptions, Urls, select_options
+from jobrunner.protocol.run_options import RunOptions, TaskOptions, Urls, declared, select_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAMES
 from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import public_call
@@ -167,6 +168,8 @@ def _calling_module() -> str:
 class Job(JobDefinition):
     r"""A job definition: a map and a reduce function, or several steps. Constructing a Job does not start it.
 
+    An argument that is left `UNSET` takes its value from `configure`, if that sets one.
+
     Args:
         map: `map(record)` yields (key, value) pairs, or rows if it is the last function. `Step` has the details of this
             argument and the next four.
@@ -191,7 +194,7 @@ class Job(JobDefinition):
             Relative paths are resolved against the current directory or the job file's directory.
         archives: Like `files`, but each is extracted into a directory named after the archive.
         requirements: Path of a uv.lock, pylock.toml or requirements.txt, or a list of lines. Workers install them once.
-        check_versions: Fail if a worker has another version of a package that the job imports. If false, only warn.
+        check_versions: By default, another version of an imported package on a worker fails the job. False only warns.
         depends_on: Files, directories, globs or URLs that the functions read through native code or other programs. A
             run with `resume` reuses no task after one of them has changed. They are not shipped.
         cpus: CPUs for each task. Defaults to one slot's share; a task that requests more occupies several slots.
@@ -234,28 +237,29 @@ class Job(JobDefinition):
     outputs: Mapping[str, OutputFormat | str] = field(default_factory=dict, hash=False)
     steps: Sequence[Step] = ()
     inputs: Sequence[Input] = ()
-    files: Sequence[str | PathLike[str]] = ()
-    archives: Sequence[str | PathLike[str]] = ()
-    requirements: str | PathLike[str] | Sequence[str] = ()
-    check_versions: bool = True
-    depends_on: Sequence[str | PathLike[str]] = ()
+    files: Sequence[str | PathLike[str]] | UnsetType = UNSET
+    archives: Sequence[str | PathLike[str]] | UnsetType = UNSET
+    requirements: str | PathLike[str] | Sequence[str] | UnsetType = UNSET
+    check_versions: bool | UnsetType = UNSET
+    depends_on: Sequence[str | PathLike[str]] | UnsetType = UNSET
     on_error: BadRecordPolicy = "fail"
     retries: int = 0
     retry_delay: float | None = None
     timeout: float | None = None
-    cpus: float | None = None
-    memory: int | str | None = None
-    gpus: float | None = None
-    reuse_processes: bool = False
+    cpus: float | UnsetType | None = UNSET
+    memory: int | str | UnsetType | None = UNSET
+    gpus: float | UnsetType | None = UNSET
+    reuse_processes: bool | UnsetType = UNSET
     concurrency: int | None = None
     rate_limit: float | None = None
     _graph: JobGraph = field(init=False, repr=False, compare=False)
 
     @public_call
     def __post_init__(self) -> None:
-        resources = read_resource_request(self.cpus, self.memory, self.gpus)
+        given = {name: getattr(self, name) for name in declared(TaskOptions) if getattr(self, name) is not UNSET}
+        resources = read_resource_request(given.pop("cpus", None), given.pop("memory", None), given.pop("gpus", None))
         main_format = output_format(self.output_format)
-        self._check_arguments()
+        self._check_arguments(given)
         # The graph is built once, so a later change to one of these lists would have no effect.
         object.__setattr__(self, "inputs", tuple(self.inputs))
         object.__setattr__(self, "steps", tuple(self.steps))
@@ -271,12 +275,7 @@ class Job(JobDefinition):
             retries=self.retries,
             timeout_s=float(self.timeout or 0),
             resources=resources,
-            reuse_processes=self.reuse_processes,
-            files=self.files,
-            archives=self.archives,
-            requirements=self.requirements,
-            check_versions=self.check_versions,
-            depends_on=self.depends_on,
+            **given,
         )
         object.__setattr__(self, "_graph", graph)
 
@@ -307,10 +306,9 @@ class Job(JobDefinition):
         return changed_job(self, output_format=format)
 
     def _with_defaults(self) -> "Job":
-        """Return the job with the options of `configure` in place of the arguments that it has left at the default."""
+        """Return the job with the options of `configure` in place of the arguments that were not given."""
         configured = select_options(TaskOptions, configured_options())
-        defaults = {argument.name: argument.default for argument in fields(self)}
-        changes = {name: value for name, value in configured.items() if getattr(self, name) == defaults[name]}
+        changes = {name: value for name, value in configured.items() if getattr(self, name) is UNSET}
         return changed_job(self, **changes)
 
     # --- the stages --------------------------------------------------------------------------------------------------
@@ -415,7 +413,7 @@ class Job(JobDefinition):
                     f"outputs= cannot have the name {name!r}; "
                     f"a name consists of {OUTPUT_NAMES}, and {MAIN_OUTPUT!r} and {BAD_RECORDS_NAME!r} are reserved"
                 )
-            if not format.writes_rows():
+            if not format._writes_rows():
                 raise SpecError(
                     f"the output {name!r} has the format {type(format).__name__}, which writes only pairs; "
                     'use a format for rows, such as "jsonl" or "parquet"'
@@ -424,7 +422,7 @@ class Job(JobDefinition):
 
     # --- validation --------------------------------------------------------------------------------------------------
 
-    def _check_arguments(self) -> None:
+    def _check_arguments(self, given: Mapping[str, Any]) -> None:
         if not all(isinstance(job_input, Input) for job_input in self.inputs):
             raise _invalid("inputs", self.inputs, "a list of Input(...)")
         is_graph = isinstance(self, GraphJob)
@@ -435,7 +433,8 @@ class Job(JobDefinition):
             raise SpecError("steps= cannot be combined with map=, reduce=, combine=, partition= or sort_values=")
         if not all(isinstance(step, Step) for step in self.steps):
             raise _invalid("steps", self.steps, "a list of Step(...)")
-        for key, paths in (("files", self.files), ("archives", self.archives), ("depends_on", self.depends_on)):
+        for key in ("files", "archives", "depends_on"):
+            paths = given.get(key, ())
             if isinstance(paths, str | bytes | PathLike) or not all(isinstance(path, str | PathLike) for path in paths):
                 raise _invalid(key, paths, "a list of paths")
 
@@ -451,7 +450,7 @@ class Job(JobDefinition):
             if step.rate_limit is not None and self.rate_limit is not None:
                 raise SpecError("rate_limit= is given for both the job and a step; remove one of them")
         last = steps[-1].reduce
-        reason = main_format.rows_required()
+        reason = main_format._rows_required()
         if reason and isinstance(last, BuiltinReducer | Each):
             fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
             raise SpecError(f"reduce={last} gives (key, value) pairs, but {reason}; use {fix}")

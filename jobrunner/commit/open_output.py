@@ -11,11 +11,13 @@ from jobrunner.data.formats.registry import is_table
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT
 from jobrunner.support.errors import SpecError
+from jobrunner.support.public_calls import public_call
 
 # An audit event for reads that Python's own audit events miss. A resumed job does not reuse a task that raises it.
 _UNOBSERVED = "jobrunner.unobserved_output"
 
 
+@public_call
 def open_output(
     url: str | os.PathLike[str], *, name: str = MAIN_OUTPUT, format: OutputFormat | str | None = None
 ) -> Output:

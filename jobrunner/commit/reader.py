@@ -110,7 +110,7 @@ class Output(msgspec.Struct, frozen=True):
         return f"{self.url}/{part.path or part.name}"
 
     def open(self, part: Part) -> BinaryIO:
-        """Open one of `parts` as a binary file, without decompressing it. Raises CorruptData if it is missing."""
+        """Open `part`, an item of `parts`, as a binary file, still compressed. Raises CorruptData if it is missing."""
         try:
             return open_input(self.path(part))
         except FileNotFoundError as error:
@@ -175,7 +175,7 @@ class Output(msgspec.Struct, frozen=True):
         format = self.format
         if format is None or _is_recorded_text(format, self.manifest, parts[0]):
             format = _format_of(self.manifest, parts[0])
-        is_printed = self.columns is not None and not format.writes_rows()  # See `OutputPlan.is_printed`.
+        is_printed = self.columns is not None and not format._writes_rows()  # See `OutputPlan.is_printed`.
         if is_printed:
             return output_format("jsonl")
         return format
@@ -189,14 +189,14 @@ class Output(msgspec.Struct, frozen=True):
 
     def _records(self, format: OutputFormat, part: Part) -> Iterator[object]:
         if part.records:
-            return format.read_back(self._stored(part, {}))
+            return format._read_back(self._stored(part, {}))
         return self._verify_empty(part)
 
     def _rows(self, format: OutputFormat, part: Part, columns: dict[str, ColumnType]) -> Iterator[object]:
         if not part.records:
             return self._verify_empty(part)
         blank = dict.fromkeys(columns) | _partition_values(part, columns)
-        return (blank | row if type(row) is dict else row for row in format.read_rows(self._stored(part, columns)))
+        return (blank | row if type(row) is dict else row for row in format._read_rows(self._stored(part, columns)))
 
     def _verify_empty(self, part: Part) -> Iterator[object]:
         with self._open_checked(part):
@@ -225,7 +225,7 @@ class Output(msgspec.Struct, frozen=True):
     def _batches(
         self, format: OutputFormat, part: Part, columns: dict[str, ColumnType], schema: "pa.Schema"
     ) -> Iterator["pa.RecordBatch"]:
-        read_batches = format.batch_reader()
+        read_batches = format._batch_reader()
         if read_batches is None:
             rows = self._rows(format, part, columns)
             while chunk := list(islice(rows, _BATCH_ROWS)):
@@ -275,7 +275,7 @@ class Output(msgspec.Struct, frozen=True):
         options = {"format": None, "filesystem": filesystem, **options}
         if options["format"] is None:
             options["format"] = self._dataset_format(first, columns)
-        if "schema" not in options and not (columns and self._format().shares_schema):
+        if "schema" not in options and not (columns and self._format()._shares_schema):
             options["schema"] = _arrow_schema(paths, options, columns or {})
         dataset = pyarrow.dataset.dataset(paths, **options)
         if columns and "=" in first.name:
@@ -283,10 +283,7 @@ class Output(msgspec.Struct, frozen=True):
         return dataset
 
     def _dataset_format(self, part: Part, columns: dict[str, ColumnType] | None) -> "ds.FileFormat | str":
-        if columns:
-            file_format = self._format().row_dataset_format(columns)
-        else:
-            file_format = self._format().dataset_format()
+        file_format = self._format()._dataset_format(columns)
         if file_format is None:
             raise SpecError(f"{shown_url(self.url)}: Arrow cannot read {part.name}; pass format=, or use open(part)")
         return file_format
@@ -332,8 +329,8 @@ def open_output(
     try:
         with open_input(success) as file:
             data = file.read()
-    except (FileNotFoundError, NotADirectoryError) as error:
-        raise NoOutput(f"{shown_url(output)}: there is no committed output ({SUCCESS} is missing)") from error
+    except (FileNotFoundError, NotADirectoryError):
+        raise NoOutput(f"{shown_url(output)}: there is no committed output ({SUCCESS} is missing)") from None
     except OSError as error:
         raise SpecError(f"{shown_url(output)} cannot be read: {shown_url(error.strerror or str(error))}") from error
     manifest = decode_manifest(data, where=shown_url(success))

@@ -5,7 +5,7 @@ import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
 
 from msgspec.structs import replace
 
@@ -45,6 +45,7 @@ from jobrunner.protocol.run_options import (
 )
 from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import public_call, public_methods
+from jobrunner.support.settings.structs import TextCompression
 from jobrunner.support.spec.error_policy import ErrorPolicy, error_policy, refuse_policy
 from jobrunner.support.spec.plan_values import BadRecordPolicy, FileMode
 
@@ -59,7 +60,6 @@ U = TypeVar("U")
 Row = dict[str, Any]
 KeyOf = str | Expression | Sequence[str | Expression] | Callable[[U], Any]
 Url = str | PathLike[str]
-TextCompression = Literal["none", "gzip", "zstd", "bz2", "deflate", "snappy"]
 
 
 class JobKeywords(CheckOptions, TaskOptions, total=False):
@@ -330,8 +330,8 @@ class Dataset(Generic[T]):
         retries fails the job.
 
         Args:
-            fn: A function, or a class whose `setup_slot` method runs once in each process. It returns a dict of arrays,
-                a pyarrow table, a pandas or Polars frame, or None.
+            fn: A function, a class, or an object such as `Model(path)`. A `setup_slot` method runs once per process.
+                It returns a dict of arrays, a pyarrow table, a pandas or Polars frame, or None.
             batch_size: The rows in each batch but a task's last, unless they are too large for memory. By default, as
                 many as the input delivers at once.
             batch_format: "arrow" for a `pyarrow.RecordBatch`, "pandas" for a frame, or "numpy" for a dict of arrays.
@@ -895,7 +895,7 @@ class Dataset(Generic[T]):
         format = Parquet(
             partition_by=partition_by, schema=schema, compression=compression, max_file_bytes=max_file_bytes
         )
-        return self.write(url, format, mode=mode, **options)
+        return self._write(url, format, mode, options)
 
     def write_delta(
         self,
@@ -949,7 +949,7 @@ class Dataset(Generic[T]):
             partition_by=partition_by,
             schema=schema,
         )
-        return self.write(url, format, **options)
+        return self._write(url, format, None, options)
 
     def write_iceberg(
         self,
@@ -1004,7 +1004,7 @@ class Dataset(Generic[T]):
             partition_by=partition_by,
             schema=schema,
         )
-        return self.write(table, format, **options)
+        return self._write(table, format, None, options)
 
     def write_database(
         self,
@@ -1040,7 +1040,7 @@ class Dataset(Generic[T]):
             >>> result = jr.from_items([{"id": 1}]).write_database("sqlite:///shop.db", "users", mode="append")
         """
         format = Database(url, table=table, mode=mode, on=on, sequence_by=sequence_by, delete_if=delete_if)
-        return self.write(table, format, **options)
+        return self._write(table, format, None, options)
 
     def write_csv(
         self,

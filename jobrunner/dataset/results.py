@@ -340,7 +340,7 @@ def _stage_lines(compiled: CompiledPlan, result: JobResult | None) -> Iterator[s
             yield f"    reads {', '.join(stage.broadcasts)} (broadcast)"
         if result is not None:
             status = statuses[stage.name]
-            yield f"    {counted(status.tasks, 'task')}; {status.describe_totals()}"
+            yield f"    {counted(status.tasks, 'task')}; {status._describe_totals()}"
             yield from (f"    {function}" for function in status.functions)
         elif stage.sources and not notes and (files := local_files(stage.sources[0], stage.sources[0].incremental)):
             size = sum(max(0, file.bytes) for file in files)

@@ -50,12 +50,15 @@ def consensus_info(section: ClusterSection, voters: int) -> "ConsensusInfo":
     from jobrunner.protocol.status import ConsensusInfo  # Lazy: workers and launchers import this module.
 
     quorums = quorums_of(voters, section.commit_quorum)
-    return ConsensusInfo.of(
-        section.consensus,
+    return ConsensusInfo(
+        protocol=section.consensus,
         voters=voters,
-        commit=quorums.commit,
-        election=quorums.election,
-        preferred_leaders=preferred_leaders(section),
+        commit_quorum=quorums.commit,
+        election_quorum=quorums.election,
+        preferred_leaders=list(preferred_leaders(section)),
+        failures_max=max(0, voters - quorums.election),
+        follower_failures_max=max(0, voters - quorums.commit),
+        lost_disks_max=quorums.commit - 1,
     )
 
 

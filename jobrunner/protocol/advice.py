@@ -151,8 +151,8 @@ def _skewed_partition(status: JobStatus, timeline: Timeline) -> _Finding | None:
     others_bytes = skew.median_bytes * max(0, stage.tasks - len(skew.partitions))
     share = largest.bytes / (others_bytes + sum(partition.bytes for partition in skew.partitions))
     finding = (
-        f"Partition {largest.partition} of {stage.name} has {share:.0%} of the bytes: {_size(largest.bytes)}, "
-        f"while the median has {_size(skew.median_bytes)}."
+        f"Partition {largest.partition} of {stage.name} has {share:.0%} of the data: {largest.bytes:,} bytes, "
+        f"while the median has {skew.median_bytes:,}."
     )
     if skew.keys:
         finding += f" The key {skew.keys[0].key} alone has about {skew.keys[0].rows:,} rows."
@@ -170,16 +170,6 @@ def _slow_fetch(status: JobStatus, timeline: Timeline) -> _Finding | None:
     finding = f"Reduce tasks waited for map output during {share:.0%} of all task time."
     remedy = _less_shuffling(status.stages, status.stages) + "One of the workers may serve its map output slowly."
     return share, Advice(kind="slow_fetch", finding=finding, remedy=remedy)
-
-
-def _size(count: float) -> str:
-    if count < 1000:
-        return f"{count} B"
-    for unit in ("kB", "MB", "GB", "TB"):  # noqa: B007 - the last unit is used below
-        count /= 1000
-        if count < 1000:
-            break
-    return f"{count:.1f} {unit}"
 
 
 # --- the number of tasks ---------------------------------------------------------------------------------------------

@@ -298,13 +298,15 @@ UNKNOWN_OUTCOME_ERROR = "outcome_unknown"  # JobError kind: no worker could dete
 
 
 class JobError(Value, frozen=True):
+    """Why a job has failed. `kind` names the error's class, and `record` is the start of the record at `input`."""
+
     kind: str
     message: str
     task: str | None = None
     attempt: str | None = None
     traceback: str | None = None
     input: RecordPosition | None = None
-    record: str = ""  # A prefix of the record at `input`.
+    record: str = ""
 
 
 class OutputTotals(Value, frozen=True):
@@ -314,7 +316,7 @@ class OutputTotals(Value, frozen=True):
     records: int = 0
     bytes: int = 0
 
-    def plus(self, files: Iterable[OutputFile], sign: int = 1) -> "OutputTotals":
+    def _plus(self, files: Iterable[OutputFile], sign: int = 1) -> "OutputTotals":
         counted = [file for file in files if file.records and file.output not in RESERVED_OUTPUTS]
         return OutputTotals(
             files=self.files + sign * sum(file.count or 1 for file in counted),

@@ -30,7 +30,7 @@ from jobrunner.data.storage.urls import plain_url
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority
 from jobrunner.support import spelling
 from jobrunner.support.errors import SpecError
-from jobrunner.support.public_calls import unknown_option
+from jobrunner.support.public_calls import UnknownOption
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.job_key import KEY_CHARS_MAX
 from jobrunner.support.spec.params import Params
@@ -203,6 +203,7 @@ def _invalid(name: str, value: object, allowed: str) -> SpecError:
     return SpecError(f"{spelling.option(name)} must be {allowed}, not {value!r:.200}")
 
 
+_FLAG = typed(bool, "True or False")
 _URL = OptionType(_parse_url, str, "URL")
 _URLS = OptionType(parse_urls, tuple[str, ...], "URL")
 _PARAMS = OptionType(_parse_params, dict[str, str], "K=V")
@@ -220,11 +221,7 @@ class DataOptions(TypedDict, total=False):
     input: Annotated[Urls, Option(_URLS, "Files, directories, globs or URLs, unless the job has its own.", ())]
     incremental: Annotated[
         bool,
-        Option(
-            typed(bool, "True or False"),
-            "Read only the files or table rows that no earlier job has loaded into the output table.",
-            False,
-        ),
+        Option(_FLAG, "Read only the files or table rows that no earlier job has loaded into the output table.", False),
     ]
     on_changed: Annotated[
         Literal["fail", "skip"] | None,
@@ -308,7 +305,7 @@ class JobOptions(SchedulingOptions, total=False):
     resume: Annotated[
         bool,
         Option(
-            typed(bool, "True or False"),
+            _FLAG,
             "Reuse the finished tasks of the last failed, killed or interrupted run with this output, where their "
             "code, parameters and input are unchanged.",
             False,
@@ -317,7 +314,7 @@ class JobOptions(SchedulingOptions, total=False):
     ignore_code_changes: Annotated[
         bool,
         Option(
-            typed(bool, "True or False"),
+            _FLAG,
             "When resuming, also reuse tasks whose map or reduce function has changed. Use it only if their earlier "
             "output is still right.",
             False,
@@ -340,11 +337,7 @@ class LaunchOptions(TypedDict, total=False):
     ]
     inline: Annotated[
         bool,
-        Option(
-            typed(bool, "True or False"),
-            "Run all tasks in this process, one at a time, so that breakpoint() and profilers work.",
-            False,
-        ),
+        Option(_FLAG, "Run all tasks in this process, one at a time, so that breakpoint() and profilers work.", False),
     ]
     masters: Annotated[
         int | None, Option(integer(1, 7), "Masters to start for this job.", shown_default="cluster.masters, which is 3")
@@ -479,11 +472,11 @@ def check_names(group: Any, given: Mapping[str, object]) -> None:
     """Raise TypeError, as for keyword arguments, if an option is unknown or a required one is missing."""
     for name in given:
         if name not in declared(group) and name in declared(TaskOptions):
-            raise TypeError(f"unknown option {name!r}; it is an argument of the job, as in Job({name}=...)")
+            raise UnknownOption(name, (), f"; it is an argument of the job, as in Job({name}=...)")
         if name not in declared(group) and name in declared(RunOptions) | declared(WriteOptions):
-            raise TypeError(f"unknown option {name!r}; it does not apply to this call")
+            raise UnknownOption(name, (), "; it does not apply to this call")
         if name not in declared(group):
-            raise TypeError(unknown_option(name, declared(group)))
+            raise UnknownOption(name, list(declared(group)), "")
     for name in declared(group):
         if is_required(group, name) and name not in given:
             raise TypeError(f"missing required option {name!r}")

@@ -30,7 +30,7 @@ from jobrunner.protocol.values import (
 from jobrunner.support.error_text import counted
 from jobrunner.support.ids import JobId, StageName
 from jobrunner.support.spec.job_key import text_of
-from jobrunner.support.spec.notes import FunctionTime, StoreTraffic, add_traffic
+from jobrunner.support.spec.notes import StoreTraffic, add_traffic
 from jobrunner.support.system.clock import rfc3339
 
 
@@ -77,10 +77,6 @@ class FunctionSeconds(Value, frozen=True):
     is_rate_limited: bool = False
     has_slot_setup: bool = False
 
-    @classmethod
-    def of(cls, time: FunctionTime) -> "FunctionSeconds":
-        return cls(**msgspec.structs.asdict(time.label), seconds=time.us / 1e6, setup_seconds=time.setup_us / 1e6)
-
     def __str__(self) -> str:
         text = f"{self.seconds:.2f} s in {self.role} {self.name}"
         if self.is_async:
@@ -98,7 +94,7 @@ class TaskResources(Value, frozen=True):
     gpus: float = 0
 
     @classmethod
-    def of(cls, request: ResourceRequest) -> "TaskResources":
+    def _from_request(cls, request: ResourceRequest) -> "TaskResources":
         return cls(request.milli_cpus / 1000 or None, request.memory_bytes or None, request.milli_gpus / 1000)
 
     def __str__(self) -> str:
@@ -145,7 +141,7 @@ class StageStatus(Value, frozen=True):
     resources: TaskResources = TaskResources()
     filtered_rows: int = 0
 
-    def describe_totals(self) -> str:
+    def _describe_totals(self) -> str:
         """Describe what the finished tasks have read of the job's input, and what they have written."""
         written = f"wrote {counted(self.rows or 0, 'row')}, {self.bytes or 0} bytes"
         if self.filtered_rows:
@@ -159,6 +155,10 @@ def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, do
     """Return the status of a stage without what only the masters know, which is everything about attempts."""
     totals = tally.of_stage(spec.name)
     slowest_first = sorted(totals.functions.values(), key=lambda time: -(time.us + time.setup_us))
+    functions = tuple(
+        FunctionSeconds(**msgspec.structs.asdict(time.label), seconds=time.us / 1e6, setup_seconds=time.setup_us / 1e6)
+        for time in slowest_first
+    )
     return StageStatus(
         name=spec.name,
         kind=spec.kind,
@@ -172,13 +172,13 @@ def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, do
         reruns=dict(sorted(totals.reruns.items())),
         label=submit.labels.get(spec.name) or None,
         operation=submit.operations.get(spec.name),
-        resources=TaskResources.of(spec.resources),
+        resources=TaskResources._from_request(spec.resources),
         rows=totals.rows,
         bytes=totals.bytes,
         input_rows=totals.input_rows,
         input_bytes=totals.input_bytes,
         filtered_rows=totals.filtered_rows,
-        functions=tuple(map(FunctionSeconds.of, slowest_first)),
+        functions=functions,
     )
 
 
@@ -287,8 +287,12 @@ STORE_DELAY = "its store: "  # The start of `waiting_for` while requests to a st
 class JobStatus(Message, frozen=True):
     """The status of a job.
 
+    `name`, `output`, `user`, `command`, `params`, `queue`, `priority`, `slots_max` and `resources` are its options.
+    `stages`, `counters`, `notes` and `written` sum up the tasks. `submitted_at` and `finished_at` are RFC 3339 times.
+
     Attributes:
         state: "queued", "running", "committing", "committed" (also if there was nothing to do), "failed" or "killed".
+        error: Why the job has failed, or null.
         waiting_for: What the job is doing or waiting for. Null once it has ended.
         waiting_since: When the wait began. Null while the job makes progress.
         waiting_behind: The holder of the resource that the job is waiting for.
@@ -347,7 +351,7 @@ class JobStatus(Message, frozen=True):
     traffic: StoreTraffic | None = None
 
     @property
-    def commit_lacks_lock(self) -> bool:
+    def _commit_lacks_lock(self) -> bool:
         """Return whether the job is committing without holding its lock. Such a job can still be killed."""
         return self.state is JobState.COMMITTING and self.lock is not None and self.lock.state != ExternalLockState.HELD
 
@@ -380,7 +384,7 @@ def base_job_status(submit: SubmitJob, tally: JobTally, state: JobState, stages:
         queue=submit.queue,
         priority=submit.priority,
         slots_max=submit.slots_max or None,
-        resources=TaskResources.of(submit.resources),
+        resources=TaskResources._from_request(submit.resources),
         sources=submit.sources,
         job_id=text_of(submit.key),
     )
@@ -555,22 +559,6 @@ class ConsensusInfo(Value, frozen=True):
     failures_max: int
     follower_failures_max: int
     lost_disks_max: int
-
-    @classmethod
-    def of(
-        cls, protocol: str, *, voters: int, commit: int, election: int, preferred_leaders: Sequence[int] = ()
-    ) -> "ConsensusInfo":
-        """Derive the failures that a group survives from its two quorums."""
-        return cls(
-            protocol=protocol,
-            voters=voters,
-            commit_quorum=commit,
-            election_quorum=election,
-            preferred_leaders=list(preferred_leaders),
-            failures_max=max(0, voters - election),
-            follower_failures_max=max(0, voters - commit),
-            lost_disks_max=commit - 1,
-        )
 
 
 class ClusterInfo(Message, frozen=True):

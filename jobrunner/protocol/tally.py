@@ -133,7 +133,7 @@ class Ledger(msgspec.Struct, array_like=True):
 
     def counts_of(self, report: MapResult | OutputResult | BlockOffer) -> _TaskCounts:
         if isinstance(report, OutputResult):
-            written = OutputTotals().plus(report.files)
+            written = OutputTotals()._plus(report.files)
             rows = written.records
             size = written.bytes
         else:

@@ -3,7 +3,7 @@
 import functools
 import inspect
 import traceback
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
 from jobrunner.support.error_text import nearest
@@ -22,6 +22,8 @@ _KEYWORDS = {
     "left_on": "on",
     "na_values": "null_values",
     "on_bad_lines": "on_error",
+    "overwrite": "mode",
+    "ray_address": "ray",
     "sep": "delimiter",
     "separator": "delimiter",
     "subset": "key",
@@ -29,6 +31,10 @@ _KEYWORDS = {
     "usecols": "columns",
 }
 _INTERNAL_PACKAGES = ("jobrunner", "contextlib", "functools", "concurrent", "asyncio", "threading")
+
+
+class UnknownOption(TypeError):
+    """A name that `**options` does not accept. The `args` are that name, the accepted names, and advice or ""."""
 
 
 def public_call(function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
@@ -42,10 +48,20 @@ def public_call(function: Callable[Parameters, Result]) -> Callable[Parameters, 
             _hide_internals(error)
             raise
         except TypeError as error:
-            _check_keywords(function, keywords)
-            if str(error).startswith("unknown option") and _is_internal(error):
-                error.__traceback__ = None
-            raise
+            signature = inspect.getfullargspec(inspect.unwrap(function))
+            known = [name for name in (*signature.args, *signature.kwonlyargs) if name != "self"]
+            unknown = [name for name in keywords if name not in known]
+            if isinstance(error, UnknownOption):
+                name, options, advice = error.args
+                known += options
+            elif unknown and signature.varkw is None:
+                name = unknown[0]
+                advice = ""
+            else:
+                raise
+            if _KEYWORDS.get(name) in known:
+                advice = f"; use {_KEYWORDS[name]}="
+            raise TypeError(f"{function.__name__}: unknown option {name!r}{advice or nearest(name, known)}") from None
 
     return call
 
@@ -56,21 +72,6 @@ def public_methods(cls: Class) -> Class:
         if inspect.isfunction(member) and not name.startswith("_"):
             setattr(cls, name, public_call(member))
     return cls
-
-
-def unknown_option(name: str, known: Collection[str]) -> str:
-    """Return the message for an unknown keyword argument."""
-    if _KEYWORDS.get(name) in known:
-        return f"unknown option {name!r}; use {_KEYWORDS[name]}="
-    return f"unknown option {name!r}{nearest(name, known)}"
-
-
-def _check_keywords(function: Callable[..., object], keywords: Iterable[str]) -> None:
-    signature = inspect.getfullargspec(inspect.unwrap(function))
-    known = [name for name in (*signature.args, *signature.kwonlyargs) if name != "self"]
-    for name in keywords:
-        if name not in known and (signature.varkw is None or _KEYWORDS.get(name) in known):
-            raise TypeError(f"{function.__name__}: {unknown_option(name, known)}") from None
 
 
 def _hide_internals(error: JobrunnerError) -> None:

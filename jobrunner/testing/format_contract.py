@@ -173,7 +173,7 @@ def check_row_format(
     rows = capture_rows(rows)
     assert isinstance(format, OutputFormat)
     _require(bool(rows) and not format.partitioning(), "the format cannot be tested without rows, or with partitions")
-    _require(format.writes_rows(), f"{type(format).__name__} does not implement open_rows()")
+    _require(format._writes_rows(), f"{type(format).__name__} does not implement open_rows()")
     blank = dict.fromkeys(field_names(rows))
     records: Sequence[object]
     if expected is None:
@@ -244,9 +244,9 @@ class _TrialPart:
             open=lambda: io.BytesIO(data),
         )
         if self._columns is None:
-            return list(deepcopy(self._format).read_back(part))
+            return list(deepcopy(self._format)._read_back(part))
         blank = dict.fromkeys(self._columns)
-        rows = deepcopy(self._format).read_rows(replace(part, columns=self._columns))
+        rows = deepcopy(self._format)._read_rows(replace(part, columns=self._columns))
         return [blank | row if type(row) is dict else row for row in rows]
 
 

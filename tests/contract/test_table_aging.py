@@ -45,7 +45,7 @@ def compact(lake: Lake) -> tuple[int, int, int]:
 
 
 def latest(lake: Lake) -> TableSnapshot:
-    return load_snapshot(lake.format().address(lake.name))
+    return load_snapshot(lake.format()._address(lake.name))
 
 
 def merge(lake: Lake, row: dict[str, Any]) -> None:
@@ -253,7 +253,7 @@ def test_compaction_and_expiry_forget_nothing(lake: Lake, tmp_path: Path) -> Non
     for n in (1, 2):
         (tmp_path / f"{n}.json").write_text(f'{{"n": {n}}}\n{{"n": 0}}\n')
         load(f"night-{n}")
-    assert len(read_loaded_files(lake.format().address(lake.name), latest(lake)).blocks) == 1
+    assert len(read_loaded_files(lake.format()._address(lake.name), latest(lake)).blocks) == 1
     assert compact(lake) == (2, 1, 0)
     latest(lake).commit(JobMark("j-fenced", JobOutcome.ABORTED, uuid.uuid4()), TableChange("append", []))
     expire(lake)

@@ -66,7 +66,7 @@ def counts(result: Any) -> tuple[int, int, int]:
 
 
 def live_files(lake: Lake) -> list[str]:
-    return [file.url for file in load_snapshot(lake.format().address(lake.name)).scan().files]
+    return [file.url for file in load_snapshot(lake.format()._address(lake.name)).scan().files]
 
 
 def numbers(ids: Any, value: str = "old") -> pa.Table:
@@ -294,7 +294,7 @@ def test_only_a_dataset_may_merge(delta: Lake) -> None:
     rows = jr.from_items([{"id": 1}])
     with pytest.raises(jr.SpecError, match="only a dataset"):
         jr.Job(map=lambda row: [row], output_format=format)
-    with pytest.raises(jr.SpecError, match="only with mode merge"):
+    with pytest.raises(jr.SpecError, match="are for merging"):
         jr.Delta(mode="append", on="id")
     job = dataclasses.replace(rows.to_job(jr.Delta(mode="append")), output_format=format)
     for _ in range(2):

@@ -87,7 +87,7 @@ def test_recorded_server_must_be_configured_unless_the_record_is_private(
 
 def test_recorded_server_is_accepted_once_the_user_has_named_it() -> None:
     """A job finds the leftovers of earlier ones, and its own result, through the table's directory."""
-    address = jr.Iceberg(catalog="http://named.invalid").address("shop.sales")
+    address = jr.Iceberg(catalog="http://named.invalid")._address("shop.sales")
     assert trusted_address(address, "s3://lake/shop/sales/address.json") == address
 
 
@@ -99,7 +99,7 @@ def test_configuration_in_a_shared_working_directory_is_refused(
     Path(".pyiceberg.yaml").write_text("catalog: {}")
     Path(".pyiceberg.yaml").chmod(0o666)
     with pytest.raises(SpecError, match="every user can write"):
-        jr.Iceberg().address("shop.sales")
+        jr.Iceberg()._address("shop.sales")
 
 
 @pytest.mark.parametrize("linked", [STAGING, f"{STAGING}/JOB", "data", "data/JOB"])

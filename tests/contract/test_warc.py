@@ -57,7 +57,7 @@ def test_pages_from_wget(tmp_path: Path, form: str) -> None:
         "one member": gzip.compress(text),
         "bzip2": bz2.compress(text),
     }
-    pages = read_file(Warc(types=("response",)), stored(tmp_path, forms[form]), split_bytes=999)
+    pages = read_file(Warc(record_types=("response",)), stored(tmp_path, forms[form]), split_bytes=999)
     names = ["plain", "gzip", "x-gzip", "br", "chunked", "gzip-chunked", "trailer", "line-feeds", "long-headers"]
     assert [page["url"].rpartition("/")[2] for page in pages] == names
     assert {(page["url"][:5], page["status"], page["payload"], page["truncated"]) for page in pages} == {
@@ -116,7 +116,7 @@ def test_members_that_ignore_record_boundaries(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("join", [b"".join, members])
-@pytest.mark.parametrize("options", [Warc(), Warc(types=("request",))])
+@pytest.mark.parametrize("options", [Warc(), Warc(record_types=("request",))])
 def test_file_cut_in_body_fails(tmp_path: Path, join: Any, options: Warc) -> None:
     path = stored(tmp_path, join([record(PAGE), record(LONG_PAGE)])[:-100])
     with pytest.raises(BadInput, match="truncated") as caught:

@@ -6,15 +6,26 @@ import pydoc
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
+import msgspec
 import pytest
 
 import jobrunner as jr
 from jobrunner import testing
+from jobrunner.client.remote.kv import AsyncKv, Kv
+from jobrunner.engine.functions.context import Counter, NamedOutput
+from jobrunner.engine.functions.task_context import TaskContext
 from jobrunner.protocol.run_options import WriteOptions, declared
+from jobrunner.protocol.status import ClusterInfo, JobStatus
 
 NEEDED_MODULES = {"delta": "deltalake", "iceberg": "pyiceberg", "pandas": "pandas"}
+RETURNED_CLASSES = (AsyncKv, Counter, JobStatus, Kv, NamedOutput, TaskContext)
+# Users receive objects of these classes, and never call their constructors.
+NOT_CONSTRUCTED = re.compile(
+    r"(Grouped)?Dataset|(Async)?(Lock|Kv)|File|JobHandle|Counter|NamedOutput|"
+    r"TaskContext|\w+Methods|WhenClause|CaseExpression"
+)
 
 
 def public_objects() -> Iterator[tuple[str, Any]]:
@@ -22,9 +33,9 @@ def public_objects() -> Iterator[tuple[str, Any]]:
     clause = jr.when(column)
     parts = [column.str, column.dt, column.struct, column.list, clause, clause.then(1)]
     exported = [getattr(module, name) for module in (jr, testing) for name in module.__all__]
-    for value in [*exported, *map(type, parts)]:
+    for value in [*exported, *RETURNED_CLASSES, *map(type, parts)]:
         yield value.__name__, value
-        for name, member in vars(value).items():
+        for name, member in inspect.getmembers_static(value):
             is_method = inspect.isfunction(member) or isinstance(member, property | classmethod | staticmethod)
             if is_method and not name.startswith("_"):
                 yield f"{value.__name__}.{name}", getattr(value, name)
@@ -33,7 +44,15 @@ def public_objects() -> Iterator[tuple[str, Any]]:
 PUBLIC = dict(public_objects())
 
 
-@pytest.mark.parametrize("name", [name for name, value in PUBLIC.items() if ">>>" in (value.__doc__ or "")])
+def is_own(name: str) -> bool:
+    """Return False for an inherited method."""
+    owner, _, member = name.partition(".")
+    return not member or member in vars(PUBLIC[owner])
+
+
+@pytest.mark.parametrize(
+    "name", [name for name, value in PUBLIC.items() if ">>>" in (value.__doc__ or "") and is_own(name)]
+)
 def test_example_runs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     namespace = {"jr": jr, "Path": Path, "__name__": "example"}
     test = doctest.DocTestParser().get_doctest(PUBLIC[name].__doc__, namespace, name, None, 0)
@@ -68,11 +87,37 @@ def test_everything_public_has_a_docstring_and_no_private_parameter() -> None:
     assert not [name for name in exported for parameter in parameters_of(PUBLIC[name]) if parameter.startswith("_")]
 
 
-def test_sources_methods_reducers_and_expressions_explain_their_arguments_with_an_example() -> None:
+def test_every_argument_is_explained() -> None:
     missing = []
+    for name, value in PUBLIC.items():
+        if not NOT_CONSTRUCTED.fullmatch(name):
+            words = re.findall(r"\w+", inspect.getdoc(value))
+            missing += [f"{name}: {parameter}" for parameter in parameters_of(value) if parameter not in words]
+    assert not missing
+
+
+def test_sources_methods_reducers_and_expressions_have_an_example() -> None:
     for name, value in PUBLIC.items():
         module = getattr(value, "__module__", "")
         if module.endswith(".reducers") or (inspect.isfunction(value) and module.startswith("jobrunner.dataset")):
-            words = re.findall(r"\w+|>>>", value.__doc__)
-            missing += [f"{name}: {word}" for word in (">>>", *parameters_of(value)) if word not in words]
-    assert not missing
+            assert ">>>" in value.__doc__, name
+
+
+def public_members(cls: type) -> set[str]:
+    return {name for name in dir(cls) if not name.startswith("_")}
+
+
+def test_formats_show_only_their_options_and_the_interfaces() -> None:
+    interfaces = public_members(jr.FileInputFormat) | public_members(jr.OutputFormat) | {"extension"}
+    for name, value in PUBLIC.items():
+        if inspect.isclass(value) and issubclass(value, jr.InputFormat | jr.OutputFormat):
+            assert public_members(value) <= {*interfaces, *parameters_of(value)}, name
+
+
+def test_status_shows_only_its_fields() -> None:
+    pending = [JobStatus, ClusterInfo]
+    for kind in pending:
+        pending += get_args(kind)
+        if isinstance(kind, msgspec.StructMeta) and kind is not jr.RunReport:
+            pending += [field.type for field in msgspec.structs.fields(kind)]
+            assert not [name for name in public_members(kind) if callable(getattr(kind, name))], kind

@@ -204,7 +204,7 @@ def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
     changes = dict(overrides)
     for name, value in overrides.items():
         if isinstance(value, list):  # A list option, such as --file, extends the job's own list.
-            changes[name] = [*getattr(job, name), *value]
+            changes[name] = [*getattr(job._graph, name), *value]
     return changed_job(job, **changes)
 
 

@@ -141,7 +141,7 @@ class UserOutput:
 
 def reading_hint(url: str, format: OutputFormat) -> str:
     """Return an expression that reads the main output at `url` with another program, or ""."""
-    if not (hint := format.reading_hint(f"{url}/part-*")):  # The glob excludes _SUCCESS.
+    if not (hint := format._reading_hint(f"{url}/part-*", has_rows=False)):  # The glob excludes _SUCCESS.
         return ""
     from jobrunner.commit.reader import open_output
 
@@ -153,9 +153,7 @@ def reading_hint(url: str, format: OutputFormat) -> str:
     if len(output.manifest.outputs) > 1:
         parts += "/main"
     parts += "/*" * len(format.partitioning()) + "/part-*"
-    if output.columns is None:
-        return format.reading_hint(parts)
-    return format.row_reading_hint(parts)
+    return format._reading_hint(parts, has_rows=output.columns is not None)
 
 
 def print_result(url: str, format: OutputFormat) -> None:
@@ -168,7 +166,7 @@ def print_result(url: str, format: OutputFormat) -> None:
     try:
         records = None
         with contextlib.suppress(SpecError):  # The format cannot read its own parts.
-            is_json = not format.writes_rows() or not (format.shares_schema or format.partitioning())
+            is_json = not format._writes_rows() or not (format._shares_schema or format.partitioning())
             is_printable = format.is_text and (output.columns is None or is_json)
             if not is_printable:
                 records = iter(output)

@@ -241,7 +241,7 @@ def _stage_lines(stage: StageStatus, *, shows_edges: bool) -> Iterator[str]:
     if stage.label:
         yield f"{indent}runs {stage.label}"
         if stage.done:
-            yield indent + stage.describe_totals()
+            yield indent + stage._describe_totals()
     yield from (f"{indent}{function}" for function in stage.functions)
     links = [f"reads {edge.source} ({edge.kind.replace('_', '-')})" for edge in stage.edges]
     if stage.output:

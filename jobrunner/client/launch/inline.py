@@ -283,4 +283,4 @@ def _status(built: BuiltJob, local: LocalJob, outcome: RunReport | JobError) -> 
     files = []
     if outcome.outcome is RunOutcome.COMMITTED:
         files = [file for result in local.sealed.values() for file in result.files]
-    return msgspec.structs.replace(status, report=outcome, written=OutputTotals().plus(files))
+    return msgspec.structs.replace(status, report=outcome, written=OutputTotals()._plus(files))

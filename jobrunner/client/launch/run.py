@@ -272,7 +272,8 @@ def _run_embedded(
 
         if cluster.ray_workers is not None:
             built = prepare_on_ray(request, recipe.settings, cluster.ray_workers)
-        built = built or prepare_embedded(request, recipe.settings, workers=recipe.workers, slots=recipe.slots)
+        elif built is None:
+            built = prepare_embedded(request, recipe.settings, workers=recipe.workers, slots=recipe.slots)
         cluster.begin_job(request.job, built.plan.output.url)
         cluster.wait_for_masters()
         with progress(RunStart(request, cluster)) as on_status:

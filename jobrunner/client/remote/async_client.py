@@ -19,7 +19,8 @@ class AsyncClient:
             async with client.lock("warehouse/orders", ttl=10) as lock:
                 await load_orders(token=lock.token)  # Cancelled when the lock is in doubt.
 
-    The arguments and errors are those of `Client`.
+    `addresses` are the masters' "host:port", `token` is the cluster's secret, `cluster_id` its expected id, and
+    `settings` a dict {"section.key": value}. `Client` describes their defaults and the errors.
 
     Attributes:
         client: A blocking `Client` for all other operations. Call its methods in a thread, as in
@@ -40,14 +41,9 @@ class AsyncClient:
     def from_dir(
         cls, directory: str | PathLike[str], *, settings: Settings | Mapping[str, object] | None = None
     ) -> "AsyncClient":
-        """Return a client for the cluster started by `jobrunner cluster up --dir DIRECTORY`. See `Client.from_dir`."""
-        return cls.of(Client.from_dir(directory, settings=settings))
-
-    @classmethod
-    def of(cls, client: Client) -> "AsyncClient":
-        """Wrap `client` in an AsyncClient, which takes ownership and closes it in `close`."""
+        """Return a client for the cluster in `directory`, with `settings` overriding its own. Raises SpecError."""
         wrapper = cls.__new__(cls)
-        wrapper.client = client
+        wrapper.client = Client.from_dir(directory, settings=settings)
         return wrapper
 
     async def __aenter__(self) -> Self:
@@ -70,8 +66,10 @@ class AsyncClient:
         delay: float | None = None,
         interrupt: bool = True,
     ) -> AsyncLock:
-        """Return an async context manager for the lock `name`. See `Client.lock` for arguments and errors.
+        """Return an async context manager for the lock `name`. See `Client.lock` for defaults and errors.
 
+        `ttl` is the lease, `wait` the longest wait for the lock, and `delay` how long it stays unavailable if this
+        process dies, all in seconds. A `shared` lock excludes only exclusive holders.
         With `interrupt`, the task is cancelled when the lock is in doubt or lost, and `async with` raises LockInDoubt
         or LockLost.
         """
@@ -86,7 +84,7 @@ class AsyncClient:
         return await asyncio.to_thread(self.client.locks, prefix)
 
     async def release_lock(self, name: str, *, reason: str) -> list[LockOwner]:
-        """Force-release a lock and return its former holders. See `Client.release_lock`."""
+        """Force-release the lock `name`, record the `reason`, and return its former holders."""
         return await asyncio.to_thread(self.client.release_lock, name, reason=reason)
 
     @property

@@ -170,7 +170,7 @@ class AsyncKv:
     async def put(
         self, key: str, value: bytes | str, *, ephemeral: bool = False, if_modified: int | None = None
     ) -> KeyValue | None:
-        """Write a value and return the new entry, or None if `if_modified` does not match. See `Kv.put`."""
+        """Set `key` to `value` and return the new entry. `Kv.put` explains `ephemeral` and `if_modified`."""
         return await self._awaited(self._requests.put(key, value, ephemeral=ephemeral, if_modified=if_modified))
 
     async def delete(self, key: str, *, if_modified: int | None = None) -> bool:
@@ -184,7 +184,7 @@ class AsyncKv:
         return await self._awaited(self._requests.transact(compares, then, otherwise))
 
     async def watch(self, prefix: str = "", *, revision: int | None = None) -> AsyncIterator[KeyChange]:
-        """Yield changes as `Kv.watch` does. Without `revision`, the watch starts at the first `anext`."""
+        """Yield changes under `prefix` as `Kv.watch` does. Without `revision`, it starts at the first `anext`."""
         if revision is None:
             revision = await self._awaited(self._requests.next_revision(prefix))
         while True:

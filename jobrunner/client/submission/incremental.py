@@ -109,7 +109,7 @@ def _check_request(request: JobRequest) -> None:
         if not isinstance(source.format, FileInputFormat | LakehouseFormat):
             format_name = type(source.format._underlying).__name__
             raise SpecError(f"an incremental source must be files, Delta or Iceberg, not {format_name}")
-        if isinstance(source.format, LakehouseFormat) and source.format.pinned is not None:
+        if isinstance(source.format, LakehouseFormat) and source.format._pinned is not None:
             raise SpecError("an incremental source cannot have a fixed version or snapshot")
         for name in filter(None, map(pipe_name, urls)):
             raise SpecError(f"an incremental source must be files, directories, globs or URLs, not the pipe {name}")
@@ -124,7 +124,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     graph = request.graph
     format = graph.output_format
     assert isinstance(format, LakehouseFormat)
-    address = format.address(request.output)
+    address = format._address(request.output)
     file_sources = [
         source for source in graph.sources if source.incremental and isinstance(source.format, FileInputFormat)
     ]

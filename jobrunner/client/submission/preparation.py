@@ -32,7 +32,7 @@ from jobrunner.client.submission.trial import check_trial_output, trial_division
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
-from jobrunner.data.formats.registry import is_database, is_table, require_extras
+from jobrunner.data.formats.registry import is_database, is_table, is_transactional, require_extras
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import ABSENT, open_input, storage_errors, use_config_dir
@@ -215,7 +215,7 @@ def _now_ms() -> int:
 def _with_mode(job: JobDefinition, mode: str) -> JobDefinition:
     """Check the option `mode`, and pass it to the format if the output is a table. Raises SpecError."""
     format = job._graph.output_format
-    if is_table(format) or is_database(format):
+    if is_transactional(format):
         assert isinstance(format, msgspec.Struct)
         arguments = msgspec.structs.asdict(format) | {"mode": mode}
         return job._with_output_format(type(format)(**arguments))

@@ -21,7 +21,7 @@ def find_increments(
     assert isinstance(format, LakehouseFormat) and source.incremental is not None
     increments = []
     for url in parse_urls("input", source.urls):
-        address = format.address(url)
+        address = format._address(url)
         with table_errors("read", address):
             snapshot = load_snapshot(address)
             if output is not None and snapshot.location == output.location:

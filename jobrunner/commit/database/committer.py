@@ -53,7 +53,7 @@ class DatabaseCommitter(OutputCommitter):
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
         format = _format_of(request)
-        address = format.address
+        address = format._address
         table = named_table(format, request.url)
         if table.name.lower().startswith(OWN_PREFIX):
             raise SpecError(f"cannot write to {table}, because names that start with {OWN_PREFIX} are reserved")
@@ -81,10 +81,10 @@ class DatabaseCommitter(OutputCommitter):
     @classmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
         format = _format_of(request)
-        if not is_created(format.address):
+        if not is_created(format._address):
             return None
-        table = resolve_table(format.address, named_table(format, request.url))
-        with opened(format.address, table, f"read the jobs of {table}") as session:
+        table = resolve_table(format._address, named_table(format, request.url))
+        with opened(format._address, table, f"read the jobs of {table}") as session:
             return commit_of_key(session, key)
 
     @classmethod

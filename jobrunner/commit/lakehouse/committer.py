@@ -69,7 +69,7 @@ class LakehouseCommitter(OutputCommitter):
     @classmethod
     def early_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
         assert isinstance(request.format, LakehouseFormat)
-        address = request.format.address(request.url)
+        address = request.format._address(request.url)
         open_table(address)  # Imports the library, which threads should not do concurrently.
         return [lambda: planned_snapshot(address), lambda: probe_location(probe_create, request.url, request.inputs)]
 
@@ -79,7 +79,7 @@ class LakehouseCommitter(OutputCommitter):
 
         format = request.format
         assert isinstance(format, LakehouseFormat)
-        address = format.address(request.url)
+        address = format._address(request.url)
         with table_errors("write to", address):
             snapshot = planned_snapshot(address)
             if snapshot and format.mode in (*OVERWRITING, "merge"):
@@ -107,7 +107,7 @@ class LakehouseCommitter(OutputCommitter):
         target = LakehouseTarget(
             address=address,
             mode=mode,
-            partition=format.partition_fields(),
+            partition=format._partition_fields(),
             layout=layout,
             read_version=read_version,
             schema_mode=format.schema_mode,
@@ -136,7 +136,7 @@ class LakehouseCommitter(OutputCommitter):
     @classmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
         assert isinstance(request.format, LakehouseFormat)
-        address = request.format.address(request.url)
+        address = request.format._address(request.url)
         location = TableLocation(cls.locate(request))
         if not request.needs_lock:
             location.finish_key(address, key)
@@ -320,7 +320,7 @@ def _input_locations(request: OutputRequest) -> Iterator[str]:
     """Yield the directories of the tables that the job reads, which identify them however they were named."""
     for url, format in request.sources:
         if isinstance(format._underlying, LakehouseFormat):
-            snapshot = planned_snapshot(format._underlying.address(url))
+            snapshot = planned_snapshot(format._underlying._address(url))
             if snapshot:
                 yield snapshot.location
 

@@ -101,9 +101,9 @@ def _table_named(url: str, format: OutputFormat | str | None) -> TableAddress:
     refuse_password(url, "table")
     if format is not None:
         resolved = input_format(format)
-        if not isinstance(resolved, LakehouseFormat) or resolved.pinned is not None or resolved.columns:
+        if not isinstance(resolved, LakehouseFormat) or resolved._pinned is not None or resolved.columns:
             raise SpecError("the format to compact must be delta or iceberg, without a version, a snapshot or columns")
-        return resolved.address(url)
+        return resolved._address(url)
     try:
         address = find_table(url)
     except OSError as error:

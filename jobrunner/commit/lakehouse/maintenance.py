@@ -61,7 +61,7 @@ def find_table(url: str) -> TableAddress | None:
     """Return the table in a directory, or the one with this identifier in the default catalog. Raises OSError."""
     if is_identifier(url) and not exists(url):
         with contextlib.suppress(SpecError):
-            address = Iceberg().address(url)
+            address = Iceberg()._address(url)
             with table_errors("read", address):
                 if not open_table(address).load():
                     return None
@@ -93,10 +93,10 @@ def location_of(url: str, format: object = None) -> str:
     table_format = _table_format(format)
     if not is_identifier(url):
         return canonical_url(url)
-    is_path = table_format.kind == "delta" if table_format else exists(url)
+    is_path = table_format._kind == "delta" if table_format else exists(url)
     if is_path:
         return canonical_url(url)
-    address = (table_format or Iceberg()).address(url)
+    address = (table_format or Iceberg())._address(url)
     with table_errors("read", address):
         snapshot = planned_snapshot(address)
         if snapshot:
@@ -296,7 +296,7 @@ def open_table_output(url: str, given_format: object = None) -> TableOutput | No
     if address is None:
         return None
     with table_errors("read", address):
-        snapshot = load_snapshot(address, format.pinned if format else None)
+        snapshot = load_snapshot(address, format._pinned if format else None)
         scan = snapshot.scan().select(format.columns if format else ())
         manifests = _manifests(open_directory(snapshot.location), scan)
     if not manifests:  # Other programs wrote all the files.
@@ -319,7 +319,7 @@ def open_kept_records(url: str, given_format: object = None) -> KeptRecords | No
 
 def _address_of(url: str, format: LakehouseFormat | None) -> TableAddress | None:
     if format:
-        return format.address(url)
+        return format._address(url)
     return find_table(url)
 
 

@@ -313,22 +313,26 @@ class InputFormat:
         """Divide `urls`, the job's input, into splits, one per map task. Runs in the submitter.
 
         A split must pin the version of its data, because every attempt of a task must read the same records.
+        `context` has the desired size and number of splits.
         """
         raise NotImplementedError
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[Any]:
-        """Yield the records of a split, or Arrow record batches, or return a `RecordReader`. Runs in a map task."""
+        """Yield the records of `split`, or Arrow record batches, or return a `RecordReader`.
+
+        It runs in a map task, whose settings and callbacks are in `context`.
+        """
         raise NotImplementedError
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         """Return the columns of all `files` together, or None if the records are not known to be rows of a table.
 
         It runs in the submitter, for a dataset. The schema lacks the columns that only directory names hold. `files` is
-        empty for input that does not consist of files. Raises SpecError, BadInput or OSError.
+        empty for input that does not consist of files. `context` has the job's settings. Raises SpecError or OSError.
         """
         return None
 
-    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+    def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
         """Return upper bounds for the rows and bytes of the columns in `schema`, or None if that would be slow."""
         return None
 
@@ -398,10 +402,10 @@ class FileInputFormat(InputFormat):
         return False
 
     def validate(self, file: InputFile, head: bytes) -> None:
-        """Raise ValueError to reject the job before it starts. The message completes "<url> is ...".
+        """Raise ValueError to reject `file`, which starts with the bytes `head`. The message completes "<url> is ...".
 
-        It is called for every file that is large enough to be split, and for up to 500 others (16 if they are remote).
-        Files that are empty or that jobrunner decompresses are not validated.
+        The submitter calls it for every file that is large enough to be split, and up to 500 others (16 if remote),
+        except those that are empty or that jobrunner decompresses. So `read` must reject invalid files too.
         """
 
     def _path_texts(self, file: InputFile) -> dict[str, str | None]:
@@ -409,13 +413,13 @@ class FileInputFormat(InputFormat):
         return file_columns(file)
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
-        """Return the Hive-style partition columns to add to dicts and batches, with the names of their Arrow types."""
+        """Return the Hive-style partition columns to add to the rows of `file`, with the names of their Arrow types."""
         return file_column_types(file)
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
-        """Validate the input and return the indices of unsplittable files. Raises SpecError.
+        """Validate `files` under the settings in `context`, and return the indices of those that cannot be split.
 
-        Override it for checks that involve all files.
+        Override it for checks that involve all files. Raises SpecError.
         """
         whole = {number for number, file in enumerate(files) if file.bytes == UNSIZED or _decompresses(self, file)}
         if context._has_read_footers:

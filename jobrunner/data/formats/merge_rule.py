@@ -22,8 +22,7 @@ class MergeRule(msgspec.Struct, frozen=True):
         others = [column for column in (self.sequence_by, self.delete_if) if column is not None]
         if mode != "merge":
             if self.on or others:
-                other = "or with on and mode overwrite for Delta and Iceberg"
-                raise SpecError(f"{name}: on, sequence_by and delete_if work only with mode merge, {other}")
+                raise SpecError(f'{name}: on=, sequence_by= and delete_if= are for merging; pass mode="merge"')
             return
         if not self.on:
             raise SpecError(f'{name}: mode="merge" needs the key columns, as in on="id"')

@@ -2,7 +2,7 @@
 
 pairs ──► PartWriter ──► RecordWriter ──► stream ──► compression ──► staged part file
 rows ──► RowBuffer ──► PartWriter ──► RowWriter ──► stream ──► ...
-open_output ──► OutputFormat.read_back or read_rows ──► records
+open_output ──► OutputFormat._read_back or _read_rows ──► records
 
 Members with a leading underscore are for the planner and the built-in formats, and custom formats do not need them.
 """
@@ -76,7 +76,7 @@ class RecordWriter:
     """Base class for writers of one part file. A subclass must implement only `write`."""
 
     def write(self, key: Any, value: Any) -> None:
-        """Write one pair. The writer may keep both objects: mutable ones are copies."""
+        """Write one `key` and its `value`. The writer may keep both objects: mutable ones are copies."""
         raise NotImplementedError
 
     def close(self) -> FileStats | None:
@@ -93,7 +93,7 @@ class RecordWriter:
         return count
 
     def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
-        """Write two Arrow arrays (string, binary, int64, float64 or null), or return False to receive them as pairs."""
+        """Write `keys` and `values` (string, binary, int64, float64 or null), or return False to get them as pairs."""
         return False
 
 
@@ -177,9 +177,6 @@ class OutputFormat:
         extension: The end of the part files' names, such as ".avro".
         is_text: If true, the parts can be compressed, and `jobrunner run` prints them verbatim.
         preload: Modules that workers import once per job, before they fork the processes that run tasks.
-        shares_schema: If false, a part without rows need not be rewritten once the schema of the rows is known.
-        keeps_partition_columns: If true, partition columns are also written to the files, which most readers refuse.
-        derives_partitions: If true, `partitioning` does not name fields, but the results of `derive_partitions`.
     """
 
     __slots__ = ()
@@ -187,9 +184,9 @@ class OutputFormat:
     is_text: ClassVar[bool] = False
     _has_line_per_record: ClassVar[bool] = False  # If true, `jobrunner verify` counts lines.
     preload: ClassVar[tuple[str, ...]] = ()
-    shares_schema: ClassVar[bool] = True
-    keeps_partition_columns: ClassVar[bool] = False
-    derives_partitions: ClassVar[bool] = False
+    _shares_schema: ClassVar[bool] = True  # If false, an empty part is not rewritten once the rows' schema is known.
+    _keeps_partition_columns: ClassVar[bool] = False  # If true, partition columns are also written to the files.
+    _derives_partitions: ClassVar[bool] = False  # If true, `partitioning` names the results of `_derive_partitions`.
     _required_extra: ClassVar[Extra | None] = None
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
@@ -245,15 +242,15 @@ class OutputFormat:
         """Return the size at which a task starts another part of rows, or None."""
         return None
 
-    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
+    def _derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
         """Return each row's value for each name in `partitioning`: text, integers or dates. Raises BadOutput."""
         raise NotImplementedError
 
-    def writes_rows(self) -> bool:
+    def _writes_rows(self) -> bool:
         """Return True if the format implements `open_rows`."""
         return type(self).open_rows is not OutputFormat.open_rows
 
-    def rows_required(self) -> str:
+    def _rows_required(self) -> str:
         """Return why the format cannot write pairs, or "" if it can."""
         if self.partitioning():
             return "partition_by needs rows"
@@ -275,39 +272,31 @@ class OutputFormat:
             return None
         return self
 
-    def read_back(self, part: StoredPart) -> Iterator[Any]:
+    def _read_back(self, part: StoredPart) -> Iterator[Any]:
         """Return a lazy iterator over the records of a part, by default from `reader`. Raises SpecError."""
         reader = self.reader()
         if reader is None:
             raise part.unreadable(f"{type(self).__name__} has no reader(); read the parts with open(part)")
         return _read_with(reader, part)
 
-    def read_rows(self, part: StoredPart) -> Iterator[Any]:
-        """Like `read_back`, for a part of rows. The caller adds partition columns and missing fields to dicts."""
-        return OutputFormat.read_back(self, part)
+    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
+        """Like `_read_back`, for a part of rows. The caller adds partition columns and missing fields to dicts."""
+        return OutputFormat._read_back(self, part)
 
-    def batch_reader(self) -> ReadBatches | None:
+    def _batch_reader(self) -> ReadBatches | None:
         """Return a function that reads a part of rows without converting them to Python, or None."""
         return None
 
     def check_output_options(self) -> None:
         """Raise SpecError if an option cannot be used for output."""
 
-    def dataset_format(self) -> Any:
-        """Return the `format` argument with which `pyarrow.dataset` reads the parts, or None if there is none."""
+    def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
+        """Return the `format` with which `pyarrow.dataset` reads the parts, or None. Pairs have no `columns`."""
         return None
 
-    def reading_hint(self, parts: str) -> str:
+    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
         """Return an expression that reads the glob `parts`, which `jobrunner run` prints. "" prints none."""
         return ""
-
-    def row_dataset_format(self, columns: dict[str, Any]) -> Any:
-        """Like `dataset_format`, for rows. `columns` is as in StoredPart."""
-        return self.dataset_format()
-
-    def row_reading_hint(self, parts: str) -> str:
-        """Like `reading_hint`, for rows. `parts` may be in partition directories."""
-        return self.reading_hint(parts)
 
 
 class PartitionedFormat(

@@ -78,7 +78,7 @@ def input_format(value: object) -> InputFormat:
 def output_format(value: object) -> OutputFormat:
     """Resolve a name or format object to an output format. Raises SpecError."""
     format: OutputFormat = _resolve("output_format", value, OutputFormat)
-    if not format.writes_rows():
+    if not format._writes_rows():
         _require("output_format", format, OutputFormat, "open")
     check_partition_names(type(format).__name__, format.partitioning())
     extension = getattr(format, "extension", None)
@@ -98,7 +98,7 @@ def require_extras(formats: Iterable[InputFormat | OutputFormat], *, where: str 
 
 def row_output(plan: OutputPlan) -> OutputPlan:
     """Return the plan with which an output's rows are written. Raises BadOutput if its format has no rows."""
-    if plan.format.writes_rows():
+    if plan.format._writes_rows():
         return plan
     if not plan.is_printed:
         raise BadOutput(
@@ -114,7 +114,7 @@ def with_schema(plan: OutputPlan, given: str) -> OutputPlan:
     """Return the plan of an output that receives batches of a serialized schema. Raises SpecError."""
     from jobrunner.data.formats.values.row_buffer import written_schema  # Lazy: it imports pyarrow.
 
-    if not (plan.format.writes_rows() or plan.is_printed):
+    if not (plan.format._writes_rows() or plan.is_printed):
         name = type(plan.format).__name__
         raise SpecError(f"the output format {name} writes only (key, value) pairs; for rows, use {ROW_FORMATS}")
     try:
@@ -209,6 +209,11 @@ def is_table(format: object) -> bool:
 def is_database(format: object) -> bool:
     """Return True for a Database format, without importing anything."""
     return _NAMES.get(_path_of(format)) == "database"
+
+
+def is_transactional(format: object) -> bool:
+    """Return True for a Delta, Iceberg or Database format, whose table has its own schema and modes."""
+    return is_table(format) or is_database(format)
 
 
 def _require(key: str, format: object, base: type, *methods: str) -> None:

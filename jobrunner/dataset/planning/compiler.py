@@ -11,7 +11,7 @@ import msgspec
 
 from jobrunner.data.formats.lazy_imports import pa, row_values
 from jobrunner.data.formats.outputs import OutputFormat
-from jobrunner.data.formats.registry import is_database, is_table, output_format
+from jobrunner.data.formats.registry import is_database, is_transactional, output_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter, RecordFindings, RowCounter
@@ -66,7 +66,7 @@ def compile_plan(
     if schema is not None and plan.unparsed:
         schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
     format = output_format(format)
-    if schema is not None and (is_table(format) or is_database(format)):  # They have schemas of their own.
+    if schema is not None and is_transactional(format):  # They have schemas of their own.
         schema = row_values.without_metadata(schema)
     rule = format._merge_rule()
     if rule is not None:

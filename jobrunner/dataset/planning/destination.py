@@ -199,7 +199,7 @@ def _with_unparsed_columns(root: Node, types: Targets, settings: Settings | None
 
 def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]:
     types = {}
-    address = table.address(url)
+    address = table._address(url)
     with table_errors("write to", address):
         if table.schema_mode != "overwrite" and (snapshot := planned_snapshot(address)) is not None:
             types = {field.name: field.type for field in snapshot.layout("append").schema}
@@ -210,7 +210,7 @@ def _database_types(url: str, database: Database) -> dict[str, pa.DataType]:
     from jobrunner.commit.database.protocol import is_created, opened, resolve_table
     from jobrunner.data.formats.database.writing.writer import source_types  # Lazy, because it imports pyarrow.
 
-    address = database.address
+    address = database._address
     if database.mode == "error" or not is_created(address):
         return {}
     table = resolve_table(address, named_table(database, url))
@@ -225,7 +225,7 @@ def _json_with_expected(node: ReadNode, format: JsonLines, expected: ExpectedCol
         url = shown_url(parse_urls("input", node.source.urls)[0])
         for name in _absent_fields(format, files, {*expected.optional, *format.types}):
             logger.warning("%s: the first new records lack the column %r; it is None where it is missing", url, name)
-    if format.has_schema:
+    if format._has_schema:
         return format
     for name in expected.sequences.difference(format.types):
         untyped = [file for file in files or local_files(node.source, node.incremental) if not file.partition_types]

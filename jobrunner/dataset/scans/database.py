@@ -31,7 +31,7 @@ def open_database(urls: Sequence[str], format: Database) -> Scan:
     """Return the scan of a table or query. Raises UnreadableSourceError."""
     try:
         require_extras([format])
-        with open_source(format.address, input_relations(format, urls)[0]) as source:
+        with open_source(format._address, input_relations(format, urls)[0]) as source:
             columns = source.columns(format.columns)
     except SpecError as error:
         raise UnreadableSourceError(error.message) from error
@@ -60,7 +60,7 @@ class _DatabaseScan(Scan):
         filtered = [self._columns[name] for condition in filters for name in columns_in(condition)]
         splits = []
         for relation in relations:
-            with open_source(self._format.address, relation) as source:
+            with open_source(self._format._address, relation) as source:
                 if change := source.changed_column([*columns, *filtered]):
                     raise SpecError(f"input: {change}; all tables of a source must have the same columns")
                 condition = _Translator(source, self._columns).all_of(filters) or ALWAYS

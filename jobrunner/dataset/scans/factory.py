@@ -113,6 +113,6 @@ def may_know_columns(format: InputFormat) -> bool:
     if owner is InputFormat:
         return False
     if type(format) is JsonLines:
-        return format.has_schema
+        return format._has_schema
     is_inherited = owner.__module__.startswith("jobrunner.") and not type(format).__module__.startswith("jobrunner.")
     return not is_inherited  # A user's subclass may read other records than its base.

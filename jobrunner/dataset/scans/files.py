@@ -260,7 +260,7 @@ class _FileScan(Scan):
         return TableSize(rows=size.rows, bytes=size.bytes + size.rows * row_bytes)
 
     def _stored_size(self, chosen: Sequence[_SelectedFile], stored: pa.Schema) -> TableSize | None:
-        return self._format.table_size([selected.file for selected in chosen], stored, self._context)
+        return self._format._table_size([selected.file for selected in chosen], stored, self._context)
 
 
 class _ParquetScan(_FileScan):

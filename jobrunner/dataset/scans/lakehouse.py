@@ -180,7 +180,7 @@ class _LakehouseScan(Scan):
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         schema = pa.schema(map(self.schema.field, columns))
         chosen = {table: table.choose(filters, self.schema) for table in self._tables}
-        latest = [table.snapshot for table in self._tables if self._format.pinned is None]
+        latest = [table.snapshot for table in self._tables if self._format._pinned is None]
         format = NarrowedSplits(self._format, bytes(schema.serialize()), partial(_splits, columns, chosen), latest)
         files = sum(map(len, chosen.values()))
         return PrunedSource(

@@ -47,5 +47,5 @@ class _SplitScan(Scan):
         return PrunedSource(
             Input(self._urls, format),
             context=replace(self._context, split_bytes=_HEAD_SPLIT_BYTES),
-            measure=partial(self._format.table_size, (), schema, self._context),
+            measure=partial(self._format._table_size, (), schema, self._context),
         )

@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.inputs import InputFormat
-from jobrunner.data.formats.registry import is_database, is_table
+from jobrunner.data.formats.registry import is_transactional
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import Settings
@@ -49,7 +49,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def file_mode(self) -> FileMode:
         """The option `mode` for an output of files. For a table it is "error", because its format holds the mode."""
-        if is_table(self.graph.output_format) or is_database(self.graph.output_format):
+        if is_transactional(self.graph.output_format):
             return "error"
         return cast(FileMode, self.options["mode"])
 

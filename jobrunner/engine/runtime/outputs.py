@@ -278,7 +278,7 @@ class FinalOutputs:
     @contextmanager
     def _writing_pairs(self) -> Iterator[PartWriter]:
         """Open the part file for pairs. Raises BadOutput if the output needs rows."""
-        if reason := self._output.format.rows_required():
+        if reason := self._output.format._rows_required():
             raise BadOutput(f"got (key, value) pairs, but {reason}: yield rows, such as {{'id': key, 'total': value}}")
         if self._expects_rows:
             raise BadOutput(f"got (key, value) pairs, and another task got rows: {MIXED_RESULTS}")
@@ -287,7 +287,7 @@ class FinalOutputs:
 
     @property
     def _expects_rows(self) -> bool:
-        return is_row_schema(self._start.schema) or bool(self._output.schema or self._output.format.rows_required())
+        return is_row_schema(self._start.schema) or bool(self._output.schema or self._output.format._rows_required())
 
     @contextmanager
     def _writing_part(self) -> Iterator[tuple[OutputWriter, PartWriter]]:
@@ -305,7 +305,7 @@ class FinalOutputs:
         with self._writing_part() as (file, _):
             pass
         format = self._output.format
-        if format.writes_rows() and format.shares_schema and not file.schema:
+        if format._writes_rows() and format._shares_schema and not file.schema:
             file.schema = NO_PAIRS  # If other tasks yield rows, this part is rewritten with their schema.
         return 0
 

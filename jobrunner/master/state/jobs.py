@@ -492,7 +492,7 @@ class JobRecord(msgspec.Struct):
 
     def add_written(self, files: Iterable[OutputFile], sign: int = 1) -> None:
         """Add a sealed partition's files to the totals, or subtract them if `sign` is -1."""
-        self.written = self.written.plus(files, sign)
+        self.written = self.written._plus(files, sign)
 
     def reason(self) -> str:
         """Return the reason for the job's current phase, or "" if it needs no explanation."""

@@ -18,6 +18,7 @@ from pydantic_core import PydanticCustomError
 _TABLE_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _SHARED_LOCATION = re.compile(r"(/.*|\w+://[^@]+)?")
 _ROUNDING_ERROR = 1e-9
+TextCompression = Literal["none", "gzip", "zstd", "bz2", "deflate", "snappy"]
 
 
 class Section(BaseModel):
@@ -236,7 +237,7 @@ class OutputSection(Section):
         default="auto",
         description="preferred committer: auto (the store's best) or manifest (leave files in place)",
     )
-    compression: Literal["none", "gzip", "zstd", "bz2", "deflate", "snappy"] = Field(
+    compression: TextCompression = Field(
         default="none",
         description="compression of line-based output, which adds a suffix; csv and jsonl allow only gzip and zstd",
     )

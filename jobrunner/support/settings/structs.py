@@ -10,6 +10,7 @@ from typing import Literal
 import msgspec
 
 NotificationEvent = Literal["running", "committed", "failed", "killed"]
+TextCompression = Literal["none", "gzip", "zstd", "bz2", "deflate", "snappy"]
 
 
 class ClusterSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

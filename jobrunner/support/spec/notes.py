@@ -48,7 +48,7 @@ class CallCounts(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True)
     reason: str = ""
     are_kept: bool = False
 
-    def exceed(self, max_error_rate: float | None) -> bool:
+    def _exceed(self, max_error_rate: float | None) -> bool:
         """Return whether these calls fail a job: all of them have failed, or a larger share than the rate."""
         if self.failed <= 0:
             return False

@@ -156,5 +156,5 @@ class FuzzedMaster:
             [self.own_info()],
             workers,
             {},
-            ConsensusInfo.of("raft", voters=1, commit=1, election=1),
+            ConsensusInfo("raft", 1, 1, 1, [], 0, 0, 0),
         )

@@ -27,7 +27,9 @@ def test_job_reads_all_formats_in_small_splits(tmp_path: Path) -> None:
         jr.Input(str(DATA / "spark_files/stripes.orc"), "orc", map=ids),
         jr.Input(str(DATA / "spark_files/ids-*.avro"), "avro", map=lambda row: [("avro", row["id"])]),
         jr.Input(
-            str(DATA / "wget_files/*.gz"), jr.Warc(types=["response"]), map=lambda page: [("warc", page["status"])]
+            str(DATA / "wget_files/*.gz"),
+            jr.Warc(record_types=["response"]),
+            map=lambda page: [("warc", page["status"])],
         ),
     ]
     jr.Job(inputs=inputs, reduce=jr.Sum()).run(output=tmp_path / "out", settings={"input.split_bytes": 2_000})

@@ -197,7 +197,7 @@ def cluster_info(slots: int = 3) -> ClusterInfo:
         cluster_id="c" * 32,
         leader=1,
         epoch=4,
-        consensus=ConsensusInfo.of("raft", voters=3, commit=2, election=2),
+        consensus=ConsensusInfo("raft", 3, 2, 2, [], 1, 1, 1),
         masters=[
             MasterInfo(0, "a" * 32, "127.0.0.1:1", 11, "follower", 4, 9, 9),
             MasterInfo(1, "b" * 32, "127.0.0.1:2", None, "down", 3, 0, 0),

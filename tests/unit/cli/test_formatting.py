@@ -11,8 +11,10 @@ from jobrunner.cli.output.display import LiveDisplay, PlainDisplay
 from jobrunner.cli.output.formatting import cluster_object, cluster_text, end_line, jobs_text, to_json
 from jobrunner.cli.output.formatting import status_text as text_of
 from jobrunner.client.launch.progress_lines import progress_line
+from jobrunner.master.config import consensus_info
 from jobrunner.protocol.client import JobState
-from jobrunner.protocol.status import ConsensusInfo, JobStatus, MasterInfo, TaskResources
+from jobrunner.protocol.status import JobStatus, MasterInfo, TaskResources
+from jobrunner.support.settings.structs import ClusterSection
 from jobrunner.support.system.clock import rfc3339
 from tests.support.fakes.cli import JOB, cluster_info, status_of
 
@@ -24,7 +26,7 @@ def test_cluster_status_warns_if_no_leader_could_be_elected(
 ) -> None:
     roles = ["leader", *["follower"] * (up - 1), *["down"] * (5 - up), "learner"]
     masters = [MasterInfo(n, f"m{n}", f"host:{n}", None, role, 4, 0, 0) for n, role in enumerate(roles)]
-    consensus = ConsensusInfo.of("paxos", voters=5, commit=2, election=4)
+    consensus = consensus_info(ClusterSection(consensus="paxos", commit_quorum=2), voters=5)
     info = msgspec.structs.replace(cluster_info(), leader=leader, masters=masters, consensus=consensus)
     assert (f"only {up} masters are up, too few to elect a leader: {remedy}" in cluster_text(info)) == warns
 

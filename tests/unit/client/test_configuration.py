@@ -4,6 +4,7 @@ import asyncio
 import gzip
 import traceback
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -117,8 +118,37 @@ def test_defaults_do_not_stop_calls_that_cannot_use_them() -> None:
     assert jr.read_parquet("out").count(inline=True) == 1
 
 
-@pytest.mark.parametrize(("keyword", "advice"), [("if_exists", "use mode="), ("inlin", "inline")])
+@pytest.mark.parametrize(
+    ("keyword", "advice"), [("if_exists", "use mode="), ("inlin", "inline"), ("compresion", "mean compression")]
+)
 def test_unknown_option_gets_advice_and_short_traceback(keyword: str, advice: str) -> None:
     with pytest.raises(TypeError, match=advice) as caught:
         jr.from_items([1]).write_json("out", **{keyword: True})
     assert len(caught.traceback) <= 3
+
+
+def test_missing_output_is_a_plain_spec_error() -> None:
+    with pytest.raises(jr.SpecError) as caught:
+        jr.open_output("missing")
+    assert caught.type is jr.SpecError
+    assert len(caught.traceback) <= 2
+
+
+def test_argument_of_job_wins_even_with_the_usual_value() -> None:
+    usual = jr.Job(map=str.split)
+    explicit = jr.Job(map=str.split, files=(), gpus=None, check_versions=True, reuse_processes=False)
+    jr.configure(files=["side"], gpus=1, check_versions=False, reuse_processes=True)
+    for name in ("files", "resources", "check_versions", "reuse_processes"):
+        assert getattr(explicit._with_defaults()._graph, name) == getattr(usual._graph, name)
+        assert getattr(replace(usual, name="copy")._with_defaults()._graph, name) != getattr(usual._graph, name)
+
+
+def test_repeated_calls_keep_only_the_layers_that_have_an_effect() -> None:
+    jr.configure(workers=2, settings={"input.bad_records": "skip"})
+    jr.configure(inline=True)
+    for size in range(1, 21):
+        jr.configure(inline=False, settings={"input.split_bytes": size})
+        with jr.configure(inline=True, settings={"input.split_bytes": 99}):
+            jr.configure(queue="a")
+    assert len(configuration._program_layers) <= 5
+    assert configured_options() == {"queue": "a", "settings": {"input.bad_records": "skip", "input.split_bytes": 20}}

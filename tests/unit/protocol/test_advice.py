@@ -50,7 +50,7 @@ PAUSE = Timeline(runs=[*MAPS, TimelineAttempt("map", 0, 42_000, 1000)])
 @pytest.mark.parametrize(
     ("status", "timeline", "text"),
     [
-        (job(skew=skew(900)), REDUCING, "Partition 1 of reduce has 90% of the bytes: 900 B, while the median has 100"),
+        (job(skew=skew(900)), REDUCING, "Partition 1 of reduce has 90% of the data: 900 bytes, while the median"),
         (job(skew=skew(900)), REDUCING, "The key 'the' alone has about 176,067 rows."),
         (job(), Timeline(runs=MAPS + SLOW), "Worker 4 takes 2.5 times as long"),
         (job(), IDLE, "8 map tasks for 16 slots. To use all slots, run it with mappers=16 (--mappers 16)."),

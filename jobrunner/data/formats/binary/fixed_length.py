@@ -30,22 +30,22 @@ class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
 
     Args:
         length: The size of a record in bytes, at most 1 MiB.
-        key: The number of leading bytes that are the key. With 0, records are bytes instead of (key, value) pairs.
+        key_length: The number of leading bytes that are the key. With 0, records are bytes, not (key, value) pairs.
 
     Raises:
         SpecError: If a size is out of range.
     """
 
     length: int
-    key: int = 0
+    key_length: int = 0
 
     extension = ".bin"
 
     def __post_init__(self) -> None:
         if type(self.length) is not int or not 1 <= self.length <= 1 << 20:
             raise SpecError(f"Records: length= must be 1 to {1 << 20} bytes, not {self.length!r}")
-        if type(self.key) is not int or not 0 <= self.key <= self.length:
-            raise SpecError(f"Records: key= must be 0 to {self.length} bytes, not {self.key!r}")
+        if type(self.key_length) is not int or not 0 <= self.key_length <= self.length:
+            raise SpecError(f"Records: key_length= must be 0 to {self.length} bytes, not {self.key_length!r}")
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return RecordsReader(stream, byte_range, self)
@@ -56,7 +56,7 @@ class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return RecordsWriter(stream, self.length)
 
-    def read_back(self, part: StoredPart) -> Iterator[Any]:
+    def _read_back(self, part: StoredPart) -> Iterator[Any]:
         raise part.unreadable("fixed-length records do not mark the end of the key; read them with open(part)")
 
 
@@ -67,7 +67,7 @@ class RecordsReader(RecordReader):
         self._stream = stream
         self._range = byte_range
         self._length = options.length
-        self._key = options.key
+        self._key = options.key_length
         self._offset = 0
 
     def __iter__(self) -> Iterator[list[Any]]:

@@ -80,7 +80,7 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
         wanted = (self.key_class, self.value_class)
         return _SequenceBlockWriter(stream, list(map(_class_of, schema, wanted)))
 
-    def reading_hint(self, parts: str) -> str:
+    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
         return f"spark.sparkContext.sequenceFile('{parts}')"
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:

@@ -59,11 +59,11 @@ class Warc(msgspec.Struct, FileInputFormat, frozen=True, kw_only=True):
         truncated     None, or the reason why the crawler stored only the start of the payload
 
     Args:
-        types: The types of the records to read, such as `["response"]`. By default, all.
+        record_types: The types of the records to read, such as `["response"]`. By default, all.
         decode: If false, an HTTP body is returned as it is stored: possibly chunked, compressed or incomplete.
     """
 
-    types: tuple[str, ...] = ()
+    record_types: tuple[str, ...] = ()
     decode: bool = True
 
     decompress = False  # Splits need the offsets of the members.
@@ -73,8 +73,8 @@ class Warc(msgspec.Struct, FileInputFormat, frozen=True, kw_only=True):
     _required_extra = Extra("warc", ("warcio",))
 
     def __post_init__(self) -> None:
-        if not isinstance(self.types, tuple | list) or not all(kind in _TYPES for kind in self.types):
-            raise SpecError(f"Warc: types= must be a list of {', '.join(_TYPES)}, not {self.types!r}")
+        if not isinstance(self.record_types, tuple | list) or not all(kind in _TYPES for kind in self.record_types):
+            raise SpecError(f"Warc: record_types= must be a list of {', '.join(_TYPES)}, not {self.record_types!r}")
 
     def validate(self, file: InputFile, head: bytes) -> None:
         if head.startswith(b"\x5d\x2a\x4d\x18"):
@@ -222,8 +222,8 @@ class WarcReader(RecordReader):
             raise ValueError("a record has no valid Content-Length")
         size = int(headers["content-length"])
         block = None
-        if is_wanted and self._options.types:
-            is_wanted = headers.get("warc-type", "").lower() in self._options.types
+        if is_wanted and self._options.record_types:
+            is_wanted = headers.get("warc-type", "").lower() in self._options.record_types
         if is_wanted:
             size_max = self._context.line_bytes_max
             if size > size_max:

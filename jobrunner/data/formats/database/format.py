@@ -78,7 +78,7 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
             if value is not None and not (isinstance(value, str) and value.strip() and "\0" not in value):
                 raise SpecError(f"Database: {option}= must be a string that is not empty, not {value!r:.200}")
         if self.table is not None:
-            parse_table(self.table, self.address.kind)
+            parse_table(self.table, self._address.kind)
             if self.query is not None:
                 raise SpecError("Database takes either table= or query=, not both")
         check_choice("Database", "mode", self.mode, get_args(Mode))
@@ -86,20 +86,20 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
         MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check("Database", mode=self.mode)
 
     @property
-    def address(self) -> DatabaseAddress:
+    def _address(self) -> DatabaseAddress:
         """The parsed `url`."""
         return parse_address(self.url)
 
     @property
     def _required_extra(self) -> Extra:  # type: ignore[override]
-        return EXTRAS[self.address.kind]
+        return EXTRAS[self._address.kind]
 
     # --- input ---
 
     @property
     def preload(self) -> tuple[str, ...]:  # type: ignore[override]
         package = "jobrunner.data.formats.database"
-        return (f"{package}.reading", f"{package}.{self.address.kind}_source")
+        return (f"{package}.reading", f"{package}.{self._address.kind}_source")
 
     @property
     def _own_urls(self) -> tuple[str, ...]:
@@ -115,7 +115,7 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
         relations = input_relations(self, urls)
         tasks = -(-context.tasks // len(relations))
         for relation in relations:
-            with reading.open_source(self.address, relation) as source:
+            with reading.open_source(self._address, relation) as source:
                 columns = source.columns(self.columns)
                 splits = reading.plan_splits(source, columns, partition_on=self.partition_on, tasks=tasks)
             yield from splits
@@ -123,7 +123,7 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
         from jobrunner.data.formats.database import reading  # It imports pyarrow.
 
-        return reading.read_split(self.address, split)
+        return reading.read_split(self._address, split)
 
     # --- output ---
 
@@ -146,7 +146,7 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
     def _new_table_output(self) -> DatabaseOutput:
         """Return the output for a run that never looks at the database, such as `run_inline`."""
         table = TableName("", self.table or "table")
-        return DatabaseOutput(DatabaseTarget(self.address, table, self.mode, merge=self._merge_rule()))
+        return DatabaseOutput(DatabaseTarget(self._address, table, self.mode, merge=self._merge_rule()))
 
 
 def named_table(format: Database, text: str) -> TableName:
@@ -154,12 +154,12 @@ def named_table(format: Database, text: str) -> TableName:
 
     If the format has a `table`, the text may only repeat that or the URL.
     """
-    kind = format.address.kind
+    kind = format._address.kind
     if format.table is None:
         return parse_table(text, kind)
     table = parse_table(format.table, kind)
     if is_database_url(text):
-        is_same = parse_address(text) == format.address
+        is_same = parse_address(text) == format._address
     else:
         is_same = parse_table(text, kind) == table
     if not is_same:
@@ -176,7 +176,7 @@ def input_relations(format: Database, urls: Sequence[str]) -> list[Relation]:
         tables = dict.fromkeys(named_table(format, url) for url in urls)
         return [Relation(f"table {table}", table.sql) for table in tables]
     for url in urls:
-        if url != _QUERY and not (is_database_url(url) and parse_address(url) == format.address):
+        if url != _QUERY and not (is_database_url(url) and parse_address(url) == format._address):
             raise SpecError(f"cannot read the input {shown_url(url)}, because Database has a query; omit the input")
     statement = format.query.rstrip("; \t\r\n")
     return [Relation("the query", f"({statement}\n)")]  # The line break ends a comment.

@@ -67,7 +67,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     on_error: BadRecordPolicy = "fail"
     columns: tuple[str, ...] = ()
 
-    kind: ClassVar[Kind]
+    _kind: ClassVar[Kind]
     _version_option: ClassVar[str]  # The name of the field that pins a version.
     _output_class: ClassVar[type[LakehouseOutput]]
     extension = ".parquet"
@@ -76,18 +76,18 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         name = type(self).__name__
         if type(self).__module__ != __name__:
-            raise SpecError(f"{name} is a subclass of {self.kind.title()}; use {self.kind.title()}(...) itself")
+            raise SpecError(f"{name} is a subclass of {self._kind.title()}; use {self._kind.title()}(...) itself")
         check_choice(name, "mode", self.mode, get_args(Mode))
         self._check_schema_mode()
         self._row_policy()
         normalize_column_names(self, "partition_by", "columns", "on")
         self._check_merge_options()
         try:
-            TableFormat(schema=self.schema, partition_by=() if self.derives_partitions else self.partition_by)
+            TableFormat(schema=self.schema, partition_by=() if self._derives_partitions else self.partition_by)
         except SpecError as error:
             raise SpecError(error.message.replace(TableFormat.__name__, name)) from None
-        if self.pinned is not None and (type(self.pinned) is not int or self.pinned < 0):
-            raise SpecError(f"{name}: {self._version_option}= must be an integer of at least 0, not {self.pinned!r}")
+        if self._pinned is not None and (type(self._pinned) is not int or self._pinned < 0):
+            raise SpecError(f"{name}: {self._version_option}= must be an integer of at least 0, not {self._pinned!r}")
 
     def _check_schema_mode(self) -> None:
         name = type(self).__name__
@@ -102,12 +102,12 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         name = type(self).__name__
         mode = "merge" if self.mode == "overwrite" and self.on else self.mode
         MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check(name, mode=mode)
-        if self.delete_if and self.delete_if in [field.column for field in self.partition_fields()]:
+        if self.delete_if and self.delete_if in [field.column for field in self._partition_fields()]:
             raise SpecError(f"{name}: cannot partition by {self.delete_if!r}: the delete_if column is not stored")
 
     def _row_policy(self) -> ErrorPolicy | None:
         policy = error_policy(self.on_error, retries=0)
-        return policy and msgspec.structs.replace(policy, name=f"write_{self.kind}")
+        return policy and msgspec.structs.replace(policy, name=f"write_{self._kind}")
 
     def _merge_rule(self) -> MergeRule | None:
         if not self.on:
@@ -115,15 +115,15 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         return MergeRule(tuple(self.on), self.sequence_by, self.delete_if)
 
     @property
-    def pinned(self) -> int | None:
+    def _pinned(self) -> int | None:
         """The version to read, or None for the latest."""
         return cast(int | None, getattr(self, self._version_option))
 
-    def address(self, url: str) -> TableAddress:
+    def _address(self, url: str) -> TableAddress:
         """Return the address of the table that the user calls `url`. Raises SpecError."""
         raise NotImplementedError
 
-    def partition_fields(self) -> tuple[PartitionField, ...]:
+    def _partition_fields(self) -> tuple[PartitionField, ...]:
         """Return `partition_by`, parsed into columns and their transforms."""
         return tuple(map(PartitionField, self.partition_by))
 
@@ -147,15 +147,15 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
     def _new_table_output(self) -> LakehouseOutput:
         """Return the output for a run that never looks at the table, such as `run_inline`."""
-        return output_for(self, LakehouseTarget(TableAddress(self.kind, ""), self.mode, self.partition_fields()))
+        return output_for(self, LakehouseTarget(TableAddress(self._kind, ""), self.mode, self._partition_fields()))
 
     def check_output_options(self) -> None:
-        if self.pinned is not None or self.columns:
+        if self._pinned is not None or self.columns:
             option = "columns" if self.columns else self._version_option
             raise SpecError(f"output_format: {type(self).__name__}({option}=...) is only for input")
 
-    def rows_required(self) -> str:
-        return self._new_table_output().rows_required()
+    def _rows_required(self) -> str:
+        return self._new_table_output()._rows_required()
 
     def partitioning(self) -> Sequence[str]:
         return self._new_table_output().partitioning()
@@ -170,7 +170,7 @@ def input_addresses(format: LakehouseFormat, urls: Sequence[str]) -> list[TableA
     if has_layout or format.mode != "error" or format._row_policy():
         options = "mode, on_error, schema_mode, partition_by and schema"
         raise SpecError(f"input_format: the options {options} of {type(format).__name__} are only for output")
-    addresses = list(map(format.address, urls))
+    addresses = list(map(format._address, urls))
     return [address for index, address in enumerate(addresses) if address not in addresses[:index]]
 
 
@@ -179,12 +179,12 @@ def scan_table(
 ) -> tuple[TableSnapshot, SnapshotScan]:
     """Return the version of a table that the job reads, and its files or only the new ones. Raises SpecError."""
     with table_errors("read", address):
-        snapshot = load_snapshot(address, format.pinned)
+        snapshot = load_snapshot(address, format._pinned)
         if context._table_scans:
             scan = cast("SnapshotScan", context._table_scans[snapshot.location])
         else:
             scan = snapshot.scan()
-            if format.pinned is None:
+            if format._pinned is None:
                 _suggest_compaction(address, snapshot, scan)
     return snapshot, scan.select(format.columns)
 
@@ -235,12 +235,12 @@ class Delta(LakehouseFormat, frozen=True, kw_only=True):
 
     version: int | None = None
 
-    kind = "delta"
+    _kind = "delta"
     _required_extra = EXTRAS["delta"]
     _version_option = "version"
     _output_class = DeltaOutput
 
-    def address(self, url: str) -> TableAddress:
+    def _address(self, url: str) -> TableAddress:
         refuse_password(url, "table")
         return TableAddress("delta", canonical_url(url))
 
@@ -248,13 +248,21 @@ class Delta(LakehouseFormat, frozen=True, kw_only=True):
 class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
     """An Iceberg table, named by an identifier such as "shop.sales". It needs the extra `iceberg`.
 
-    It takes the options of `Delta` other than `version`, and these:
+    On input, a record is a row as a dict. On output, the job's rows are committed in one transaction.
 
     Args:
         catalog: A name in pyiceberg's configuration, a catalog's URI, a dict of its properties, or a directory such as
             "./lake" for a SQLite catalog and its tables. By default, pyiceberg's default catalog or "./warehouse".
         snapshot: For input, the id of the snapshot to read. By default, the snapshot that is current at submission.
         partition_by: The partitioning of a new table: columns, or transforms such as "day(time)" and "bucket(16, id)".
+        columns: For input, the columns to read. By default, all.
+        mode: For output to a table that exists: "error", "append", "overwrite", "overwrite_partitions" or "merge".
+        on: The key columns of a merge. `Delta` has the details of this argument and the following ones.
+        sequence_by: A column that orders the rows of one key. The greatest value wins.
+        delete_if: A boolean column, which is not stored. A winning row in which it is true deletes its key.
+        schema: The schema of a new table. By default, the types of the rows.
+        schema_mode: "merge" adds new columns to the table. "overwrite" replaces its schema, and needs that `mode`.
+        on_error: What to do with a dataset's row that does not fit the types or has no key: "fail", "skip" or "keep".
 
     Raises:
         SpecError: If an option is invalid, or if `catalog` contains credentials.
@@ -263,11 +271,11 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
     catalog: Any = None
     snapshot: int | None = None
 
-    kind = "iceberg"
+    _kind = "iceberg"
     _required_extra = EXTRAS["iceberg"]
     _version_option = "snapshot"
     _output_class = IcebergOutput
-    keeps_partition_columns = derives_partitions = True
+    _keeps_partition_columns = _derives_partitions = True
 
     def __post_init__(self) -> None:
         LakehouseFormat.__post_init__(self)
@@ -277,7 +285,7 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
                 expected = "a column c, year(c), month(c), day(c), hour(c), bucket(N, c) or truncate(N, c)"
                 raise SpecError(f"Iceberg: an item of partition_by= must be {expected}, not {text!r}")
 
-    def address(self, url: str) -> TableAddress:
+    def _address(self, url: str) -> TableAddress:
         """Return the address for an identifier, or for the directory of a table that a job has written."""
         if not is_identifier(url):
             stored = None
@@ -292,7 +300,7 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
 
         return TableAddress("iceberg", url, trust(catalog_properties(self.catalog)))
 
-    def partition_fields(self) -> tuple[PartitionField, ...]:
+    def _partition_fields(self) -> tuple[PartitionField, ...]:
         def parse(text: str) -> PartitionField:
             if (match := _TRANSFORM.fullmatch(text)) is None:
                 return PartitionField(text)
@@ -302,8 +310,8 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
 
         return tuple(map(parse, self.partition_by))
 
-    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        return self._new_table_output().derive_partitions(batch)
+    def _derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
+        return self._new_table_output()._derive_partitions(batch)
 
 
 def _checked_catalog(catalog: Any) -> str | dict[str, str] | None:

@@ -22,7 +22,7 @@ class LakehouseOutput(msgspec.Struct, OutputFormat, frozen=True):
     extension = ".parquet"
     preload = ("pyarrow.parquet",)
 
-    def rows_required(self) -> str:
+    def _rows_required(self) -> str:
         return f"{self.target.address.kind.title()} writes only rows"
 
     def row_schema(self) -> pa.Schema | None:
@@ -58,14 +58,14 @@ class DeltaOutput(LakehouseOutput, frozen=True):
 
 class IcebergOutput(LakehouseOutput, frozen=True):
     _required_extra = EXTRAS["iceberg"]
-    keeps_partition_columns = derives_partitions = True
+    _keeps_partition_columns = _derives_partitions = True
 
     def partitioning(self) -> Sequence[str]:
         """Return distinct, valid names for the directories. Readers of Iceberg ignore them."""
         names = [re.sub(r"\W", "_", field.name).lstrip("_") or "p" for field in self.target.partition]
         return [f"{name}-{index}" if names.count(name) > 1 else name for index, name in enumerate(names)]
 
-    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
+    def _derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
         from jobrunner.data.formats.lakehouse.writer import partition_values  # It imports pyarrow.
 
         return partition_values(batch, self.target.partition)

@@ -60,21 +60,21 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return open_pairs(stream, schema, self.open_rows)
 
-    def read_back(self, part: StoredPart) -> Iterator[Any]:
+    def _read_back(self, part: StoredPart) -> Iterator[Any]:
         return read_pairs(part, _read_batches)
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return ArrowRowWriter(pa.ipc.new_file(stream, schema))
 
-    def batch_reader(self) -> ReadBatches:
+    def _batch_reader(self) -> ReadBatches:
         return _read_batches
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
-        """Decode dictionaries, because an Arrow file cannot change one between batches."""
+        """Return `schema` without dictionaries, because an Arrow file cannot change one between batches."""
         fields = [field.with_type(arrow_types.without_dictionaries(field.type)) for field in schema]
         return pa.schema(fields, schema.metadata)
 
-    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
         return read_table_rows(part, _read_batches)
 
     def check_output_options(self) -> None:
@@ -84,12 +84,12 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
             reason = "an Arrow file cannot change a dictionary between batches"
             raise SpecError(f"Arrow: schema= cannot have a dictionary type, because {reason}; use its value type")
 
-    def reading_hint(self, parts: str) -> str:
+    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
         if self.partition_by:
             return f"polars.scan_ipc('{parts}', hive_partitioning=True)"
         return f"polars.read_ipc('{parts}')"
 
-    def dataset_format(self) -> str:
+    def _dataset_format(self, columns: dict[str, Any] | None) -> str:
         return "ipc"
 
 
@@ -102,7 +102,7 @@ class ArrowStream(Arrow, frozen=True):
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return ArrowRowWriter(pa.ipc.new_stream(stream, schema))
 
-    def batch_reader(self) -> ReadBatches:
+    def _batch_reader(self) -> ReadBatches:
         return lambda file: iter(pa.ipc.open_stream(file))
 
 

@@ -99,7 +99,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     def reader(self) -> Avro:
         return Avro()
 
-    def read_back(self, part: StoredPart) -> Iterator[Any]:
+    def _read_back(self, part: StoredPart) -> Iterator[Any]:
         pairs = ((record["key"], record["value"]) for record in self._stored_records(part))
         return map(value_types.restorer(["tuple", *part.types], _INTEGERS) or tuple, pairs)
 
@@ -110,13 +110,13 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         avro_schema([field for field in schema if field.name not in self.partition_by])
         return schema
 
-    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
         types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
         return map(value_types.restorer(types, _INTEGERS) or dict, self._stored_records(part))
 
     def _stored_records(self, part: StoredPart) -> Iterator[Any]:
         _EXTRA.require("the format Avro")
-        return OutputFormat.read_back(self, part)
+        return OutputFormat._read_back(self, part)
 
     def check_output_options(self) -> None:
         refuse_input_options(self, "schema")
@@ -127,7 +127,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         except BadOutput as error:
             raise SpecError(f"output_format: {error}") from None
 
-    def reading_hint(self, parts: str) -> str:
+    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
         if self.partition_by:
             return ""
         return f"spark.read.format('avro').load('{parts}')"

@@ -52,7 +52,7 @@ class ColumnFormat(SeekingFormat):
     head_bytes: ClassVar[int] = HEAD_BYTES
     _magic: ClassVar[bytes] = b""  # A complete file has these bytes near its end.
     _seam: ClassVar[bytes] = b""  # For a format with a footer, the bytes where one file ends and another starts.
-    _measured_bytes_max: ClassVar[int] = 16 << 20  # `table_size` reads no more than this.
+    _measured_bytes_max: ClassVar[int] = 16 << 20  # `_table_size` reads no more than this.
     columns: tuple[str, ...]
     nanoseconds: str
 
@@ -82,7 +82,7 @@ class ColumnFormat(SeekingFormat):
 
         return united_schema(map_files(schema_of, [file for file in files if file.bytes]))
 
-    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+    def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
         """Read small files, since their metadata does not tell how much they are compressed."""
         if sum(file.bytes for file in files) > self._measured_bytes_max:
             return None

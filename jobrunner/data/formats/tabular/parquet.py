@@ -122,7 +122,7 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
     def _file_bytes_max(self) -> int | None:
         return self.max_file_bytes
 
-    def batch_reader(self) -> ReadBatches:
+    def _batch_reader(self) -> ReadBatches:
         return _read_batches
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
@@ -130,10 +130,10 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
             ParquetRowWriter(io.BytesIO(), pa.schema([field])).close()
         return schema
 
-    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
         return read_table_rows(part, _read_batches)
 
-    def reading_hint(self, parts: str) -> str:
+    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
         options = ", hive_partitioning=True" if self.partition_by else ""
         polars = f"polars.read_parquet('{parts}'{options})"
         return f"""duckdb.sql("from read_parquet('{parts}')") or {polars}"""
@@ -142,13 +142,13 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
         # A pair must be read back as it was written.
         return open_pairs(stream, schema, partial(ParquetRowWriter, compression=self.compression, is_exact=True))
 
-    def read_back(self, part: StoredPart) -> Iterator[Any]:
+    def _read_back(self, part: StoredPart) -> Iterator[Any]:
         return read_pairs(part, _read_batches)
 
     def check_output_options(self) -> None:
         refuse_input_options(self, "schema", "compression", "max_file_bytes")
 
-    def dataset_format(self) -> str:
+    def _dataset_format(self, columns: dict[str, Any] | None) -> str:
         return "parquet"
 
 

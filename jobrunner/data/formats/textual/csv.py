@@ -97,7 +97,7 @@ class Csv(CsvOptions, frozen=True):
         LineFormat.check_files(self, files, msgspec.structs.replace(context, split_bytes=ENDLESS))
         return infer_schema(self, files, context)
 
-    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+    def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
         line_ends = partial(self._count_line_ends, before=b"")
         return text_table_size(files, schema, encoding=self.encoding or context.encoding, rows_max=line_ends)
 
@@ -107,16 +107,16 @@ class Csv(CsvOptions, frozen=True):
     def reader(self) -> Csv:
         return Csv(delimiter=self.delimiter, header=False)
 
-    def read_back(self, part: StoredPart) -> Iterator[Any]:
+    def _read_back(self, part: StoredPart) -> Iterator[Any]:
         return _csv_pairs(part.blocks(), recorded_types(part), self._delimiter)
 
     def check_output_options(self) -> None:
         refuse_input_options(self, "delimiter", "header")
 
-    def rows_required(self) -> str:
+    def _rows_required(self) -> str:
         if self.header:
             return "a header needs rows"
-        return super().rows_required()
+        return super()._rows_required()
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return CsvRowWriter(stream, schema.names if self.header is not False else [], self._delimiter)
@@ -128,7 +128,7 @@ class Csv(CsvOptions, frozen=True):
     def _row_texts(self) -> RowTexts:
         return CsvTexts()
 
-    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
         types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
         parsers = [value_types.text_restorer("str" if kind == value_types.MIXED else kind) for kind in types.values()]
         for fields in islice(_written_fields(part.blocks(), self._delimiter), self.header is not False, None):
@@ -137,9 +137,12 @@ class Csv(CsvOptions, frozen=True):
                 for name, make, text in zip(types, parsers, fields, strict=True)
             }
 
-    def row_dataset_format(self, columns: dict[str, Any]) -> Any:
+    def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
         import pyarrow.dataset
 
+        if not columns:
+            parse = pa_csv.ParseOptions(delimiter=self._delimiter, newlines_in_values=True)
+            return pyarrow.dataset.CsvFileFormat(parse, read_options=pa_csv.ReadOptions(autogenerate_column_names=True))
         names = [name for name in columns if name not in self.partition_by]
         types = {name: _DATASET_TYPES.get(str(columns[name]), "string") for name in names}
         return pyarrow.dataset.CsvFileFormat(
@@ -150,18 +153,11 @@ class Csv(CsvOptions, frozen=True):
             ),
         )
 
-    def row_reading_hint(self, parts: str) -> str:
-        header = str(self.header is not False).lower()
-        return f"""duckdb.sql("from read_csv('{parts}', header={header}{self._delimiter_argument("delim")})")"""
-
-    def dataset_format(self) -> Any:
-        import pyarrow.dataset
-
-        parse = pa_csv.ParseOptions(delimiter=self._delimiter, newlines_in_values=True)
-        return pyarrow.dataset.CsvFileFormat(parse, read_options=pa_csv.ReadOptions(autogenerate_column_names=True))
-
-    def reading_hint(self, parts: str) -> str:
-        duckdb = f"""duckdb.sql("from read_csv('{parts}', header=false{self._delimiter_argument("delim")})")"""
+    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
+        header = str(has_rows and self.header is not False).lower()
+        duckdb = f"""duckdb.sql("from read_csv('{parts}', header={header}{self._delimiter_argument("delim")})")"""
+        if has_rows:
+            return duckdb
         return f"{duckdb} or polars.read_csv('{parts}', has_header=False{self._delimiter_argument('separator')})"
 
     def _delimiter_argument(self, name: str) -> str:

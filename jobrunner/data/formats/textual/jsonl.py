@@ -100,7 +100,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
 
     extension = ".jsonl"
     is_text = _has_line_per_record = True
-    shares_schema = False
+    _shares_schema = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -112,7 +112,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
             raise SpecError("JsonLines takes either schema= or types=, not both")
 
     @property
-    def has_schema(self) -> bool:
+    def _has_schema(self) -> bool:
         """True if the options determine all columns and their types."""
         return self.table_schema((), ReadContext()) is not None
 
@@ -124,7 +124,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
             return schema
         return pa.schema([schema.field(name) for name in self.columns if name in schema.names])
 
-    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+    def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
         encoding = self.encoding or context.encoding
         return text_table_size(files, schema, encoding=encoding, rows_max=lambda block: block.count(b"}"))
 
@@ -132,7 +132,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         return with_hints(self, used_fields=tuple(schema.names))
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
-        if not self.has_schema:  # JsonReader adds them.
+        if not self._has_schema:  # JsonReader adds them.
             return {}
         return super().partition_columns(file)
 
@@ -141,7 +141,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         return not content.whole and not is_document(head[content.mark :], file.link or file.url)
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        if self.has_schema:
+        if self._has_schema:
             return TypedJsonReader(stream, byte_range, self)
         if byte_range.context.batches:
             return JsonBatchReader(stream, byte_range, self)
@@ -150,7 +150,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return JsonWriter(stream)
 
-    def read_back(self, part: StoredPart) -> Iterator[Any]:
+    def _read_back(self, part: StoredPart) -> Iterator[Any]:
         return _json_pairs(split_lines(part.blocks()), recorded_types(part))
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
@@ -163,12 +163,12 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
     def _row_texts(self) -> RowTexts:
         return JsonTexts()
 
-    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
         types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
         rows = map(json.loads, split_lines(part.blocks()))
         return map(value_types.restorer(types, value_types.FROM_JSON) or value_types.unchanged, rows)
 
-    def reading_hint(self, parts: str) -> str:
+    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
         if self.partition_by:
             return f"""duckdb.sql("from read_json('{parts}')")"""
         return f"""duckdb.sql("from read_json('{parts}')") or polars.read_ndjson('{parts}')"""
@@ -176,7 +176,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
     def check_output_options(self) -> None:
         refuse_input_options(self)
 
-    def dataset_format(self) -> Any:
+    def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
         return "json"
 
 

@@ -79,7 +79,7 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return TextWriter(stream)
 
-    def read_back(self, part: StoredPart) -> Iterator[Any]:
+    def _read_back(self, part: StoredPart) -> Iterator[Any]:
         if part.types == _WHOLE_LINES:
             return (line.decode("utf-8", "surrogateescape") for line in split_lines(part.blocks()))
         types = recorded_types(part) if part.types else ("str", "str")
@@ -88,7 +88,7 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     def check_output_options(self) -> None:
         refuse_input_options(self)
 
-    def dataset_format(self) -> Any:
+    def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
         import pyarrow.dataset
 
         parse = pa_csv.ParseOptions(delimiter="\t", quote_char=False)
@@ -104,11 +104,11 @@ class Lines(msgspec.Struct, OutputFormat, frozen=True):
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return LinesWriter(stream)
 
-    def read_back(self, part: StoredPart) -> Iterator[Any]:
+    def _read_back(self, part: StoredPart) -> Iterator[Any]:
         raise part.unreadable("its lines do not mark the end of the key; read lines()")
 
-    def dataset_format(self) -> Any:
-        return Text().dataset_format()
+    def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
+        return Text()._dataset_format(columns)
 
 
 class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
@@ -123,11 +123,11 @@ class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return LinesWriter(stream, b"\t")
 
-    def read_back(self, part: StoredPart) -> Iterator[Any]:
+    def _read_back(self, part: StoredPart) -> Iterator[Any]:
         return (line.decode("utf-8", "surrogateescape").partition("\t")[::2] for line in split_lines(part.blocks()))
 
-    def dataset_format(self) -> Any:
-        return Text().dataset_format()
+    def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
+        return Text()._dataset_format(columns)
 
 
 class NotingWriter(ChunkedWriter):

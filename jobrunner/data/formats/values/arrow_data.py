@@ -55,7 +55,7 @@ class ArrowData(InputFormat):
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema:
         return self.table.schema
 
-    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize:
+    def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize:
         return TableSize(rows=len(self.table), bytes=self.table.select(schema.names).nbytes)
 
     def with_columns(self, schema: pa.Schema) -> ArrowData:

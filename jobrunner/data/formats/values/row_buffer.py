@@ -93,7 +93,7 @@ def written_schema(format: OutputFormat, given: pa.Schema) -> pa.Schema:
             map_columns(check_types, given)
             raise
     schema = given if declared is None else declared
-    partition_by = () if format.derives_partitions else format.partitioning()
+    partition_by = () if format._derives_partitions else format.partitioning()
     for name in partition_by:
         if name not in schema.names:
             raise BadOutput(f"partition_by: there is no column {name!r}, only {', '.join(schema.names)}")
@@ -146,7 +146,7 @@ class RowBuffer:
         self._bytes_max = bytes_max
         self._directory_names = list(format.partitioning())
         self._partition_by: list[str] = []  # The directory names that are fields of the rows.
-        if not format.derives_partitions:
+        if not format._derives_partitions:
             self._partition_by = self._directory_names
         self._unseen = set(self._partition_by)
         self._texts = format._row_texts()
@@ -224,7 +224,7 @@ class RowBuffer:
             for column in row_values.capture_table(table):
                 if self._texts is None:
                     self._add_column(column)
-                elif not len(column) and self._format.shares_schema:
+                elif not len(column) and self._format._shares_schema:
                     self._add_text_fields(table.schema.names)
                 else:
                     self._add_as_text(self._texts, column)
@@ -318,7 +318,7 @@ class RowBuffer:
         whole = self._declared
         if whole is None:
             whole = pa.schema(list(self._struct_type()))
-        if self._format.keeps_partition_columns:
+        if self._format._keeps_partition_columns:
             return whole
         return pa.schema([field for field in whole if field.name not in self._partition_by], whole.metadata)
 
@@ -457,8 +457,8 @@ class RowBuffer:
         return _joined(batches)
 
     def _partition_keys(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        if self._format.derives_partitions:
-            return self._format.derive_partitions(batch)
+        if self._format._derives_partitions:
+            return self._format._derive_partitions(batch)
         columns = dict(zip(batch.schema.names, batch.columns, strict=True))
         return [columns.get(name, pa.nulls(len(batch))) for name in self._partition_by]
 

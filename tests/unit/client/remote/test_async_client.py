@@ -28,7 +28,9 @@ def run(masters: FakeMasters, body: Any) -> None:
     """Run `body(client)` with an AsyncClient and a one-minute timeout."""
 
     async def main() -> None:
-        async with asyncio.timeout(60), AsyncClient.of(client_over(masters)) as client:
+        client = AsyncClient.__new__(AsyncClient)
+        client.client = client_over(masters)
+        async with asyncio.timeout(60), client:
             await body(client)
 
     asyncio.run(main())

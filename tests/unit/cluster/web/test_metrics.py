@@ -128,9 +128,7 @@ def test_service_discovery_lists_all_masters_and_live_workers(tls: bool) -> None
     workers = [WorkerInfo(4, "c:1", 1, "c", 2, "live", 0), WorkerInfo(5, "d:1", 1, "d", 2, "lost", 0)]
 
     async def call(message: object) -> ClusterInfo:
-        return ClusterInfo(
-            "0123456789ab", 0, 1, masters, workers, {}, ConsensusInfo.of("raft", voters=3, commit=2, election=2)
-        )
+        return ClusterInfo("0123456789ab", 0, 1, masters, workers, {}, ConsensusInfo("raft", 3, 2, 2, [], 1, 1, 1))
 
     files = ("ca", "cert", "key") if tls else ("", "", "")
     cluster = ClusterSection(tls_ca=files[0], tls_cert=files[1], tls_key=files[2])

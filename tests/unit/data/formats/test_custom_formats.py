@@ -308,7 +308,7 @@ def test_incomplete_format_is_rejected_by_job(options: dict[str, Any], message: 
 
 
 def test_plan_describes_built_in_format_by_name_and_options() -> None:
-    assert describe_format(jr.Records(9, 2)) == {"type": "records", "length": 9, "key": 2}
+    assert describe_format(jr.Records(9, 2)) == {"type": "records", "length": 9, "key_length": 2}
     assert load_format({"type": "parquet", "columns": ["a"]}) == jr.Parquet(("a",))
     with pytest.raises(jr.SpecError, match="newer version"):
         load_format({"type": "parquet", "filter": "a > 1"})

@@ -191,7 +191,7 @@ def test_kill_during_blocked_publication_determines_its_outcome(
     say(guarded, ExternalLockState.WAITING, "host-7")
     guarded.propose(Kill(JOB, "enough"))
     assert phase(guarded) == JobPhase.RETRACTING
-    assert job_status(guarded.state, guarded.state.jobs[JOB]).commit_lacks_lock
+    assert job_status(guarded.state, guarded.state.jobs[JOB])._commit_lacks_lock
     guarded.tick()
     guarded.tick()
     (retractor,) = guarded.running("retract")

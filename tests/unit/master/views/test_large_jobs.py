@@ -170,7 +170,7 @@ def test_cluster_status_comes_in_pages_that_fit_a_frame() -> None:
     async def call(request: GetCluster) -> ClusterInfo:
         workers, next = jobs.worker_page(state, after=request.after, bytes_max=16_384)
         sizes.append(len(msgspec.msgpack.encode(workers)))
-        return ClusterInfo("c", 0, 1, [], workers, {}, ConsensusInfo.of("raft", voters=1, commit=1, election=1), next)
+        return ClusterInfo("c", 0, 1, [], workers, {}, ConsensusInfo("raft", 1, 1, 1, [], 0, 0, 0), next)
 
     whole = asyncio.run(whole_cluster(call))
     assert [worker.id for worker in whole.workers] == list(range(700)) and whole.next is None
