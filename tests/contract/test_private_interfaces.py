@@ -172,6 +172,14 @@ def test_validators_and_defaults_keep_their_definitions():
     assert find("msgspec._core:Factory")(list).factory is list
 
 
+def test_connections_of_botocore_share_a_tls_context():
+    """data.storage.s3_access"""
+    pytest.importorskip("botocore")
+    client = find("jobrunner.data.storage.s3_access:S3Access")({"anon": True}).client()
+    pool = client._endpoint.http_session._manager.connection_from_url("https://store")
+    assert hasattr(pool.conn_kw["ssl_context"].load_verify_locations, "cache_info")
+
+
 def test_pydantic_model_lists_its_fields():
     """engine.shipping.loading.fingerprint, dataset.keys"""
     assert list(pydantic.create_model("Point", x=(int, 0)).__pydantic_fields__) == ["x"]

@@ -367,6 +367,50 @@ def test_bucket_has_its_own_options(lake: Lake, moto_server: StoreServer, monkey
     assert jr.read_delta(lake.url).collect(**INLINE) == [{"n": 1}]
 
 
+def test_table_with_its_own_profile_ignores_the_environment(
+    lake: Lake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own = {"profile": "team", "endpoint_url": os.environ["AWS_ENDPOINT_URL"]}
+    monkeypatch.setitem(fsspec.config.conf, "s3buckets", {"test": own})
+    use_profile(tmp_path, monkeypatch, f"aws_access_key_id = {KEY}\naws_secret_access_key = {SECRET}")
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
+        monkeypatch.setenv(name, "other")
+    for name in ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"):
+        monkeypatch.setenv(name, "http://127.0.0.1:1")
+    lake.proxy.refuses = lambda request: bool(request.headers["X-Amz-Security-Token"])
+    jr.from_items([{"n": 1}]).write_delta(lake.url, **INLINE)
+    assert jr.read_delta(lake.url).collect(**INLINE) == [{"n": 1}]
+
+
+def test_endpoint_that_only_deltalake_would_use_is_refused(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_ENDPOINT", os.environ["AWS_ENDPOINT_URL"])
+    monkeypatch.delenv("AWS_ENDPOINT_URL")
+    with pytest.raises(OSError, match="AWS_ENDPOINT would apply only"):
+        S3FileSystem().access.delta_options("test")
+
+
+@pytest.mark.parametrize(
+    "buckets",
+    [{"test": {"endpoint": "http://a"}}, {"s3://test": {"anon": True}}, {"anon": True}, {"test": {"key": "a"}}],
+)
+def test_options_that_would_be_ignored_are_refused(buckets: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(fsspec.config.conf, "s3buckets", buckets)
+    with pytest.raises(jr.SpecError, match=r"options .*secret"):
+        open_filesystem("s3://test/a")
+
+
+def test_client_certificate_may_have_a_separate_key() -> None:
+    filesystem = S3FileSystem(anon=True, config_kwargs={"client_cert": ["a.pem", "a.key"]})
+    assert filesystem.access.client().meta.config.client_cert == ("a.pem", "a.key")
+
+
+def test_content_encoding_loses_no_rows(lake: Lake) -> None:
+    filesystem, path = open_filesystem(f"{lake.url}/a.csv")
+    data = gzip.compress(b"id\n" + b"".join(b"%d\n" % number for number in range(200_000)), compresslevel=1)
+    filesystem.request("PutObject", path, Body=data, ContentEncoding="gzip")
+    assert jr.read_csv(lake.url).count(settings={"input.split_bytes": 100_000}, **INLINE) == 200_000
+
+
 def test_credentials_are_requested_again(lake: Lake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lake.put({"a": b"tea"})
     (tmp_path / "issued").write_text(json.dumps({"Version": 1, "AccessKeyId": KEY, "SecretAccessKey": SECRET}))
