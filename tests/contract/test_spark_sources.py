@@ -1,7 +1,10 @@
 """Incremental reads of tables that real Spark appends to, compacts, changes and rolls back."""
 
+import math
+from functools import partial
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
 
 import jobrunner as jr
@@ -91,3 +94,28 @@ def test_spark_goes_on_with_a_table_that_jobrunner_has_compacted(kind: str, tmp_
     assert jr.compact(name, format).files_added == 1
     run(upkeep, "delete from {table} where n = 3", "insert into {table} select sum(n), 'wed' from {table}")
     assert sorted(row["n"] for row in jr.open_output(name, format=format)) == [2, 5, 6, 13]
+
+
+def test_spark_finds_and_keeps_rows_with_nan(tmp_path: Path) -> None:
+    catalog = {"name": "lake", "uri": f"sqlite:///{tmp_path}/catalog.db", "warehouse": str(tmp_path)}
+    late_nan = jr.from_arrow(pa.table({"score": [1.5] * 200_000 + [math.nan]}))
+    settings = {"shuffle.buffer_bytes_max": 1 << 20}
+    tables = {}
+    for name in ("written", "compacted"):
+        tables[f"delta.`{tmp_path / name}`"] = (str(tmp_path / name), jr.Delta)
+        tables[f"lake.shop.{name}"] = (f"shop.{name}", partial(jr.Iceberg, catalog=catalog))
+    program = []
+    for table, (name, format) in tables.items():
+        late_nan.write(name, format(), inline=True, mappers=1, settings=settings)
+        if name.endswith("compacted"):
+            assert jr.compact(name, format()).files_added == 1
+        program += [
+            f"assert str(spark.sql('select max(score) from {table}').first()[0]) == 'nan'",
+            f"assert spark.sql('select * from {table} where score > 10').count() == 1",
+            f"spark.sql('delete from {table} where score < 10')",
+        ]
+    jdbc = {"type": "jdbc", "uri": f"jdbc:sqlite:{tmp_path}/catalog.db", "warehouse": str(tmp_path)}
+    run_spark(TABLES_PYTHON, "\n".join(program), tmp_path, table_settings(jdbc))
+    for name, format in tables.values():
+        (row,) = jr.read(name, format=format()).collect()
+        assert math.isnan(row["score"])

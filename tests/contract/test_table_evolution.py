@@ -173,6 +173,8 @@ def test_iceberg_keeps_comments_and_the_columns_of_its_sort_order(tmp_path: Path
     assert lake.table().schema().find_field("n").doc == "a count"
     with pytest.raises(SpecError, match="lack the column 'day'"):
         lake.submit("overwrite", schema_mode="overwrite", schema=pa.schema({"n": "int64"}))
+    lake.write([{"day": "d"}], "overwrite", schema_mode="overwrite")
+    assert lake.rows() == [{"day": "d"}]
 
 
 @pytest.mark.parametrize("mode", ["append", "overwrite"])

@@ -581,3 +581,16 @@ def test_merge_works_after_a_purge_in_spark(delta: Lake, tmp_path: Path) -> None
     assert list(Path(delta.name).rglob("deletion_vector_*"))
     merge(delta, [{"id": 2, "n": 5}])
     assert delta.read() == [{"id": 2, "n": 5}, {"id": 3, "n": 0}]
+
+
+def test_advice_for_a_change_feed_and_a_numeric_flag(delta: Lake) -> None:
+    append(delta, numbers([1, 2]))
+    new = jr.from_arrow(pa.table({"id": [1], "gone": [1]}))
+    with pytest.raises(jr.SpecError, match="a column of booleans"):
+        merge(delta, new, delete_if="gone")
+    merge(delta, new.select("id", gone=jr.col("gone") == 1), delete_if="gone")
+    delta.table().alter.set_table_properties({"delta.enableChangeDataFeed": "true"})
+    with pytest.raises(jr.SpecError, match="merge with another engine"):
+        merge(delta, numbers([2], "new"))
+    delta.table().merge(numbers([2], "new"), "s.id = t.id", "s", "t").when_matched_update_all().execute()
+    assert delta.read() == [{"id": 2, "value": "new"}]

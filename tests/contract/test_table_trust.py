@@ -58,6 +58,10 @@ def test_table_properties_name_no_module(lake: Lake, monkeypatch: pytest.MonkeyP
     assert list(jr.open_output(lake.location)) == ROWS
     with pytest.raises(SpecError, match="names Python code"):
         lake.submit()
+    del metadata["properties"]["write.py-location-provider.impl"]
+    file.write_text(json.dumps(metadata))
+    lake.write(ROWS)
+    assert len(lake.read()) == 2 * len(ROWS)
 
 
 def test_recorded_file_that_is_no_catalog_is_left_alone(lake: Lake, tmp_path: Path) -> None:

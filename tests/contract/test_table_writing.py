@@ -579,3 +579,41 @@ def test_advice_for_an_earlier_partitioning_keeps_other_partitions(iceberg: Lake
     iceberg.write(iceberg.read(), "overwrite", reads=True)
     iceberg.write([{"day": "b", "n": 3}], "overwrite_partitions")
     assert iceberg.rows() == [{"day": "a", "n": 1}, {"day": "b", "n": 3}]
+
+
+def test_advice_on_columns_leads_to_the_right_table(lake: Lake) -> None:
+    def write(rows: jr.Dataset, **options: Any) -> None:
+        rows.write(lake.name, lake.format(**options), inline=True)
+
+    rows = jr.from_arrow(pa.table({"n": [1], "N": [2], "wait": [timedelta(seconds=3)], "note": [None]}))
+    with pytest.raises(jr.JobrunnerError, match="rename one"):
+        write(rows)
+    rows = rows.rename({"N": "m"})
+    with pytest.raises(jr.JobrunnerError, match="convert it to a number"):
+        write(rows)
+    rows = rows.map(lambda row: row | {"wait": row["wait"].seconds})
+    with pytest.raises(jr.JobrunnerError, match="declare its type with schema="):
+        write(rows)
+    write(rows, schema=pa.schema({"n": "int64", "m": "int64", "wait": "int64", "note": "string"}))
+    assert lake.rows() == [{"n": 1, "m": 2, "wait": 3, "note": None}]
+
+
+def test_table_with_a_constraint_is_merged_from_another(delta: Lake, tmp_path: Path) -> None:
+    delta.write(ONE)
+    delta.table().alter.add_constraint({"positive": "n > 0"})
+    with pytest.raises(SpecError, match="write to another table and merge it with another engine"):
+        delta.submit()
+    other = Lake("delta", tmp_path, table="other")
+    other.write([{"day": "a", "n": 2}])
+    delta.table().merge(pa.table(other.table().scan()), "s.day = t.day", "s", "t").when_matched_update_all().execute()
+    assert delta.read() == [{"day": "a", "n": 2}]
+
+
+def test_table_whose_path_would_be_misread_can_be_renamed(delta: Lake, tmp_path: Path) -> None:
+    delta.write(ONE)
+    escaped = Path(delta.name).rename(tmp_path / "a%20b")
+    with pytest.raises(SpecError, match="rename it"):
+        jr.from_items(ONE).write_delta(escaped, mode="append", inline=True)
+    escaped.rename(delta.name)
+    delta.write(ONE)
+    assert delta.rows() == ONE * 2

@@ -420,3 +420,37 @@ def test_command_line_writes_a_table(db: Db, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "jobrunner", "run", "job.py", "in.txt", "--inline", "--output", "t"]
     subprocess.run([*command, "--output-format", f"database:url={db.url},mode=append"], cwd=tmp_path, check=True)
     assert db.lines() == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("db", "name"), [("postgresql", "xmin"), ("postgresql", "x" * 64), ("sqlite", "N")], indirect=["db"]
+)
+def test_field_is_written_once_it_is_renamed(db: Db, name: str) -> None:
+    rows = jr.from_arrow(pa.table({"n": [1], name: [2]}))
+    with pytest.raises(jr.JobrunnerError, match="rename the field"):
+        rows.write_database(db.url, "t", inline=True)
+    rows.rename({name: "m"}).write_database(db.url, "t", inline=True)
+    assert db.run("SELECT n, m FROM t") == [(1, 2)]
+
+
+@pytest.mark.parametrize(
+    ("db", "value", "advice", "fix", "stored"),
+    [
+        (
+            "postgresql",
+            0.5 + 1e-12,
+            "cast the field to float32",
+            lambda rows: rows.select(x=jr.col("x").cast("float32")),
+            0.5,
+        ),
+        ("sqlite", math.nan, "replace it with None", lambda rows: rows.map(lambda row: {"x": None}), None),
+    ],
+    indirect=["db"],
+)
+def test_advice_on_floats_leads_to_the_right_table(db: Db, value: float, advice: str, fix: Any, stored: Any) -> None:
+    db.run("CREATE TABLE t (x real)")
+    rows = jr.from_arrow(pa.table({"x": [value]}))
+    with pytest.raises(jr.JobrunnerError, match=advice):
+        rows.write_database(db.url, "t", mode="append", inline=True)
+    fix(rows).write_database(db.url, "t", mode="append", inline=True)
+    assert db.run("SELECT x FROM t") == [(stored,)]

@@ -5,6 +5,7 @@ Every case runs on the local disk and on a real S3 server. The tables' own libra
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import sqlite3
@@ -316,6 +317,21 @@ def test_abort_needs_its_fence_while_a_publisher_may_commit(lake: Lake, tmp_path
 
 
 @pytest.mark.parametrize("lake", ["iceberg-disk"], indirect=True)
+def test_advice_for_a_table_dropped_during_its_commit_ends_the_job(lake: Lake) -> None:
+    job = ready(lake, "append")
+    Process(job.publish, "table.publish.after=kill").wait()
+    lake.open_catalog().drop_table(lake.name)
+    with pytest.raises(StorageFailed, match="if it is gone") as refusal:
+        job.abort()
+    for name in re.findall(r"delete (\S+) and (\S+) in", str(refusal.value))[0]:
+        path = Path(lake.location, name)
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    assert job.abort() == "withdrawn"
+    lake.write(NEW)
+    assert lake.rows() == NEW
+
+
+@pytest.mark.parametrize("lake", ["iceberg-disk"], indirect=True)
 def test_files_of_a_commit_are_kept_while_the_table_has_another_name(lake: Lake) -> None:
     job = ready(lake, "append")
     Process(job.publish, "table.publish.after=kill").wait()
@@ -424,6 +440,8 @@ def test_overwriting_own_input_does_not_lose_a_concurrent_append(lake: Lake) -> 
     with pytest.raises(CommitRefused, match="changed after the job read it"):
         job.publish()
     assert job.abort() == "withdrawn" and (lake.rows(), lake.version()) == (OLD + LATER, version)
+    lake.write(lake.read() + NEW, "overwrite", reads=True)
+    assert lake.rows() == in_order(OLD + LATER + NEW)
 
 
 @pytest.mark.parametrize("lake", ["iceberg-disk"], indirect=True)

@@ -349,7 +349,8 @@ class _DeltaSnapshot(TableSnapshot):
         return self._settings.get(setting, "").lower() == "true"
 
     def _refuse(self, reason: str) -> NoReturn:
-        raise SpecError(f"{self._address} {reason}, which jobrunner cannot write: write to another table and merge it")
+        fix = "write to another table and merge it with another engine"
+        raise SpecError(f"{self._address} {reason}, which jobrunner cannot write: {fix}")
 
     def _check_removable(self, actions: Sequence[dict[str, Any]]) -> None:
         """Reject files that would stay in the table, because deltalake would remove them under another spelling."""

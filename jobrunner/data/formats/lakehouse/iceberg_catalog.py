@@ -319,7 +319,7 @@ def _check_data_path(address: TableAddress, metadata: TableMetadata) -> None:
         if value and url_of(value).rstrip("/") != default:
             raise SpecError(
                 f"{address} has {name}={shown_url(value)}, but jobrunner writes data files only to "
-                f"{shown_url(default)}: unset the property, or write to another table and merge it"
+                f"{shown_url(default)}: unset the property, or write to another table"
             )
 
 
