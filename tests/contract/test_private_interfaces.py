@@ -40,7 +40,7 @@ def find(path):
 # The function, the number of positional arguments that we pass, including self, and our keywords.
 CALLS = [
     # data.storage.gcs, hdfs and native_hdfs
-    ("gcsfs:GCSFileSystem._call", 4, ["json"]),
+    ("gcsfs:GCSFileSystem.call", 4, ["json"]),
     ("fsspec.implementations.webhdfs:WebHDFS._call", 2, ["method", "path", "destination"]),
     ("fsspec.implementations.arrow:HadoopFileSystem._strip_protocol", 1, []),
     # data.formats.lakehouse.iceberg_catalog and iceberg_trust
@@ -63,7 +63,7 @@ CALLS = [
 def test_function_accepts_our_arguments(path, positional, keywords):
     function = find(path)
     inspect.signature(function).bind(*range(positional), **dict.fromkeys(keywords))
-    assert inspect.iscoroutinefunction(function) == path.startswith("gcsfs")
+    assert not inspect.iscoroutinefunction(function)
 
 
 # --- the standard library ---------------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 import jobrunner as jr
-from tests.support.formats.tables import KINDS
+from tests.support.formats.tables import KINDS, Lake
 from tests.support.programs.spark import TABLES_PYTHON, needs_spark, run_spark, table_settings
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1800), needs_spark(TABLES_PYTHON)]
@@ -119,3 +119,28 @@ def test_spark_finds_and_keeps_rows_with_nan(tmp_path: Path) -> None:
     for name, format in tables.values():
         (row,) = jr.read(name, format=format()).collect()
         assert math.isnan(row["score"])
+
+
+def test_advice_to_rewrite_with_another_engine_leads_to_the_right_table(tmp_path: Path) -> None:
+    delta = Lake("delta", tmp_path)
+    iceberg = Lake("iceberg", tmp_path)
+    delta.write([{"n": 1}])
+    (entry,) = Path(delta.name, "_delta_log").glob("*.json")
+    entry.write_text(entry.read_text().replace("part-", "part%2D"))
+    iceberg.write([{"day": "a", "n": 1}], partition_by=["day"])
+    iceberg.table().update_spec().remove_field("day").commit()
+    iceberg.table().update_schema().delete_column("day").commit()
+    for lake in (delta, iceberg):
+        with pytest.raises(jr.SpecError, match="engine"):
+            lake.submit("overwrite")
+    statements = [
+        f"insert overwrite delta.`{delta.name}` values (1)",
+        f"call default.system.rewrite_data_files(table => '{iceberg.name}', options => map('rewrite-all', 'true'))",
+    ]
+    jdbc = {"type": "jdbc", "uri": f"jdbc:sqlite:{tmp_path}/catalog.db", "warehouse": iceberg.root}
+    settings = {name.replace("catalog.lake", "catalog.default"): value for name, value in table_settings(jdbc).items()}
+    run_spark(TABLES_PYTHON, f"for statement in {statements}: spark.sql(statement)", tmp_path, settings)
+    for lake in (delta, iceberg):
+        assert lake.read() == [{"n": 1}]
+        lake.write([{"n": 2}], "overwrite")
+        assert lake.read() == [{"n": 2}]

@@ -101,15 +101,13 @@ class LakehouseCommitter(OutputCommitter):
             if snapshot:
                 layout = snapshot.layout(format.mode)
             overwrites_input = format.mode in OVERWRITING and location in _input_locations(request)
-        read_version = None
-        if snapshot and overwrites_input:
-            read_version = snapshot.version
+        version = snapshot.version if snapshot else None
         target = LakehouseTarget(
             address=address,
             mode=mode,
             partition=format._partition_fields(),
             layout=layout,
-            read_version=read_version,
+            read_version=version if overwrites_input else None,
             schema_mode=format.schema_mode,
         )
         derived = None
@@ -127,7 +125,8 @@ class LakehouseCommitter(OutputCommitter):
             _check_location(address, location, request, is_new=snapshot is None)
             if rule is not None and not request.is_trial:
                 target, merge_files = plan_merge(target, rule, snapshot)
-        return OutputTarget(location, "table", format=output_for(format, target), merge_files=merge_files)
+        output = output_for(format, target)
+        return OutputTarget(location, "table", format=output, merge_files=merge_files, table_version=version)
 
     @classmethod
     def locate(cls, request: OutputRequest) -> str:
@@ -221,7 +220,7 @@ class LakehouseCommitter(OutputCommitter):
             self.prove_access()
             return replace(report, outcome=RunOutcome.NOTHING_NEW, committed_by=None)
         with refusals_need_access(self):
-            commit = self._job.publish(self._target, record)
+            commit = self._job.publish(self._target, record, self._plan.output.table_version)
         commit = commit or self._job.stored_commit()
         if commit is None:  # The table has just been deleted.
             return report

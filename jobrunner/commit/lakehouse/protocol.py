@@ -73,7 +73,7 @@ from jobrunner.support.settings.structs import OutputSection
 from jobrunner.support.system.files import write_atomically
 
 T = TypeVar("T")
-_Loading = BackgroundCall[TableSnapshot | None]
+_Loading = BackgroundCall[tuple[TableSnapshot | None, JobOutcome | None]]
 
 STAGING = f"{ROOT}/table/staging"
 COMMITS = f"{ROOT}/table/commits"
@@ -204,14 +204,15 @@ class TableJob:
 
     # --- publishing ---
 
-    def publish(self, target: LakehouseTarget, record: CommitRecord) -> Commit | None:
+    def publish(self, target: LakehouseTarget, record: CommitRecord, base: int | None = None) -> Commit | None:
         """Commit the winners' files unless that has happened. Return the commit if this call has made it.
 
-        Raises CommitRefused, CorruptData, StorageFailed.
+        `base` is a version from before the submission. Raises CommitRefused, CorruptData, StorageFailed.
         """
         if not is_object_store(self.address.name):  # A catalog must not be opened without proof of access.
             return self._publish(target, record, loading=None)
-        loading = BackgroundCall(open_table(self.address).load)
+        open_table(self.address)  # Imports the library, which threads should not do concurrently.
+        loading = BackgroundCall(partial(self._load, unmarked_version=base))
         with loading:
             return self._publish(target, record, loading)
 
@@ -395,8 +396,8 @@ class TableJob:
             try:
                 # Look for the mark before every try. A commit whose response was lost has raised an error although it
                 # was applied, and repeating it would append the rows twice.
-                snapshot = loading.result() if loading and error is None else open_table(self.address).load()
-                if snapshot is not None and (marked := snapshot.outcome(self.job)):
+                snapshot, marked = loading.result() if loading and error is None else self._load()
+                if snapshot is not None and marked:
                     if transactions and not self.directory.exists(self.sentinel):  # Cleanup has missed their files.
                         snapshot.delete_unapplied(self.job, transactions)
                         self._delete_staging()
@@ -461,7 +462,7 @@ class TableJob:
             if stored.layout.table_id not in ("", table_id):  # Under another name, the table may have the job's files.
                 raise SpecError(
                     f"{self.address} was renamed, dropped or replaced during the commit: give it its name back, or "
-                    f"if it is gone, delete {self.data} and {self.staging} in {shown_url(self.directory.url)}"
+                    f"if it is gone, delete {shown_url(self.directory.url)}/{self.record_path}"
                 )
             self._record_state(mark.transaction, TransactionState.ENDED)  # A fence itself needs no fence.
             failpoint("table.abort.before")
@@ -583,16 +584,18 @@ class TableJob:
 
     def _mark(self) -> JobOutcome | None:
         with table_errors("read", self.address):
-            snapshot = open_table(self.address).load()
-            if not snapshot:
-                return None
-            return snapshot.outcome(self.job)
+            return self._load()[1]
+
+    def _load(self, *, unmarked_version: int | None = None) -> tuple[TableSnapshot | None, JobOutcome | None]:
+        """Return the latest version, and the job's mark in it. To look for that, deltalake reads the log again."""
+        snapshot = open_table(self.address).load()
+        if snapshot is None or snapshot.version == unmarked_version:
+            return snapshot, None
+        return snapshot, snapshot.outcome(self.job)
 
 
 def _version_of(snapshot: TableSnapshot | None) -> int | None:
-    if snapshot is None:
-        return None
-    return snapshot.version
+    return snapshot.version if snapshot else None
 
 
 def check_creatable(address: TableAddress, layout: TableLayout) -> None:

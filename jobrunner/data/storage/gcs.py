@@ -7,7 +7,6 @@ its generation, which changes with every write.
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import json
 import uuid
@@ -30,7 +29,6 @@ from jobrunner.data.storage.retries import send
 if TYPE_CHECKING:
     from gcsfs import GCSFileSystem
 
-_NO_SUCH = frozenset({404})
 _REFUSED = frozenset({304, 412})
 _UNKNOWN = frozenset({400, 405, 501})  # Emulators return these for unsupported requests.
 
@@ -39,8 +37,7 @@ def read_range(filesystem: GCSFileSystem, path: str, *, start: int, end: int) ->
     """Like gcsfs's `cat_file`, but also return the generation that the response names."""
     # Without this encoding, GCS would decompress the whole file.
     request_headers = {"Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "gzip"}
-    call = filesystem._call("GET", filesystem.url(path), headers=request_headers)
-    headers, data = asyncio.run_coroutine_threadsafe(call, filesystem.loop).result()
+    headers, data = filesystem.call("GET", filesystem.url(path), headers=request_headers)
     if generation := headers.get("x-goog-generation"):
         return data, {"generation": generation}
     return data, {}
@@ -57,16 +54,11 @@ class GcsStore(GenericStore):
 
     def call(self, method: str, url: str, *names: str, path: str, **arguments: Any) -> Any:
         """Send a JSON API request and translate its errors."""
-
-        def request() -> Any:
-            call = self.filesystem._call(method, url, *names, **arguments)
-            return asyncio.run_coroutine_threadsafe(call, self.filesystem.loop).result()
-
         try:
-            return send(f"gs://{path}", request)
+            return send(f"gs://{path}", lambda: self.filesystem.call(method, url, *names, **arguments))
         except Exception as error:
             status = int(getattr(error, "code", 0) or 0)
-            if isinstance(error, FileNotFoundError) or status in _NO_SUCH:
+            if isinstance(error, FileNotFoundError) or status == 404:
                 raise FileNotFoundError(errno.ENOENT, "no such object", path) from error
             if isinstance(error, FileExistsError) or status in _REFUSED:
                 raise FileExistsError(errno.EEXIST, "precondition failed", path) from error

@@ -233,6 +233,7 @@ def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget
         can_swap=target.can_swap,
         can_withdraw=target.can_withdraw,
         not_promised=target.not_promised,
+        table_version=target.table_version,
         limit=request.limit,
         is_on_overlay=is_on_overlay(target.url),
         is_printed=request.is_printed,

@@ -176,6 +176,7 @@ class OutputTarget(PlanValue, frozen=True):
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
     format: PlannedFormat = None  # If set, it replaces the job's output format, adding details of the existing output.
     merge_files: bytes = b""  # For a merge, the encoded `TableFiles` of the table, even if that does not exist.
+    table_version: int | None = None  # A version of the table from before the submission.
 
 
 class TablePosition(PlanValue, frozen=True):
@@ -202,11 +203,12 @@ class OutputPlan(PlanValue, frozen=True):
     mode: FileMode
     format: PlannedFormat
     extension: str
-    commit: str = "directory"  # This field and the next four come from the OutputTarget.
+    commit: str = "directory"  # This field and the next five come from the OutputTarget.
     can_create: bool = True
     can_swap: bool = True
     can_withdraw: bool = True
     not_promised: list[str] = []
+    table_version: int | None = None
     is_on_overlay: bool = False  # The submitter sees the output on an overlay file system (data/storage/mounts.py).
     formats: tuple[FormatEntry, ...] = ()  # The formats of all the job's outputs, for the manifest.
     is_printed: bool = False  # The output is only printed, so rows become JSON lines if the format cannot hold rows.

@@ -79,6 +79,13 @@ def test_delta_log_is_loaded_once_to_plan_and_once_to_commit(proxy: Proxy, url: 
     assert count(requests, "_last_checkpoint") == 1
 
 
+def test_unchanged_table_is_not_searched_for_the_mark(proxy: Proxy, url: str) -> None:
+    jr.from_arrow(SALES).write_delta(url, inline=True)
+    requests = record(proxy)
+    jr.from_arrow(SALES).write_delta(url, mode="append", inline=True)
+    assert count(requests, r"^GET .*_delta_log/0+\.json") <= 4  # Each load reads it twice.
+
+
 def test_iceberg_metadata_is_loaded_once_to_plan(proxy: Proxy, url: str, tmp_path: Path) -> None:
     catalog = {"uri": f"sqlite:///{tmp_path}/catalog.db", "warehouse": url}
     jr.from_arrow(SALES).write_iceberg("shop.sales", catalog=catalog, inline=True)

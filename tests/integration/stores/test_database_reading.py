@@ -170,7 +170,7 @@ def test_value_that_arrow_would_change_fails_by_name(url, declared, good, bad, m
     insert(url, [bad])
     with pytest.raises(BadInput, match=f"^column 'c' of table t .*{message}") as refusal:
         list(format.read_split(split, ReadContext()))
-    last_advice = str(refusal.value).partition("a query that has ")[2].split(" or ")[-1]
+    last_advice = str(refusal.value).partition("a query that has ")[2].partition(", or leave")[0].split(" or ")[-1]
     query = f"SELECT {last_advice.replace('column', 'c')} AS c FROM t"
     assert jr.read_database(url, query=query).filter(jr.col("c").is_not_null()).count(inline=True) == 2
 

@@ -5,7 +5,6 @@ Every case runs on the local disk and on a real S3 server. The tables' own libra
 
 import contextlib
 import os
-import re
 import shutil
 import signal
 import sqlite3
@@ -323,9 +322,7 @@ def test_advice_for_a_table_dropped_during_its_commit_ends_the_job(lake: Lake) -
     lake.open_catalog().drop_table(lake.name)
     with pytest.raises(StorageFailed, match="if it is gone") as refusal:
         job.abort()
-    for name in re.findall(r"delete (\S+) and (\S+) in", str(refusal.value))[0]:
-        path = Path(lake.location, name)
-        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    Path(str(refusal.value).partition("gone, delete ")[2]).unlink()
     assert job.abort() == "withdrawn"
     lake.write(NEW)
     assert lake.rows() == NEW

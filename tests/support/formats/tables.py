@@ -65,6 +65,7 @@ class Lake:
         output = OutputPlan(
             target.url, "error", describe_format(target.format), ".parquet", "table", key=key_named(key)
         )
+        output = replace(output, table_version=target.table_version)
         write = TableWrite(CommitPlan(job, output, [], OutputSection(publish_attempts_max=3, retry_ms=10)))
         write.committer.write_sentinel()
         return write

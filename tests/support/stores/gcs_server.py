@@ -13,7 +13,6 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, ClassVar
 from urllib.parse import parse_qs, unquote, urlsplit
 
-from jobrunner.data.storage.filesystem import without_grpc
 from jobrunner.data.storage.gcs import GcsStore
 
 Stored = tuple[bytes, int, dict[str, str]]
@@ -175,8 +174,8 @@ def gcs_endpoint() -> Iterator[str]:
 @contextmanager
 def gcs_store() -> Iterator[GcsStore]:
     """Yield a gcsfs-backed store that is connected to a new fake server."""
-    import gcsfs
+    from gcsfs.core import GCSFileSystem
 
     with gcs_endpoint() as endpoint:
         options = {"token": "anon", "project": "p", "use_listings_cache": False, "skip_instance_cache": True}
-        yield GcsStore(without_grpc(gcsfs.GCSFileSystem(endpoint_url=endpoint, **options)))
+        yield GcsStore(GCSFileSystem(endpoint_url=endpoint, **options))
