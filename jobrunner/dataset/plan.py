@@ -500,6 +500,13 @@ def is_plain(node: Node) -> bool:
     return isinstance(node, FilterNode | ProjectNode) and not node.functions
 
 
+def named_fields(node: Node) -> tuple[str, ...]:
+    """Return the input columns that a node names, even if it also reads whole records."""
+    if isinstance(node, ProjectNode):
+        return node.projection.reads
+    return tuple(name for key in node.keys for name in key.columns or ())
+
+
 def is_selection(node: Node) -> bool:
     """Return whether a node has some of the records of its input, unchanged but in any order."""
     if isinstance(node, MapNode):

@@ -47,6 +47,7 @@ from jobrunner.dataset.plan import (
     ReadNode,
     UnionNode,
     is_selection,
+    named_fields,
     output_of,
     reads_of,
     topological,
@@ -126,7 +127,7 @@ def checked_columns(root: CheckedNode) -> tuple[str, ...] | None:
     for node in set(topological(root)).difference(written):
         if node.reads is None:
             return None
-        names.update(node.projection.reads if isinstance(node, ProjectNode) else node.reads)
+        names.update(named_fields(node))
     for projection in (node.projection for node in written if isinstance(node, ProjectNode)):
         added = [*projection.computed, *projection.renamed.values()]
         names |= {name for name in added if projection.copied_column(name) in names}
@@ -263,9 +264,8 @@ def _named_columns(root: Node, settings: Settings | None) -> dict[Node, set[str]
 
 
 def _named_in_input(node: Node, position: int, later: set[str], settings: Settings | None) -> set[str]:
-    names = {name for key in node.keys for name in key.columns or ()}
+    names = set(named_fields(node))
     if isinstance(node, ProjectNode):
-        names = set(node.projection.reads)
         if not node.projection.unnested:
             names.update(filter(None, (node.projection.copied_column(name) for name in later)))
     elif isinstance(node, JoinNode):

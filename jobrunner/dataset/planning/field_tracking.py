@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.fields import FieldStep
-from jobrunner.dataset.plan import Node, is_selection, topological
+from jobrunner.dataset.plan import Node, is_selection, named_fields, topological
 from jobrunner.dataset.planning.branches import Branch
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.field_notes import NoteBatchFields, NoteChunkFields, NoteFields
@@ -66,12 +66,6 @@ class FieldTracker:
         if isinstance(node, nodes.SortNode):
             return node.count > 0
         return is_selection(node) or isinstance(node, nodes.ExplodeNode)
-
-
-def named_fields(node: Node) -> tuple[str, ...]:
-    if isinstance(node, nodes.ProjectNode):
-        return node.projection.reads
-    return tuple(name for key in node.keys for name in key.columns or ())
 
 
 def _is_made_by_function(node: Node) -> bool:

@@ -177,8 +177,6 @@ class _FilterPlanner:
         node = place.source
         if self._uses[node] > 1 or node.functions or not self._plan.input_schemas(node):
             return []
-        if isinstance(node, FilterNode):
-            return [place._replace(consumer=node, position=0)]
         sources, implied = column_sources(self._plan, node)
         if isinstance(node, JoinNode) and node.spec.how in ("inner", "semi"):
             sources = implied

@@ -11,12 +11,7 @@ from functools import partial
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.dataset.plan import (
-    AggregateNode,
-    DistinctNode,
-    ExplodeNode,
-    FilterNode,
     JoinNode,
-    Key,
     KeyedNode,
     LimitNode,
     MapNode,
@@ -25,12 +20,11 @@ from jobrunner.dataset.plan import (
     ReadNode,
     SampleNode,
     ShuffleNode,
-    SortNode,
     UnionNode,
     output_of,
     topological,
 )
-from jobrunner.dataset.planning.demands import UNKNOWN_COLUMN, trace_filters, without_functions
+from jobrunner.dataset.planning.hints import UNKNOWN_COLUMN, carried_column, trace_filters, without_functions
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
@@ -89,20 +83,12 @@ def row_conditions(root: Node, settings: Settings) -> Mapping[Node, Expression]:
 
 def _origin(settings: Settings, node: Node, position: int, name: str) -> Expression:
     """Return a column of a node in terms of one input, if filtering that input by it changes no other row."""
-    source = None
+    source = carried_column(node, name)
     match node:
         case ProjectNode(projection=projection) if name in projection.computed:
             return without_functions(projection.computed[name])
-        case ProjectNode(projection=projection):
-            source = projection.copied_column(name)
-        case FilterNode() | SortNode() | SampleNode() | ShuffleNode() | UnionNode() | MapNode(method="filter"):
+        case SampleNode() | ShuffleNode() | UnionNode() | MapNode(method="filter"):
             source = name
-        case DistinctNode(key=Key(fields=(None,))):
-            source = name
-        case ExplodeNode() if name != node.name:
-            source = name
-        case AggregateNode(key=key) | DistinctNode(key=key):
-            source = next((field for field in key.fields if isinstance(field, str) and field == name), None)
         case JoinNode():
             source = _joined_column(node, position, settings, name)
     if source is None:

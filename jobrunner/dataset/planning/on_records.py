@@ -21,7 +21,7 @@ from jobrunner.dataset.operators import Apply, CarriedRows, Filter, FlatMap, Map
 from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import Estimates
-from jobrunner.dataset.planning.field_tracking import FieldTracker, named_fields
+from jobrunner.dataset.planning.field_tracking import FieldTracker
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records import grouping
 from jobrunner.dataset.records.columns import Explode, KeepFields, ProjectFields, Where
@@ -96,7 +96,7 @@ class RecordPlanner:
         operator = self._narrow_operator(node)
         continued = []
         for branch in branches:
-            branch = _reading(branch, nodes.Key(operator.method, named_fields(node)))
+            branch = _reading(branch, nodes.Key(operator.method, nodes.named_fields(node)))
             if branch.gives_batches:
                 continued.append(branch.then(_on_batches(operator), node.call))
             elif branch.gives_single_records:

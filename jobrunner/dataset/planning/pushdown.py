@@ -2,28 +2,28 @@
 
 A condition moves towards the sources only if that cannot change a result, add a failure or hide one. So it never
 crosses a user's function, and it stays where it is if it or the expression before it can fail. Even then its source
-learns of it as a *hint*, to skip the files and row groups that have no matching row.
+receives it as a hint (see `hints.py`).
 """
 
 import operator
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
-from functools import reduce
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache, partial, reduce
 
 import msgspec
 from msgspec.structs import replace
 
+from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import (
     Column,
     Expression,
     can_fail,
-    columns_in,
     conjuncts,
-    disjuncts,
     substitute,
 )
 from jobrunner.dataset.plan import Node
+from jobrunner.dataset.planning.hints import carried_column, implied_conditions, reads_only, source_hints
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 
 Sources = Mapping[str, str]  # For the columns of a node that are copies, the column of one of its inputs.
@@ -32,7 +32,6 @@ Sources = Mapping[str, str]  # For the columns of a node that are copies, the co
 class _Condition(msgspec.Struct, frozen=True, eq=False):
     expression: Expression
     call: nodes.CallSite
-    is_hint: bool = False  # A later filter checks it.
 
 
 def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
@@ -49,6 +48,15 @@ def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
                 arriving[source] = conditions
             else:
                 shared[node, position] = conditions
+    sources_of = cache(partial(column_sources, plan))
+
+    def input_column(node: Node, position: int, name: str) -> str | None:
+        if plan.input_schemas(node) is None:
+            return None
+        _, implied = sources_of(node)
+        return implied[position].get(name)
+
+    hints = source_hints(plan.root, input_column)
     rewritten: dict[Node, Node] = {}
     for node in all_nodes:
         inputs = tuple(
@@ -56,7 +64,7 @@ def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
             for position, source in enumerate(node.inputs)
         )
         if isinstance(node, nodes.ReadNode):
-            result = plan.copy(node, hints=tuple(condition.expression for condition in arriving[node]))
+            result = plan.copy(node, hints=tuple(hints[node]))
         elif _movable_condition(plan, node) is not None:
             result = inputs[0]
         else:
@@ -69,20 +77,14 @@ def _filtered(plan: ResolvedPlan, node: Node, conditions: Iterable[_Condition]) 
     """Return a node followed by one filter for each call that the conditions come from."""
     by_call: dict[int, list[_Condition]] = defaultdict(list)
     for condition in conditions:
-        if not condition.is_hint:
-            by_call[id(condition.call)].append(condition)
+        by_call[id(condition.call)].append(condition)
     for same_call in by_call.values():
-        expression = _all_of(condition.expression for condition in same_call)
+        expression = reduce(operator.and_, (condition.expression for condition in same_call))
         call = replace(same_call[0].call, arguments=str(expression))
         filtered = nodes.FilterNode(call, (node,), expression)
         plan.schemas[filtered] = plan.schemas[node]
         node = filtered
     return node
-
-
-def _all_of(expressions: Iterable[Expression]) -> Expression:
-    result: Expression = reduce(operator.and_, expressions)
-    return result
 
 
 def _movable_condition(plan: ResolvedPlan, node: Node) -> Expression | None:
@@ -101,18 +103,17 @@ def _pass_on(
     passed: list[list[_Condition]] = [[] for _ in node.inputs]
     if not (conditions and node.inputs) or node.functions or plan.input_schemas(node) is None:
         return conditions, passed
-    is_fallible = any(can_fail(expression) for expression in node.expressions)
+    if any(map(can_fail, node.expressions)):
+        return conditions, passed
     exact, implied = column_sources(plan, node)
     staying = []
     for condition in conditions:
-        is_checked = _move(node, condition, exact, passed)
-        if not is_checked or is_fallible:
+        if not _move(node, condition, exact, passed):
             staying.append(condition)
         for sources, exact_sources, target in zip(implied, exact, passed, strict=True):
-            if not _has_all(exact_sources, condition.expression):
-                target += _implied(condition, sources)
-    if is_fallible:
-        passed = [list(map(_as_hint, target)) for target in passed]
+            if not reads_only(condition.expression, exact_sources):
+                parts = implied_conditions(condition.expression, sources)
+                target += [_renamed(condition, part, sources) for part in parts]
     return staying, passed
 
 
@@ -124,16 +125,7 @@ def _pass_filter(
     safe = [part for part in parts if not can_fail(part.expression)]
     if not fallible:
         return [], [safe + later]
-    staying = fallible + later
-    return staying, [safe + list(map(_as_hint, staying))]
-
-
-def _as_hint(condition: _Condition) -> _Condition:
-    return replace(condition, is_hint=True)
-
-
-def _has_all(sources: Container[str], expression: Expression) -> bool:
-    return bool(columns_in(expression)) and all(name in sources for name in columns_in(expression))
+    return fallible + later, [safe]
 
 
 def _renamed(condition: _Condition, expression: Expression, sources: Sources) -> _Condition:
@@ -143,7 +135,7 @@ def _renamed(condition: _Condition, expression: Expression, sources: Sources) ->
 
 def _move(node: Node, condition: _Condition, exact: Sequence[Sources], passed: list[list[_Condition]]) -> bool:
     """Pass a condition to the inputs that have its columns. Return whether the node's result then satisfies it."""
-    have_columns = [_has_all(sources, condition.expression) for sources in exact]
+    have_columns = [reads_only(condition.expression, sources) for sources in exact]
     for has_columns, sources, target in zip(have_columns, exact, passed, strict=True):
         if has_columns:
             target.append(_renamed(condition, condition.expression, sources))
@@ -152,49 +144,24 @@ def _move(node: Node, condition: _Condition, exact: Sequence[Sources], passed: l
     return any(have_columns)
 
 
-def _implied(condition: _Condition, sources: Sources) -> list[_Condition]:
-    """Return what a condition says about some of its columns: `(a & x) | (b & y)` implies `a | b`."""
-    alternatives = []
-    for alternative in disjuncts(condition.expression):
-        parts = [part for part in conjuncts(alternative) if _has_all(sources, part)]
-        if not parts:
-            return []
-        alternatives.append(_all_of(parts))
-    return [_renamed(condition, reduce(operator.or_, alternatives), sources)]
-
-
 def column_sources(plan: ResolvedPlan, node: Node) -> tuple[list[Sources], list[Sources]]:
     """Return, for each input, the columns on which filtering it is the same as filtering the node's result.
 
     Also return the columns on which filtering an input is safe only if the result is filtered too.
     """
     schemas = [plan.schemas[source] for source in node.inputs]
-    same = {name: name for name in schemas[0].names}
-    exact: Sources = {}
-    match node:
-        case nodes.JoinNode():
-            return _join_sources(plan, node)
-        case nodes.UnionNode():
-            fields = plan.schemas[node]
-            of_inputs: list[Sources] = [
-                {field.name: field.name for field in schema if field in fields} for schema in schemas
-            ]
-            return of_inputs, of_inputs
-        case nodes.ProjectNode(projection=projection):
-            outputs = projection.outputs(schemas[0])
-            exact = {name: output.name for name, output in outputs.items() if isinstance(output, Column)}
-        case nodes.ExplodeNode(name=exploded):
-            exact = {name: name for name in same if name != exploded}
-        case nodes.SortNode() | nodes.DistinctNode(key=nodes.Key(columns=None)):
-            exact = same
-        case nodes.AggregateNode(key=key) | nodes.DistinctNode(key=key):
-            exact = {field: field for field in key.fields if isinstance(field, str)}
+    if isinstance(node, nodes.JoinNode):
+        return _join_sources(node.spec, *schemas)
+    fields = plan.schemas[node]
+    if isinstance(node, nodes.UnionNode):
+        same: list[Sources] = [{field.name: field.name for field in schema if field in fields} for schema in schemas]
+        return same, same
+    present = set(schemas[0].names)
+    exact = {name: source for name in fields.names if (source := carried_column(node, name)) and source in present}
     return [exact], [exact]
 
 
-def _join_sources(plan: ResolvedPlan, node: nodes.JoinNode) -> tuple[list[Sources], list[Sources]]:
-    spec = node.spec
-    left, right = (plan.schemas[source] for source in node.inputs)
+def _join_sources(spec: nodes.JoinSpec, left: "pa.Schema", right: "pa.Schema") -> tuple[list[Sources], list[Sources]]:
     if spec.how == "outer":
         return [{}, {}], [{}, {}]
     from_left = {name: name for name in left.names}

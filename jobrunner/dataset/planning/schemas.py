@@ -8,24 +8,28 @@ from contextlib import contextmanager
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.data.formats.lazy_imports import pa, value_texts
+from jobrunner.data.formats.lazy_imports import arrow_types, pa, value_texts
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.traffic import BackgroundCall
-from jobrunner.dataset.expressions.tree import Call
+from jobrunner.dataset.expressions.tree import Call, Expression
 from jobrunner.dataset.plan import (
     HIDDEN,
+    AggregateNode,
     JoinNode,
     JoinStrategy,
     Node,
+    ProjectNode,
     ReadNode,
+    named_fields,
+    ordered_nodes,
     reads_of,
     topological,
 )
-from jobrunner.dataset.planning.demands import find_demands
+from jobrunner.dataset.planning.hints import carried_column, source_hints
 from jobrunner.dataset.scans.factory import begin_listing, is_file_scan, open_scan
-from jobrunner.dataset.scans.interface import Demand, EmptySourceError, PrunedSource, Scan, UnreadableSourceError
+from jobrunner.dataset.scans.interface import EmptySourceError, PrunedSource, Scan, UnreadableSourceError
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 
@@ -103,19 +107,31 @@ def resolve(
     instead.
     """
     plan = ResolvedPlan(root, schemas={}, scans={})
-    demands = find_demands(root, needs_result=needs_result)
+    ordered = ordered_nodes(root, is_ordered=needs_result)
+
+    def input_column(node: Node, position: int, name: str) -> str | None:
+        # The order of a join's result depends on the sizes of its sides, which skipping files would change.
+        if isinstance(node, JoinNode) and position == 0 and node.spec.how != "outer" and node not in ordered:
+            return name
+        return carried_column(node, name)
+
+    named = _named_columns(root, needs_result=needs_result)
+    hints = source_hints(root, input_column)
+    for node in reads_of(root):
+        if named[node] is None and not getattr(node.source.format, "columns", ()):
+            del hints[node]  # Whole rows have the columns of all partitions.
     listed = [node for node in reads_of(root) if node.incremental is None and is_file_scan(node.source)]
     listings = {node: begin_listing(node.source, settings) for node in listed}
     try:
-        _add_schemas(plan, settings, tolerated, listings, demands)
-        if not _is_partial(plan) or _has_checked_names(plan, demands):
+        _add_schemas(plan, settings, tolerated, listings, hints)
+        if not _is_partial(plan) or not _needs_unopened_files(plan, named):
             return plan
     except SpecError:
         if not _is_partial(plan):
             raise
     # A column may exist only in the partitions that were not opened.
     plan = ResolvedPlan(root, schemas={}, scans={})
-    _add_schemas(plan, settings, tolerated, listings, demands={})
+    _add_schemas(plan, settings, tolerated, listings, hints={})
     return plan
 
 
@@ -123,13 +139,35 @@ def _is_partial(plan: ResolvedPlan) -> bool:
     return any(scan.unopened_files for scan in plan.scans.values())
 
 
-def _has_checked_names(plan: ResolvedPlan, demands: Mapping[Node, Demand]) -> bool:
-    """Return False if a column that is missing from a schema would be noticed only by a node without a schema."""
-    return not any(
-        demands[source].columns is not None and source in plan.schemas and node not in plan.schemas
-        for node in demands
-        for source in node.inputs
-    )
+def _needs_unopened_files(plan: ResolvedPlan, named: Mapping[Node, frozenset[str] | None]) -> bool:
+    """Return whether those files may change a column's type, or have a named column that no schema is checked for."""
+    for node, scan in plan.scans.items():
+        names = named[node]
+        used = (field.type for field in scan.schema if names is None or field.name in names)
+        if scan.unopened_files and any(arrow_types.contains_type(kind, _is_null_or_struct) for kind in used):
+            return True
+    inputs_of_untyped = (source for node in named if node not in plan.schemas for source in node.inputs)
+    return any(named[source] is not None and source in plan.schemas for source in inputs_of_untyped)
+
+
+def _is_null_or_struct(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_null(kind) or pa.types.is_struct(kind))
+
+
+def _named_columns(root: Node, *, needs_result: bool) -> dict[Node, frozenset[str] | None]:
+    """Return for each node all names that later nodes use, or None if they need whole rows or share the node."""
+    named = {root: None if needs_result else frozenset[str]()}
+    for node in reversed(topological(root)):
+        later = named[node]
+        if isinstance(node, AggregateNode) or (isinstance(node, ProjectNode) and not node.projection.keeps_others):
+            later = frozenset()
+        has_suffix = isinstance(node, JoinNode) and node.spec.suffix  # A name's side then depends on all columns.
+        for source in node.inputs:
+            if later is None or node.reads is None or has_suffix or source in named:
+                named[source] = None
+            else:
+                named[source] = later.union(named_fields(node))
+    return named
 
 
 def _add_schemas(
@@ -137,7 +175,7 @@ def _add_schemas(
     settings: Settings | Mapping[str, object] | None,
     tolerated: type[UnreadableSourceError] | tuple[()],
     listings: Mapping[ReadNode, BackgroundCall[Listing]],
-    demands: Mapping[Node, Demand],
+    hints: Mapping[Node, list[Expression]],
 ) -> None:
     for node in topological(plan.root):
         schema = None
@@ -148,7 +186,7 @@ def _add_schemas(
                     settings,
                     incremental=node.incremental,
                     expected=node.expected,
-                    demand=demands.get(node),
+                    hints=hints.get(node, ()),
                     listed=listings.get(node),
                 )
             except tolerated:

@@ -47,7 +47,6 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
 
     These are float32 and ordered categoricals. `inputs` may have only such columns; others get the null type.
     """
-    names = [name for key in node.keys for name in key.columns or ()]
     fields: Iterable[pa.Field] = ()
     if isinstance(node, nodes.UnionNode):
         fields = [field for schema in inputs for field in schema if _is_in_union(field, inputs)]
@@ -57,10 +56,8 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
         if not node.spec.filters and not node.spec.suffix:  # With a suffix, their names depend on the left side's.
             fields += [field for field in right if field.name not in node.spec.shared]
     elif node.reads is not None:
-        if isinstance(node, nodes.ProjectNode):
-            names += node.projection.reads
         known = {field.name: field.type for field in inputs[0]}
-        fields = _after(node, pa.schema(dict.fromkeys(names, pa.null()) | known)) or ()
+        fields = _after(node, pa.schema(dict.fromkeys(nodes.named_fields(node), pa.null()) | known)) or ()
         if isinstance(node, nodes.ProjectNode):
             computed = node.projection.computed
             fields = [

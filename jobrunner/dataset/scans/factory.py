@@ -7,7 +7,7 @@ A scan lists its files or loads its table once, and the job reads exactly what i
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -22,7 +22,8 @@ from jobrunner.data.storage.filesystem import is_file_server, preload, use_confi
 from jobrunner.data.storage.listing import Listing, list_sources
 from jobrunner.data.storage.traffic import BackgroundCall
 from jobrunner.data.storage.urls import is_local
-from jobrunner.dataset.scans.interface import Demand, Scan, UnreadableSourceError, local_context
+from jobrunner.dataset.expressions.tree import Expression
+from jobrunner.dataset.scans.interface import Scan, UnreadableSourceError, local_context
 from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
@@ -37,12 +38,13 @@ def open_scan(
     *,
     incremental: IncrementalOptions | None = None,
     expected: ExpectedColumns | None = None,
-    demand: Demand | None = None,
+    hints: Sequence[Expression] = (),
     listed: BackgroundCall[Listing] | None = None,
 ) -> Scan | None:
     """Return the scan of a source, or None if its format has no known columns. `settings` is the run option.
 
     With `incremental`, only its files are opened. `listed` is the result of `begin_listing`.
+    Partitions that the `hints` rule out may stay unopened, and are then never read.
     Raises UnreadableSourceError, and SpecError if the files of the source disagree about the type of a column.
     """
     format = input_format(source.format)
@@ -60,10 +62,13 @@ def open_scan(
     section = replace(resolved.input, bad_records=source.on_error or resolved.input.bad_records)
     context = replace(local_context(section), _expected=expected)
     if isinstance(format, FileInputFormat) and incremental is not None:
-        return files.open_new_files(urls, format, incremental.files, context)
+        if not any(file.bytes for file in incremental.files):
+            return None
+        require_extras([format])
+        return files.open_files(urls, format, Listing(tuple(incremental.files)), context, hints=())
     if isinstance(format, FileInputFormat):
         listed = listed or begin_listing(source, resolved)
-        return files.open_files(urls, format, listed.result(), context, demand or Demand())
+        return files.open_files(urls, format, listed.result(), context, hints)
     if is_table(format):
         from jobrunner.dataset.scans.lakehouse import open_tables
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from jobrunner.client.job import Input
 from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.metadata import metadata_of
-from jobrunner.data.columns.types import contains_type, plain_schema, value_type
+from jobrunner.data.columns.types import plain_schema, value_type
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.inputs import (
     ByteRange,
@@ -26,7 +26,6 @@ from jobrunner.data.formats.inputs import (
 )
 from jobrunner.data.formats.lazy_imports import row_values, value_texts
 from jobrunner.data.formats.projection import NarrowedFiles
-from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.formats.schemas import load_schema
 from jobrunner.data.formats.tabular.avro import Avro
 from jobrunner.data.formats.tabular.columnar import ColumnFormat
@@ -42,7 +41,6 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.scans.interface import (
     CONSTANT_BYTES,
-    Demand,
     EmptySourceError,
     PrunedSource,
     Scan,
@@ -59,22 +57,25 @@ _FOOTERS_MAX = 256  # The number of files whose row groups are pruned in one pas
 
 
 def open_files(
-    urls: Sequence[str], format: FileInputFormat, listing: Listing, context: ReadContext, demand: Demand
+    urls: Sequence[str], format: FileInputFormat, listing: Listing, context: ReadContext, hints: Sequence[Expression]
 ) -> Scan | None:
     """Return the scan of listed files. Raises UnreadableSourceError, and SpecError for conflicting types."""
     if not listing.files and (declared := _declared_schema(urls)) is not None:
         return _FileScan(urls, format, listing, context, declared)
-    return _open_listed(urls, format, listing, context, demand)
-
-
-def open_new_files(
-    urls: Sequence[str], format: FileInputFormat, files: Sequence[InputFile], context: ReadContext
-) -> Scan | None:
-    """Like `open_files`, for files that are already listed."""
-    if not any(file.bytes for file in files):
+    try:
+        if type(format) is Parquet:
+            return _ParquetScan(urls, format, listing, context, hints)
+        stored = format.table_schema(listing.files, context)
+    except (BadInput, BadCompression, InputChanged) as error:
+        raise UnreadableSourceError(f"input: {error.message}") from error
+    except OSError as error:
+        raise UnreadableSourceError(shown_url(f"input: {error}")) from error
+    if stored is None:
         return None
-    require_extras([format])
-    return _open_listed(urls, format, Listing(tuple(files)), context, Demand())
+    if isinstance(format, Csv) and context._expected.is_lenient:
+        taken = {field.name: field.type for field in stored if field.type == context._expected.types.get(field.name)}
+        format = replace(format, types=format.types | taken)
+    return _FileScan(urls, format, listing, context, stored)
 
 
 def has_rows(format: Csv, files: Sequence[InputFile], section: InputSection) -> bool:
@@ -108,25 +109,6 @@ def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:
     return united_schema(schemas)
 
 
-def _open_listed(
-    urls: Sequence[str], format: FileInputFormat, listing: Listing, context: ReadContext, demand: Demand
-) -> Scan | None:
-    try:
-        if type(format) is Parquet:
-            return _ParquetScan(urls, format, listing, context, demand)
-        stored = format.table_schema(listing.files, context)
-    except (BadInput, BadCompression, InputChanged) as error:
-        raise UnreadableSourceError(f"input: {error.message}") from error
-    except OSError as error:
-        raise UnreadableSourceError(shown_url(f"input: {error}")) from error
-    if stored is None:
-        return None
-    if isinstance(format, Csv) and context._expected.is_lenient:
-        taken = {field.name: field.type for field in stored if field.type == context._expected.types.get(field.name)}
-        format = replace(format, types=format.types | taken)
-    return _FileScan(urls, format, listing, context, stored)
-
-
 def directory_type(texts: pa.Array) -> pa.DataType:
     """Infer a type in which different directory names stay different. As floats, 3.10 and 3.1 would be equal."""
     if texts.null_count == len(texts):
@@ -136,10 +118,6 @@ def directory_type(texts: pa.Array) -> pa.DataType:
     if pa.types.is_floating(kind) or len(values.unique()) < len(texts.unique()):
         return pa.string()
     return kind
-
-
-def _depends_on_other_files(kind: pa.DataType) -> bool:
-    return bool(pa.types.is_null(kind) or pa.types.is_struct(kind))
 
 
 class _SelectedFile(msgspec.Struct, frozen=True):
@@ -265,32 +243,31 @@ class _FileScan(Scan):
 
 class _ParquetScan(_FileScan):
     def __init__(
-        self, urls: Sequence[str], format: Parquet, listing: Listing, context: ReadContext, demand: Demand
+        self, urls: Sequence[str], format: Parquet, listing: Listing, context: ReadContext, hints: Sequence[Expression]
     ) -> None:
         from jobrunner.data.formats.tabular.parquet_footers import Footers  # Other formats need no pyarrow.parquet.
 
         files = [file for file in listing.files if file.bytes]
         self._footers = Footers(format)
-        if format.columns:
-            demand = replace(demand, columns=frozenset(format.columns))
-        if not self._open_demanded(urls, format, files, context, demand):
+        if not self._open_matching(urls, format, files, context, hints):
             self._footers.load(files)
         self.unopened_files = len(files) - len(self._footers.groups)
         super().__init__(urls, format, listing, context, self._footers.united_schema())
 
-    def _open_demanded(
-        self, urls: Sequence[str], format: Parquet, files: Sequence[InputFile], context: ReadContext, demand: Demand
+    def _open_matching(
+        self,
+        urls: Sequence[str],
+        format: Parquet,
+        files: Sequence[InputFile],
+        context: ReadContext,
+        hints: Sequence[Expression],
     ) -> bool:
-        """Read only the footers of partitions that pass the conditions. Return whether they determine the schema."""
-        if demand.columns is None or not demand.conditions or not files:
+        """Read only the footers of partitions that pass the hints. Return whether they determine the schema."""
+        if not hints or not files:
             return False
         names = set(file_columns(files[0])).intersection(*map(file_columns, files))
         selected = names.intersection(format.columns or names)  # Any other name belongs to the other side of a join.
-        conditions = [
-            condition
-            for condition in demand.conditions
-            if columns_in(condition) and selected.issuperset(columns_in(condition))
-        ]
+        conditions = [hint for hint in hints if selected.issuperset(columns_in(hint))]
         if not conditions:
             return False
         declared = {name: kind for name, kind in format.types.items() if name in names}
@@ -305,10 +282,7 @@ class _ParquetScan(_FileScan):
         # A file's own column takes precedence over its directory.
         is_shadowed = any(name in stored.names for condition in conditions for name in columns_in(condition))
         has_declared = names.union(stored.names).issuperset([*format.columns, *format.types])
-        may_widen = any(
-            contains_type(field.type, _depends_on_other_files) for field in stored if field.name in demand.columns
-        )
-        return bool(chosen) and has_declared and not is_shadowed and not may_widen
+        return bool(chosen) and has_declared and not is_shadowed
 
     @cached_property
     def _positions(self) -> dict[InputFile, int]:

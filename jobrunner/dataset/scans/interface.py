@@ -42,17 +42,6 @@ class EmptySourceError(UnreadableSourceError):
     """A source has no columns because it has no rows. A job may run."""
 
 
-class Demand(msgspec.Struct, frozen=True):
-    """What a job asks of a source.
-
-    columns:    All names that the job may use, including those of other sources. None if it takes whole rows.
-    conditions: The job discards the rows for which any of these is not true.
-    """
-
-    columns: frozenset[str] | None = None
-    conditions: tuple[Expression, ...] = ()
-
-
 class PrunedSource(msgspec.Struct, frozen=True, dict=True):
     """Some columns of a source, without some of the rows that its filters reject.
 
@@ -98,7 +87,7 @@ class Scan:
 
     schema: pa.Schema
     metadata: Mapping[str, ColumnMetadata] = {}
-    unopened_files = 0  # Files that a `Demand` has ruled out. The schema may lack some of their columns.
+    unopened_files = 0  # Files that the hints of `open_scan` have ruled out. The schema may lack some of their columns.
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         """Return the input with these columns, in this order. It may lack rows for which some filter is not true."""

@@ -1,0 +1,104 @@
+"""Tracing filters back to the sources, which use them as *hints* to skip files, row groups or rows.
+
+A hint never replaces its filter, so a source may ignore it. Filters are traced up to three times:
+
+    before a load       to choose its new files
+    before the schemas  so that the footers of partitions that are ruled out stay unread
+    in the optimizer    where schemas also let a filter pass a union, or reach the right side of a join
+"""
+
+import operator
+from collections import Counter
+from collections.abc import Callable, Container, Mapping
+from functools import reduce
+
+from jobrunner.dataset import plan as nodes
+from jobrunner.dataset.expressions.tree import (
+    Column,
+    Expression,
+    columns_in,
+    conjuncts,
+    disjuncts,
+    functions_in,
+    substitute,
+)
+from jobrunner.dataset.plan import Node
+
+UNKNOWN_COLUMN = Column(f"{nodes.HIDDEN}unknown")  # No directory has it, so it may have any value.
+
+
+def trace_filters(root: Node, origin: Callable[[Node, int, str], Expression]) -> Mapping[Node, Expression]:
+    """Return for each node the condition that later filters put on its rows.
+
+    `origin` gives a node's column in terms of its input at a position, or UNKNOWN_COLUMN if filters must stop there.
+    """
+    conditions: dict[Node, Expression] = {root: UNKNOWN_COLUMN}
+    for node in reversed(nodes.topological(root)):
+        later = conditions[node]
+        if isinstance(node, nodes.FilterNode):
+            later = reduce(operator.and_, [*map(without_functions, conjuncts(node.condition)), later])
+        for position, source in enumerate(node.inputs):
+            origins = {name: origin(node, position, name) for name in columns_in(later) if name != UNKNOWN_COLUMN.name}
+            condition = substitute(later, origins)
+            if source in conditions:
+                condition = condition | conditions[source]
+            if set(columns_in(condition)) == {UNKNOWN_COLUMN.name}:
+                condition = UNKNOWN_COLUMN
+            conditions[source] = condition
+    return conditions
+
+
+def without_functions(expression: Expression) -> Expression:
+    if functions_in(expression):
+        return UNKNOWN_COLUMN
+    return expression
+
+
+def source_hints(root: Node, input_column: Callable[[Node, int, str], str | None]) -> dict[Node, list[Expression]]:
+    """Return the hints of each source. No hint passes a user's function, or a node with several consumers.
+
+    `input_column` gives the name of a node's column in its input at a position, or None if filters must stop there.
+    """
+    uses = Counter(source for node in nodes.topological(root) for source in node.inputs)
+
+    def origin(node: Node, position: int, name: str) -> Expression:
+        if node.functions or uses[node.inputs[position]] > 1:
+            return UNKNOWN_COLUMN
+        return Column(input_column(node, position, name) or UNKNOWN_COLUMN.name)
+
+    conditions = trace_filters(root, origin)
+    hints: dict[Node, list[Expression]] = {}
+    for node in nodes.reads_of(root):
+        known = set(columns_in(conditions[node])) - {UNKNOWN_COLUMN.name}
+        hints[node] = [hint for part in conjuncts(conditions[node]) for hint in implied_conditions(part, known)]
+    return hints
+
+
+def carried_column(node: Node, name: str) -> str | None:
+    """Return the column of a node's only input that can be filtered in place of its result's column `name`, or None."""
+    match node:
+        case nodes.ProjectNode(projection=projection) if name not in projection.unnested:
+            return projection.copied_column(name)
+        case nodes.FilterNode() | nodes.SortNode() | nodes.DistinctNode(key=nodes.Key(fields=(None,))):
+            return name
+        case nodes.ExplodeNode() if name != node.name:
+            return name
+        case nodes.AggregateNode(key=key) | nodes.DistinctNode(key=key):
+            return next((field for field in key.fields if isinstance(field, str) and field == name), None)
+    return None
+
+
+def reads_only(expression: Expression, names: Container[str]) -> bool:
+    """Return whether an expression reads some of these columns, and no others."""
+    return bool(columns_in(expression)) and all(name in names for name in columns_in(expression))
+
+
+def implied_conditions(condition: Expression, names: Container[str]) -> list[Expression]:
+    """Return what a condition implies for some of its columns, if anything: `(a & x) | (b & y)` implies `a | b`."""
+    alternatives = []
+    for alternative in disjuncts(condition):
+        parts = [part for part in conjuncts(alternative) if reads_only(part, names)]
+        if not parts:
+            return []
+        alternatives.append(reduce(operator.and_, parts))
+    return [reduce(operator.or_, alternatives)]
