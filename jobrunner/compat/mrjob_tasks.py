@@ -236,9 +236,9 @@ class _FunctionRun:
         return _replaced(sys, stdout=self._text_stdout, stderr=self._text_stderr)
 
     def watch(self, items: Iterable[Item]) -> Iterator[Item]:
-        from jobrunner.engine.runtime.user_code import ProgressMeter  # Submitters do not import the runtime.
+        from jobrunner.engine.runtime.user_code import with_progress  # Submitters do not import the runtime.
 
-        return ProgressMeter(self._task.progress).watch(items)
+        return with_progress(items, self._task.progress)
 
     def results(self, blocks: Iterator[bytes]) -> Iterator[Pair]:
         """Return the lazy results of the job's functions."""

@@ -14,7 +14,7 @@ from itertools import islice
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.engine.functions.context import task
-from jobrunner.engine.runtime.user_code import ProgressMeter
+from jobrunner.engine.runtime.user_code import with_progress
 from jobrunner.support.error_text import counted
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.file_counts import TO_WRITE
@@ -29,7 +29,7 @@ class RecordFindings(Operator, frozen=True):
 
     def run(self, items: Iterator[object]) -> Iterator[Finding]:
         shown = [f"{record!r:.300}" for record in islice(items, _SHOWN_ROWS)]
-        others = sum(1 for _ in ProgressMeter(task().progress).watch(items))
+        others = sum(1 for _ in with_progress(items, task().progress))
         if shown:
             yield self.name, len(shown) + others, shown
 

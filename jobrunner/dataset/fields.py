@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from jobrunner.data.columns.fields import as_row
+from jobrunner.dataset.plan import describe_clashes
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.support.errors import Fatal
 
@@ -87,13 +88,6 @@ def _no_record_has(method: str, name: str) -> str:
     return f"{method}: no record has the field {name!r}"
 
 
-def clash_error(join: str, names: Sequence[object]) -> Fatal:
-    noun = "fields" if len(names) > 1 else "field"
-    shown = ", ".join(map(repr, names))
-    fix = 'pass suffix="_right" to rename those of the right side'
-    return Fatal(f"{join}: both sides have the {noun} {shown:.500}; {fix}")
-
-
 class FieldStep(msgspec.Struct, frozen=True, kw_only=True):
     """What an operation does with the fields of its input."""
 
@@ -124,6 +118,6 @@ def known_fields(steps: Sequence[FieldStep]) -> KnownFields:
         fields = step.apply(fields)
         noted = task().noted_fields.get(position, dict)()
         if step.join and (clashes := [name for name in noted if noted[name] and fields.get(name)]):
-            raise clash_error(step.join, clashes)
+            raise Fatal(f"{step.join}: {describe_clashes(clashes)}")
         add_known(fields, noted)
     return fields

@@ -49,7 +49,7 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
             output = _output_at(url)
             if output is not None and _format_name(output) not in _SCANNED_OUTPUTS:
                 return _table_of_output(output, count)
-            format = _detect_format(url, output)
+            format = _detect_format(url) if output is None else _format_name(output)
         resolved = input_format(format)
         scan = open_scan(Input(url, resolved), settings)
         if scan is None:
@@ -88,9 +88,7 @@ def _table_of_output(output: Output, count: int) -> pa.Table:
     return _table_of_records(output, count, is_pair=output.columns is None)
 
 
-def _detect_format(url: str, output: Output | None) -> str:
-    if output is not None:
-        return _format_name(output)
+def _detect_format(url: str) -> str:
     if table := find_table(url):
         return table.kind
     files, problems = list_first(url, _FILES_EXAMINED)

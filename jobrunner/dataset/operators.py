@@ -23,7 +23,7 @@ import msgspec
 
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
-from jobrunner.data.formats.lazy_imports import arrow, arrow_types, object_reuse, pa, value_batches
+from jobrunner.data.formats.lazy_imports import arrow, arrow_types, object_reuse, pa, value_batches, value_types
 from jobrunner.data.formats.textual.text import WHOLE_LINE
 from jobrunner.dataset.expressions.tree import Expression, functions_in
 from jobrunner.dataset.fields import FieldStep, blame, known_fields
@@ -41,7 +41,7 @@ from jobrunner.engine.functions.user_function import (
     prepare_protected,
     with_limits,
 )
-from jobrunner.engine.runtime.user_code import ProgressMeter, RecordCursor, Steps
+from jobrunner.engine.runtime.user_code import RecordCursor, Steps, with_progress
 from jobrunner.support.error_text import DROP_RECORDS
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import ErrorPolicy
@@ -344,7 +344,7 @@ class Apply(Operator, frozen=True):
         else:
             results = chain.from_iterable(starmap(self.apply, calls.runs(items)))
         if self.may_yield:  # Report progress here, because the next operator may buffer all results.
-            results = ProgressMeter(task().progress).watch(results)
+            results = with_progress(results, task().progress)
         if function.setup is None and function.close is None:
             return results
         first = self._results_of(function.setup)
@@ -385,13 +385,10 @@ class Apply(Operator, frozen=True):
 
     def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
         from jobrunner.engine.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
-        from jobrunner.engine.runtime.record_errors import guard_for
+        from jobrunner.engine.runtime.record_errors import ErrorGuard
 
         takes_batches = self.takes == "batches"
-        if takes_batches:
-            copy = _same
-        else:
-            copy = object_reuse.copy_if_mutable
+        copy = value_types.unchanged if takes_batches else object_reuse.copy_if_mutable
 
         async def call(record: object) -> Iterable[object]:
             return self.awaited(record, await function.call(record))
@@ -414,15 +411,11 @@ class Apply(Operator, frozen=True):
             returned=lambda results: map(copy, results),
             yielded=yielded,
             batches=takes_batches,
-            guard=guard_for(self.policy, function.limits, dropped=self.dropped),
+            guard=ErrorGuard(self.policy, function.limits, dropped=self.dropped) if self.policy else None,
             blames=not takes_batches,
         )
         for results in calls.run(map(copy, items)):
             yield from results
-
-
-def _same(value: object) -> object:
-    return value
 
 
 class Map(Apply, frozen=True):
@@ -500,7 +493,7 @@ class MapBatches(Apply, frozen=True):
 
     def batches_of(self, items: Iterator[Any], *, are_batches: bool) -> Iterator[object]:
         """Yield the function's arguments."""
-        from jobrunner.dataset.tables.batches import full_batches, growing_slices
+        from jobrunner.dataset.tables.batches import GrowingSlices, full_batches
         from jobrunner.dataset.tables.frames import in_format
 
         if not are_batches:
@@ -508,7 +501,7 @@ class MapBatches(Apply, frozen=True):
         elif self.batch_size:
             batches = full_batches(items, self.batch_size)
         elif self.starts_small:
-            batches = growing_slices(items)
+            batches = GrowingSlices().slices(items)
         else:
             batches = slices_of(items, None)
         return (in_format(batch, self.batch_format) for batch in batches)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, TypeVar
 
-from jobrunner.data.formats.inputs import RecordReader
+from jobrunner.data.formats.inputs import KnownPositions, RecordReader
 from jobrunner.engine.functions.context import OutsideTask, SplitInfo, task
 from jobrunner.engine.runtime.user_code import CursorMark, RecordCursor
 from jobrunner.support.ids import RecordPosition
@@ -39,14 +39,6 @@ class _SelectedPositions(RecordReader):
         return _SelectedPositions(self._source.positions(count), self._rows)
 
 
-class _WholeFile(RecordReader):
-    def __init__(self, url: str) -> None:
-        self._url = url
-
-    def position(self, record: int) -> RecordPosition:
-        return RecordPosition(self._url, -1)
-
-
 def read_ahead(rows: T) -> Iterator[T]:
     """Yield rows that may come from several files, and meanwhile keep them from being attributed to the last record."""
     current = task()
@@ -56,7 +48,7 @@ def read_ahead(rows: T) -> Iterator[T]:
     split = current.split = current.whole_split
     cursor.pinned = CursorMark()
     if isinstance(split, SplitInfo) and split.length:
-        cursor.pinned = CursorMark(_WholeFile(split.path))
+        cursor.pinned = CursorMark(KnownPositions([RecordPosition(split.path, -1)]))
     yield rows
     current.split = split_before
     cursor.pinned = pinned_before

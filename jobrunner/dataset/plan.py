@@ -200,10 +200,7 @@ class JoinSpec(msgspec.Struct, frozen=True):
         left_names = set(left.names)
         clashes = [name for name in added if name in left_names]
         if clashes and self.suffix is None:
-            noun = "fields" if len(clashes) > 1 else "field"
-            shown = ", ".join(map(repr, clashes))
-            fix = 'pass suffix="_right" to rename those of the right side'
-            raise SpecError(f"both sides have the {noun} {shown:.500}; {fix}")
+            raise SpecError(describe_clashes(clashes))
         names = {}
         for name in added:
             new_name = name
@@ -226,6 +223,13 @@ class JoinSpec(msgspec.Struct, frozen=True):
         if self.how == "outer":
             return ()
         return (tuple(left),)
+
+
+def describe_clashes(names: Sequence[object]) -> str:
+    """Return the message for fields that both sides of a join have."""
+    noun = "fields" if len(names) > 1 else "field"
+    shown = ", ".join(map(repr, names))
+    return f'both sides have the {noun} {shown:.500}; pass suffix="_right" to rename those of the right side'
 
 
 class Projection(msgspec.Struct, frozen=True, eq=False):
@@ -551,15 +555,17 @@ def reads_of(root: Node) -> list[ReadNode]:
     return [node for node in topological(root) if isinstance(node, ReadNode)]
 
 
-def with_reads(root: Node, change: Callable[[ReadNode], ReadNode]) -> Node:
-    """Return a copy of a plan with each source changed."""
+def rewritten(root: Node, rewrite: Callable[[Node, tuple[Node, ...]], Node]) -> Node:
+    """Replace each node by the result of `rewrite`, which also receives the node's new inputs."""
     copies: dict[Node, Node] = {}
     for node in topological(root):
-        if isinstance(node, ReadNode):
-            copies[node] = change(node)
-        else:
-            copies[node] = replace(node, inputs=tuple(copies[source] for source in node.inputs))
+        copies[node] = rewrite(node, tuple(copies[source] for source in node.inputs))
     return copies[root]
+
+
+def with_reads(root: Node, change: Callable[[ReadNode], ReadNode]) -> Node:
+    """Return a copy of a plan with each source changed."""
+    return rewritten(root, lambda node, new: change(node) if isinstance(node, ReadNode) else replace(node, inputs=new))
 
 
 def topological(root: Node, inputs_of: Callable[[Node], Sequence[Node]] = attrgetter("inputs")) -> list[Node]:

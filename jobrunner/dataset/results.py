@@ -103,11 +103,10 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
     formats = [input_format(node.source.format) for node in reads_of(root)]
     preload = ["jobrunner.dataset.operators", *(type(format).__module__ for format in formats if is_built_in(format))]
     urls = [node.source.urls for node in reads_of(root)]
-    if not any(map(may_know_columns, formats)):
-        return expecting_run(options, preload, urls=urls)
-    preload += ["jobrunner.dataset.tables.dictionaries", "jobrunner.dataset.tables.joins"]
-    if any("pyarrow.parquet" in format.preload for format in formats):
-        preload.append("pyarrow.parquet")
+    if any(map(may_know_columns, formats)):
+        preload += ["jobrunner.dataset.tables.dictionaries", "jobrunner.dataset.tables.joins"]
+        if any("pyarrow.parquet" in format.preload for format in formats):
+            preload.append("pyarrow.parquet")
     return expecting_run(options, preload, urls=urls)
 
 

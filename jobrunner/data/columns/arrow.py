@@ -5,7 +5,7 @@
 that is not forked would pay for importing them.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
@@ -31,6 +31,8 @@ Mask = npt.NDArray[np.bool_]
 
 NUMPY = (np.generic, np.ndarray)  # Scalars and arrays.
 
+# The most rows in a batch that an operator makes. Their keys and row numbers fit in the CPU cache.
+BATCH_ROWS = 1 << 17
 _BYTES_MAX = (1 << 31) - 1  # Per column.
 _BINARY = pa.binary()
 _SHORT_TEXT_CHARS = 48
@@ -68,6 +70,13 @@ def stored(array: pa.Array, dtype: npt.DTypeLike) -> np.ndarray:
     return np.frombuffer(array.buffers()[1], item, len(array), array.offset * item.itemsize)
 
 
+def integers_of(array: pa.Array) -> Integers:
+    """Return signed integers, dates or times as int64, with 0 for nulls."""
+    numbers: Integers = stored(array, f"int{array.type.bit_width}").astype(np.int64, copy=False)
+    valid = validity(array)
+    return numbers if valid is None else numbers * valid
+
+
 def validity(array: pa.Array) -> Mask | None:
     """Return a mask of the values that are not null, or None if there are no nulls."""
     if not array.null_count:
@@ -90,6 +99,43 @@ def batch_of(
     if isinstance(columns, Mapping):
         return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
     return pa.RecordBatch.from_arrays(columns, schema=schema)
+
+
+def join_batches(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
+    """Concatenate batches of one schema, as far as offsets and dictionary indices allow. A single one is not copied."""
+    if len(batches) < 2:
+        return batches
+    try:
+        columns = [pa.concat_arrays(chunks) for chunks in zip(*(batch.columns for batch in batches), strict=True)]
+    except (pa.ArrowInvalid, pa.ArrowCapacityError, pa.ArrowNotImplementedError):
+        middle = len(batches) // 2
+        return join_batches(batches[:middle]) + join_batches(batches[middle:])
+    return [batch_of(columns, sum(map(len, batches)), batches[0].schema)]
+
+
+def pieces(sizes: Integers, bytes_max: int, *, rows_max: int = BATCH_ROWS) -> Iterator[slice]:
+    """Divide rows of these sizes into ranges of at most `bytes_max`, or of a single row."""
+    ends = np.cumsum(sizes)
+    start = 0
+    while start < len(ends):
+        bytes_before = ends[start] - sizes[start]
+        fitting = int(np.searchsorted(ends, bytes_before + bytes_max, side="right"))
+        stop = min(max(fitting, start + 1), start + rows_max)
+        yield slice(start, stop)
+        start = stop
+
+
+def offsets_of(lengths: Integers) -> Integers:
+    """Return 0 and the running totals of `lengths`."""
+    offsets = np.zeros(len(lengths) + 1, np.int64)
+    np.cumsum(lengths, out=offsets[1:])
+    return offsets
+
+
+def decoded(column: pa.Array) -> pa.Array:
+    if pa.types.is_dictionary(column.type):
+        return column.dictionary_decode()
+    return column
 
 
 def text_column(values: Sequence[str | None]) -> pa.Array:
@@ -277,7 +323,7 @@ def _decimals(column: pa.Array) -> list[Any]:
 
 
 def _dates(column: pa.Array) -> list[Any] | None:
-    days = np.frombuffer(column.buffers()[1], np.int32, len(column), 4 * column.offset)
+    days = stored(column, np.int32)
     if len(days) >= _SHARED_DATES_ROWS_MIN and days.min() >= 0 and days.max() < _COMMON_DAYS:
         return cast("list[Any]", _common_dates().take(days).tolist())
     if not _fit_python(days, "D"):
@@ -378,20 +424,13 @@ def as_array(column: pa.ChunkedArray) -> pa.Array:
 def numbers_of(column: pa.Array | pa.ChunkedArray) -> np.ndarray:
     """Return a column without nulls as a numpy array: zero-copy for numbers, and as uint8 for booleans."""
     if isinstance(column, pa.ChunkedArray):
-        if column.num_chunks == 1:
-            column = column.chunk(0)
-        else:
-            column = pa.concat_arrays(column.chunks)
+        column = as_array(column)
     assert not column.null_count, column.type
-    data = column.buffers()[1]
     if pa.types.is_boolean(column.type):
         byte, bit = divmod(column.offset, 8)
-        packed = np.frombuffer(data or b"", np.uint8)[byte:]
+        packed = np.frombuffer(column.buffers()[1] or b"", np.uint8)[byte:]
         return np.unpackbits(packed, count=bit + len(column), bitorder="little")[bit:]
-    kind = numpy_type(column.type)
-    if not data:
-        return np.frombuffer(b"", kind)
-    return np.frombuffer(data, kind, len(column), column.offset * kind.itemsize)
+    return stored(column, numpy_type(column.type))
 
 
 @cache
@@ -415,8 +454,7 @@ def cast_bytes(column: pa.Array, kind: pa.DataType) -> pa.Array:
 
 def binary_column(values: Sequence[bytes], kind: pa.DataType = _BINARY) -> pa.Array:
     """Convert byte strings to a pa.binary() or pa.large_binary() column."""
-    ends = np.zeros(len(values) + 1, np.int64)
-    np.cumsum(np.fromiter(map(len, values), np.int64, len(values)), out=ends[1:])
+    ends = offsets_of(np.fromiter(map(len, values), np.int64, len(values)))
     if kind == _BINARY:
         if ends[-1] > _BYTES_MAX:
             raise pa.ArrowCapacityError(f"{ends[-1]} bytes in one column")
@@ -435,23 +473,18 @@ def text_scalar(value: str) -> pa.Scalar:
     return binary_column([value.encode()]).cast(pa.string())[0]
 
 
-def aggregate(table: pa.Table, aggregates: Sequence[tuple[str, str]], keys: Sequence[str] = ("key",)) -> pa.Table:
-    """Group by the columns `keys` and return one row per group, in unspecified order.
+def aggregate(function: str, keys: pa.Array | pa.ChunkedArray, *values: pa.Array | pa.ChunkedArray) -> list[pa.Array]:
+    """Return the distinct keys in any order, followed by each column of `values` reduced by a function such as "sum".
 
-    `aggregates` lists (column, function) pairs, each of which produces a column named `column_function`. The pair ("",
-    "count_all") counts the rows of each group into the column `count_all`.
+    The function "count_all" takes no values, and counts the rows of each key.
     """
-    wanted = []
-    for column, function in aggregates:
-        if column:
-            wanted.append(([column], f"hash_{function}", None, f"{column}_{function}"))
-        else:
-            wanted.append(([], f"hash_{function}", None, function))
+    names = [str(number) for number in range(len(values))]
+    wanted = [([name], f"hash_{function}", None, name) for name in names] or [([], f"hash_{function}", None, "rows")]
     steps = [
-        Declaration("table_source", TableSourceNodeOptions(table)),
-        Declaration("aggregate", AggregateNodeOptions(wanted, keys=list(keys))),
+        Declaration("table_source", TableSourceNodeOptions(pa.table([keys, *values], ["key", *names]))),
+        Declaration("aggregate", AggregateNodeOptions(wanted, keys=["key"])),
     ]
-    return Declaration.from_sequence(steps).to_table(use_threads=False)
+    return list(map(as_array, Declaration.from_sequence(steps).to_table(use_threads=False).columns))
 
 
 def copy_if_table(item: object) -> object:

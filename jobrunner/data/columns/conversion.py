@@ -157,10 +157,7 @@ def _uuid_bytes(texts: pa.Array, path: str) -> pa.Array:
 def _allows_nulls(kind: pa.DataType) -> bool:
     if pa.types.is_run_end_encoded(kind):
         return _allows_nulls(kind.value_type)
-    if pa.types.is_map(kind):
-        fields = [kind.item_field]
-    else:
-        fields = [kind.field(number) for number in range(kind.num_fields)]
+    fields = [kind.item_field] if pa.types.is_map(kind) else children(kind)
     return all(field.nullable and _allows_nulls(field.type) for field in fields)
 
 

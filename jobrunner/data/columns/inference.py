@@ -46,9 +46,9 @@ _TYPES = {kind: name for name, kind in _ARROW.items()}
 def type_of(values: Sequence[object]) -> ColumnType | None:
     """Return the narrowest column type for all values, or None. Raises ColumnTypeError for an unsupported value."""
     kinds = set(map(type, values)) - {_NONE}
-    if len(kinds) < 2:
-        if not kinds:
-            return "null"
+    if not kinds:
+        return "null"
+    if len(kinds) == 1:
         return _type_of_kind(kinds.pop(), values)
     ordered = sorted(kinds, key=lambda kind: kind.__name__)
     return merge_types([_type_of_kind(kind, [v for v in values if type(v) is kind]) for kind in ordered])

@@ -36,6 +36,7 @@ from jobrunner.data.columns.arrow import (
     decimal_column,
     number_column,
     numbers_of,
+    offsets_of,
     struct_of,
     text_column,
 )
@@ -504,7 +505,7 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
     try:
         items = column_of(list(chain.from_iterable(values)), item_type, path)
     except ColumnTypeError:
-        if kind is not tuple or item_type is not None or not _have_one_length(values):
+        if kind is not tuple or item_type is not None or len(set(map(len, values))) > 1:
             raise
         return _tuple_column(values, target, path)
     return pa.ListArray.from_arrays(_offsets(values), items)
@@ -526,18 +527,13 @@ def _fit_struct(tuples: Sequence[Sized], target: pa.DataType) -> bool:
     return bool(pa.types.is_struct(target)) and set(map(len, tuples)) == {target.num_fields}
 
 
-def _have_one_length(values: Sequence[Sized]) -> bool:
-    return len(set(map(len, values))) == 1
-
-
 def _tuple_column(tuples: Sequence[tuple[object, ...]], target: pa.DataType | None, path: str) -> pa.StructArray:
     fields = {f"f{number}": items for number, items in enumerate(zip(*tuples, strict=True))}
     return _struct_of_fields(fields, len(tuples), target, path)
 
 
 def _offsets(values: Sequence[Sized]) -> pa.Array:
-    ends = np.zeros(len(values) + 1, np.int64)
-    np.cumsum(np.fromiter(map(len, values), np.int64, len(values)), out=ends[1:])
+    ends = offsets_of(np.fromiter(map(len, values), np.int64, len(values)))
     return number_column(ends).cast(pa.int32())
 
 

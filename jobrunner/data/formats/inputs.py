@@ -247,10 +247,10 @@ class RecordReader:
 
         Async map functions need this. Override it if `position` is too slow to be called for every record.
         """
-        return _KnownPositions([self.position(record) for record in range(count)])
+        return KnownPositions([self.position(record) for record in range(count)])
 
 
-class _KnownPositions(RecordReader):
+class KnownPositions(RecordReader):
     def __init__(self, positions: list[RecordPosition | None]) -> None:
         self._positions = positions
 

@@ -7,8 +7,7 @@ files, so `--resume` can reuse the tasks of unchanged files.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from copy import copy
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 import pyarrow as pa
@@ -22,12 +21,10 @@ from jobrunner.data.formats.inputs import (
     InputSplit,
     ReadContext,
     RecordReader,
-    RowConversionError,
     ScanWork,
     open_range,
     open_split,
     path_value,
-    rows_of,
 )
 from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import shown_url
@@ -39,8 +36,6 @@ from jobrunner.support.spec.scan_hints import ScanHints
 if TYPE_CHECKING:
     from jobrunner.data.formats.lakehouse.table import TableSnapshot
     from jobrunner.data.storage.listing import Listing
-
-_LIST_ROWS = 1 << 10
 
 
 class NarrowedFiles(FileInputFormat):
@@ -147,15 +142,6 @@ class _ConformingReader(RecordReader):
         self._file = file
         self._format = format
         self._constants: dict[str, pa.Scalar] = {}
-        self._first = 0  # The index of the last list in its batch.
-
-    def __iter__(self) -> Iterator[list[Any]]:
-        for batch in self.batches():
-            for self._first in range(0, len(batch), _LIST_ROWS):
-                try:
-                    yield rows_of(batch.slice(self._first, _LIST_ROWS))
-                except RowConversionError as error:
-                    raise self._bad(f"{error}; leave it out with drop(), or cast it") from error
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         for batch in self._reader.batches():
@@ -166,7 +152,7 @@ class _ConformingReader(RecordReader):
             try:
                 conformed = conform_batch(batch, self._schema_for(batch), self._constants)
             except ColumnTypeError as error:
-                raise self._bad(str(error)) from error
+                raise BadInput(f"{shown_url(self._file.url)}: {error}", url=self._file.url, offset=0) from error
             yield conformed
 
     def _schema_for(self, batch: pa.RecordBatch) -> pa.Schema:
@@ -177,12 +163,7 @@ class _ConformingReader(RecordReader):
         return schema
 
     def position(self, record: int) -> RecordPosition | None:
-        return self._reader.position(self._first + record)
+        return self._reader.position(record)
 
     def positions(self, count: int) -> RecordReader:
-        frozen = copy(self)
-        frozen._reader = self._reader.positions(self._first + count)
-        return frozen
-
-    def _bad(self, reason: str) -> BadInput:
-        return BadInput(f"{shown_url(self._file.url)}: {reason}", url=self._file.url, offset=0)
+        return self._reader.positions(count)

@@ -345,22 +345,9 @@ class ManifestStore:
 
     def __init__(self, store: ObjectStore) -> None:
         self._store = store
-        self.honours_create = store.honours_create
-        self.can_withdraw = store.can_withdraw
-        self.endpoint = store.endpoint
-        self.reserve = store.reserve
-        self.fill = store.fill
-        self.read = store.read
-        self.head = store.head
-        self.put = store.put
-        self.create = store.create
-        self.replace = store.replace
-        self.delete = store.delete
-        self.delete_version = store.delete_version
-        self.delete_many = store.delete_many
-        self.list_sizes = store.list_sizes
-        self.list_files = store.list_files
-        self.uploads = store.uploads
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._store, name)
 
     def stage(self, target: str, source: str, metadata: dict[str, str]) -> ObjectSink:
         return _ManifestSink(self._store, source)

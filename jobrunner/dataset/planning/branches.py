@@ -53,7 +53,7 @@ _NAME_CHARS_MAX = 22  # Leaves room for the suffixes of the stages that the grap
 class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options of the shuffle that feeds a reduce stage. See `GraphBuilder.reduce`."""
 
-    is_sorted: bool = False
+    partition: TotalOrder | None = None
     tasks: int = 0
     combine: object = None
     sort_values: bool = False
@@ -227,21 +227,8 @@ class Stages:
         shuffle = branch.shuffle
         if shuffle is None:
             return self.builder.map(name, function, *branch.parents, broadcasts=broadcasts, label=label)
-        return self.builder.reduce(
-            name,
-            function,
-            *branch.parents,
-            combine=shuffle.combine,
-            partition=TotalOrder() if shuffle.is_sorted else None,
-            sort_values=shuffle.sort_values,
-            tasks=shuffle.tasks,
-            keeps_order=shuffle.keeps_order,
-            input_bytes=shuffle.input_bytes,
-            may_coalesce=shuffle.may_coalesce,
-            sides=shuffle.sides,
-            broadcasts=broadcasts,
-            label=label,
-        )
+        options = msgspec.structs.asdict(shuffle)
+        return self.builder.reduce(name, function, *branch.parents, broadcasts=broadcasts, label=label, **options)
 
     def close_all(self, branches: Sequence[Branch], last: Operator, call: CallSite | None = None) -> tuple[str, ...]:
         """End each branch with the operator `last`."""
@@ -318,7 +305,7 @@ class Stages:
                 parents = self.close_all(branches, Store(), call)
             else:
                 parents = self.close_all(branches, ByPosition(), call)
-            shuffle = ShuffleOptions(is_sorted=not tasks, tasks=tasks)
+            shuffle = ShuffleOptions(partition=None if tasks else TotalOrder(), tasks=tasks)
             return Branch(parents=parents, shuffle=shuffle).then(Ungroup()).receiving(branches)
         from jobrunner.dataset.tables.exchange import EvenRanges, LoadBatches, StoreBatches
 

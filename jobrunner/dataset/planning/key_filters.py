@@ -36,6 +36,7 @@ from jobrunner.dataset.plan import (
     SampleNode,
     UnionNode,
     is_plain,
+    rewritten,
     topological,
 )
 from jobrunner.dataset.planning.estimates import Estimates
@@ -227,10 +228,7 @@ def _own_scan(plan: ResolvedPlan, side: Node) -> Node:
     is_whole = all(is_plain(step) and not isinstance(step, FilterNode) for step in steps)
     if not (is_whole and plan.pruned_source(source).is_cheap_to_repeat):
         return side
-    copy = plan.copy(source)
-    for step in steps:
-        copy = plan.copy(step, inputs=(copy,))
-    return copy
+    return rewritten(side, lambda node, inputs: plan.copy(node, inputs=inputs))
 
 
 def _key_pairs(plan: ResolvedPlan, join: JoinNode, filtered_side: int) -> Iterator[_KeyPair]:

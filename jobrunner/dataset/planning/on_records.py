@@ -28,6 +28,7 @@ from jobrunner.dataset.records.columns import Explode, KeepFields, ProjectFields
 from jobrunner.dataset.records.field_notes import SendFields
 from jobrunner.dataset.records.joins import BroadcastJoin, Join, JoinSide, Summarize
 from jobrunner.engine.functions.reducers import First
+from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.user_function import short_name
 
 Branches = Sequence[Branch]
@@ -163,7 +164,7 @@ class RecordPlanner:
     def _shuffle(self, node: nodes.KeyedNode, branches: Branches, *, is_ordered: bool) -> Branch:
         before, shuffle, after = _shuffle_steps(node, is_ordered=is_ordered)
         if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
-            shuffle = replace(shuffle, is_sorted=False, tasks=1)  # One task has its keys in order without a sample.
+            shuffle = replace(shuffle, partition=None, tasks=1)  # One task has its keys in order without a sample.
         before = self._numbered(before, node)
         parents = []
         branches = self._stages.few(branches)
@@ -198,7 +199,7 @@ class RecordPlanner:
             if branch.tracks_fields:
                 branch = branch.then(SendFields(branch.steps, has_keys=True))
             parents.append(self._stages.close(branch))
-        reducing = Branch(parents=tuple(parents), shuffle=ShuffleOptions(is_sorted=True))
+        reducing = Branch(parents=tuple(parents), shuffle=ShuffleOptions(partition=TotalOrder()))
         return reducing.then(Ungroup(), node.call).receiving(keyed)
 
     def sample(self, node: nodes.SampleNode, branches: Branches) -> Branches:
@@ -220,7 +221,7 @@ class RecordPlanner:
         lefts = self._close_side(left, JoinSide(spec.left, spec.how, is_left=True, wanted=wanted), node)
         rights = self._close_side(right, JoinSide(spec.right, spec.how, is_left=False, wanted=wanted), node)
         if is_ordered:  # Splitting a skewed partition would break the key order, since each piece has several keys.
-            shuffle = ShuffleOptions(is_sorted=True)
+            shuffle = ShuffleOptions(partition=TotalOrder())
         else:
             edges = range(len(rights) + len(lefts))
             shuffle = ShuffleOptions(sides=spec.divisible(left=edges[len(rights) :], right=edges[: len(rights)]))
@@ -256,22 +257,14 @@ def _reading(branch: Branch, *keys: nodes.Key) -> Branch:
 
 def _shuffle_steps(node: nodes.KeyedNode, *, is_ordered: bool) -> tuple[Operator, ShuffleOptions, Operator]:
     """Return the operator that ends the stages of a node's input, the shuffle, and the operator after it."""
-    by_key = ShuffleOptions(is_sorted=is_ordered)
+    by_key = ShuffleOptions(partition=TotalOrder() if is_ordered else None)
     match node:
         case nodes.DistinctNode():
             return grouping.ByValue(node.key), replace(by_key, combine=First()), grouping.FirstOfGroups()
-        case nodes.SortNode(count=0):
-            return (
-                grouping.ByOrder(node.key, node.descending, breaks_ties=True),
-                ShuffleOptions(is_sorted=True),
-                grouping.InOrder(node.key),
-            )
-        case nodes.SortNode():
-            return (
-                grouping.ByOrder(node.key, node.descending, node.count),
-                ShuffleOptions(tasks=1),
-                grouping.InOrder(node.key),
-            )
+        case nodes.SortNode(count=count):
+            by_sort_key = grouping.ByOrder(node.key, node.descending, count)
+            shuffle = ShuffleOptions(tasks=1) if count else ShuffleOptions(partition=TotalOrder())
+            return by_sort_key, shuffle, grouping.InOrder(node.key)
         case nodes.MapGroupsNode(order=nodes.Key() as order):
             by_order = grouping.ByKeyThenOrder(node.key, order, node.descending)
             return by_order, replace(by_key, sort_values=True), grouping.MapGroups(node.function, is_sorted=True)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
-from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import Column, columns_in
 from jobrunner.dataset.plan import Node
@@ -27,14 +27,6 @@ def optimize(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
     return plan
 
 
-def _rewritten(plan: ResolvedPlan, rewrite: Callable[[Node, tuple[Node, ...]], Node]) -> ResolvedPlan:
-    """Replace each node by the result of `rewrite`, which also receives the node's new inputs."""
-    copies: dict[Node, Node] = {}
-    for node in nodes.topological(plan.root):
-        copies[node] = rewrite(node, tuple(copies[source] for source in node.inputs))
-    return replace(plan, root=copies[plan.root])
-
-
 def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
     """Give each consumer of columnar files its own scan, with its own columns and filters, instead of a stored copy."""
     all_nodes = nodes.topological(plan.root)
@@ -45,7 +37,7 @@ def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
     def own_copy(source: Node) -> Node:
         if source not in repeatable:
             return source
-        return _rewritten(replace(plan, root=source), lambda node, inputs: plan.copy(node, inputs=inputs)).root
+        return nodes.rewritten(source, lambda node, inputs: plan.copy(node, inputs=inputs))
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         is_cheap_scan = node in plan.scans and plan.scans[node].narrow((), ()).is_cheap_to_repeat
@@ -54,7 +46,7 @@ def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
             return node
         return plan.copy(node, inputs=tuple(map(own_copy, inputs)))
 
-    return _rewritten(plan, rewrite)
+    return replace(plan, root=nodes.rewritten(plan.root, rewrite))
 
 
 def limit_sorts(plan: ResolvedPlan) -> ResolvedPlan:
@@ -67,7 +59,7 @@ def limit_sorts(plan: ResolvedPlan) -> ResolvedPlan:
                 inputs = (plan.copy(inputs[0], count=count),)
         return plan.copy(node, inputs=inputs)
 
-    return _rewritten(plan, rewrite)
+    return replace(plan, root=nodes.rewritten(plan.root, rewrite))
 
 
 # --- columns ---------------------------------------------------------------------------------------------------------
@@ -165,7 +157,7 @@ def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
             return plan.copy(node, inputs=inputs, strategy=_join_strategy(plan, node, is_small_alone))
         return plan.copy(node, inputs=inputs)
 
-    return _rewritten(plan, rewrite)
+    return replace(plan, root=nodes.rewritten(plan.root, rewrite))
 
 
 def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
@@ -180,7 +172,7 @@ def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
     schema = pa.schema(map(plan.schemas[table].field, names))
     plan.schemas.update(dict.fromkeys((keys, distinct), schema))
     # Python values cannot restore the order of categories.
-    plain = [kind.value_type if pa.types.is_dictionary(kind) else kind for kind in schema.types]
+    plain = map(arrow_types.value_type, schema.types)
     plan.schemas[matched] = pa.schema(zip(names, plain, strict=True))
     return matched
 
@@ -201,6 +193,5 @@ def _join_strategy(
     return "shuffle"
 
 
-# `prune_columns` and `broadcast_small_sides` annotate nodes, so a later rule must renew the annotations of copied
-# nodes.
+# `prune_columns` and `broadcast_small_sides` annotate nodes, so a later rule must annotate the nodes that it copies.
 RULES = (repeat_scans, push_down_filters, limit_sorts, prune_columns, broadcast_small_sides, filter_by_join_keys)

@@ -99,7 +99,11 @@ def _pass_on(
     """Return the conditions that stay after a node, and those that move to each of its inputs."""
     own_condition = _movable_condition(plan, node)
     if own_condition is not None:
-        return _pass_filter(node.call, own_condition, conditions)
+        own = [_Condition(part, node.call) for part in conjuncts(own_condition)]
+        safe = [part for part in own if not can_fail(part.expression)]
+        if fallible := [part for part in own if can_fail(part.expression)]:
+            return fallible + conditions, [safe]
+        return [], [safe + conditions]
     passed: list[list[_Condition]] = [[] for _ in node.inputs]
     if not (conditions and node.inputs) or node.functions or plan.input_schemas(node) is None:
         return conditions, passed
@@ -115,17 +119,6 @@ def _pass_on(
                 parts = implied_conditions(condition.expression, sources)
                 target += [_renamed(condition, part, sources) for part in parts]
     return staying, passed
-
-
-def _pass_filter(
-    call: nodes.CallSite, condition: Expression, later: list[_Condition]
-) -> tuple[list[_Condition], list[list[_Condition]]]:
-    parts = [_Condition(part, call) for part in conjuncts(condition)]
-    fallible = [part for part in parts if can_fail(part.expression)]
-    safe = [part for part in parts if not can_fail(part.expression)]
-    if not fallible:
-        return [], [safe + later]
-    return fallible + later, [safe]
 
 
 def _renamed(condition: _Condition, expression: Expression, sources: Sources) -> _Condition:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import batch_of, python_values
+from jobrunner.data.columns.arrow import BATCH_ROWS, batch_of, python_values
 from jobrunner.dataset.keys import CANONICAL_TYPES, canonical
 from jobrunner.dataset.operators import Pair
 from jobrunner.dataset.plan import Key, expression_of
@@ -18,7 +18,7 @@ from jobrunner.dataset.records.evaluation import ChunkEvaluator
 from jobrunner.dataset.records.folds import AggregateField, Partials
 from jobrunner.dataset.records.mixed_columns import MixedColumn
 from jobrunner.dataset.tables import folding
-from jobrunner.dataset.tables.batches import BATCH_ROWS, concatenated, piece_bytes, take
+from jobrunner.dataset.tables.batches import concatenated, piece_bytes, take
 from jobrunner.dataset.tables.keys import Groups, groups_of, is_comparable
 
 _ROWS_PER_GROUP_MIN = 4  # Below this, partial results take longer to shuffle than the rows.

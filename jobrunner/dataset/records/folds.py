@@ -20,7 +20,7 @@ from typing import IO, TYPE_CHECKING, Any
 import msgspec
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.data.formats.lazy_imports import np
+from jobrunner.data.formats.lazy_imports import arrow, np
 from jobrunner.dataset.keys import frozen, pinned, unpinned
 from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.context import task
@@ -29,12 +29,9 @@ from jobrunner.support.errors import Fatal
 if TYPE_CHECKING:
     import sqlite3
 
-    from jobrunner.data.columns.arrow import Words
 
 _SET_VALUES_MAX = 200_000  # Distinct values of one group that are held in memory.
 _HELD_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in memory.
-_DIGIT_BITS = 16  # The bits of a 64-bit number that one pass over the file determines.
-_SIGN = 1 << 63
 
 
 class Partials(list[tuple[object, ...]]):
@@ -183,7 +180,7 @@ class _SpillingNumbers:
             ordered = sorted(self._held)
             return [ordered[rank] for rank in ranks]
         with self._spill() as file:
-            return [_select_in_file(file, rank) for rank in ranks]
+            return list(_select_in_file(file, ranks))
 
     def _spill(self) -> IO[bytes]:
         if self._file is None:
@@ -193,31 +190,18 @@ class _SpillingNumbers:
         return self._file
 
 
-def _select_in_file(file: IO[bytes], rank: int) -> float:
-    """Return the float of a rank by radix selection: each pass counts the next digit of the remaining candidates."""
-    digits = 1 << _DIGIT_BITS
-    prefix = 0
-    for shift in range(64 - _DIGIT_BITS, -1, -_DIGIT_BITS):
-        counts = np.zeros(digits, np.int64)
-        for words in _ordered_words(file):
-            heads = words >> np.uint64(shift)
-            candidates = heads[heads >> np.uint64(_DIGIT_BITS) == np.uint64(prefix)]
-            counts += np.bincount((candidates % np.uint64(digits)).astype(np.int64), minlength=digits)
-        digit = int(np.searchsorted(np.cumsum(counts), rank, side="right"))
-        rank -= int(counts[:digit].sum())
-        prefix = prefix * digits + digit
-    word = np.array([prefix], np.uint64)
-    bits = np.where(word >= np.uint64(_SIGN), word ^ np.uint64(_SIGN), ~word)
-    return float(bits.view(np.float64)[0])
+def _select_in_file(file: IO[bytes], ranks: list[int]) -> Iterator[float]:
+    """Sort the floats of a file in bounded memory, and yield those at the ascending positions `ranks`."""
+    from jobrunner.dataset.tables.keys import SortKey  # Lazy, because they import pyarrow.
+    from jobrunner.dataset.tables.sorting import sorted_batches
 
-
-def _ordered_words(file: IO[bytes]) -> Iterator[Words]:
-    """Yield the floats of a file as unsigned integers that have the same order."""
     file.seek(0)
-    while data := file.read(8 * _HELD_NUMBERS_MAX):
-        bits = np.frombuffer(data, np.uint64)
-        yield np.where(bits >= np.uint64(_SIGN), ~bits, bits | np.uint64(_SIGN))
-        task().progress()
+    chunks = map(np.frombuffer, iter(lambda: file.read(8 * _HELD_NUMBERS_MAX), b""))
+    batches = (arrow.batch_of({"number": arrow.number_column(chunk)}, len(chunk)) for chunk in chunks)
+    start = 0
+    for batch in sorted_batches(batches, [SortKey("number")]):
+        yield from (batch["number"][rank - start].as_py() for rank in ranks if start <= rank < start + len(batch))
+        start += len(batch)
 
 
 # --- Distinct --------------------------------------------------------------------------------------------------------

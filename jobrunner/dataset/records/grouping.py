@@ -6,7 +6,7 @@ distinct     ByKey or ByValue ─► First() ─► shuffle ─► FirstOfGroups
 sort         ByOrder ─► shuffle by range ─► InOrder
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, groupby, islice
 from operator import itemgetter
 from types import GeneratorType, NoneType
@@ -23,7 +23,7 @@ from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
 from jobrunner.dataset.records.joins import KeyTypes, Kind, mixed_keys
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
-from jobrunner.engine.functions.reducers import BuiltinReducer, Collect, Count, First, Reducer
+from jobrunner.engine.functions.reducers import Collect, Count, First, Reducer, first_refused
 from jobrunner.engine.functions.timing import as_input
 from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.runtime.user_code import Steps
@@ -68,12 +68,11 @@ class FirstOfGroups(operators.Operator, frozen=True):
 class ByOrder(Keyed, frozen=True):
     """Pairs whose keys are in the order of `sort`. With `count`, only those that can be among the first `count`.
 
-    With `breaks_ties`, a key ends with the record's position, so that a range of keys can end among equal ones.
+    Without `count`, a key ends with the record's position, so that a range of keys can end among equal ones.
     """
 
     descending: bool | tuple[bool, ...] = False
     count: int = 0
-    breaks_ties: bool = False
     branch: int = 0
 
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
@@ -83,13 +82,10 @@ class ByOrder(Keyed, frozen=True):
 
     def _pairs(self, keyed: Iterator[operators.Pair]) -> Iterator[tuple[bytes, object]]:
         encode = sort_encoder(self.descending)
-        if self.breaks_ties:
-            placed = zip(keyed, operators.run_positions(self.branch, _TIED_RECORDS), strict=False)
-            return ((encode(key) + position, record) for (key, record), position in placed)
-        pairs = ((encode(key), record) for key, record in keyed)
         if self.count:
-            return self._smallest(pairs)
-        return pairs
+            return self._smallest((encode(key), record) for key, record in keyed)
+        placed = zip(keyed, operators.run_positions(self.branch, _TIED_RECORDS), strict=False)
+        return ((encode(key) + position, record) for (key, record), position in placed)
 
     def _smallest(self, pairs: Iterator[tuple[bytes, object]]) -> Iterator[tuple[bytes, object]]:
         kept: list[tuple[bytes, object]] = []
@@ -314,14 +310,10 @@ class Aggregation(msgspec.Struct, frozen=True):
 
     def reduce(self, key: object, values: Iterable[Any]) -> list[object]:
         """Return the result of each reducer. The shuffle may or may not have combined any of the values."""
-        total: Partials | None = None
-        for partials in self._with_partials(key, iter(values)):
-            if total is None:
-                total = partials
-            else:
-                self._merge(key, total, partials)
-        if total is None:
-            total = Partials([()] * len(self.results))
+        gathered = self._with_partials(key, iter(values))
+        total = next(gathered, None) or Partials([()] * len(self.results))
+        for partials in gathered:
+            self._merge(key, total, partials)
         finished = []
         for result, partial in zip(self.results, total, strict=True):
             if partial:
@@ -356,7 +348,7 @@ class Aggregation(msgspec.Struct, frozen=True):
             try:
                 partials.append((result.fold._gather(column),))
             except TypeError as error:
-                raise result.refuse(key, _first_refused(result.fold, column), error) from None
+                raise result.refuse(key, first_refused(column, result.fold._gather), error) from None
         return partials
 
     def _merge(self, key: object, left: Partials, right: Partials) -> None:
@@ -380,15 +372,6 @@ def _field_values(values: list[object], *, keeps_none: bool) -> list[object]:
     if NoneType in kinds and not keeps_none:
         return [value for value in values if value is not None]
     return values
-
-
-def _first_refused(fold: BuiltinReducer, values: Sequence[object]) -> object:
-    for value in values:
-        try:
-            fold._gather([values[0], value])
-        except TypeError:
-            return value
-    return values[-1]
 
 
 class FinishAggregation(operators.Operator, frozen=True):

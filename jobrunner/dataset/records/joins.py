@@ -25,10 +25,10 @@ import msgspec
 
 from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
-from jobrunner.dataset.fields import FieldStep, KnownFields, add_known, clash_error, known_fields
+from jobrunner.dataset.fields import FieldStep, KnownFields, add_known, known_fields
 from jobrunner.dataset.keys import canonical
 from jobrunner.dataset.operators import Group, Operator, Pair
-from jobrunner.dataset.plan import How, JoinSpec, Key
+from jobrunner.dataset.plan import How, JoinSpec, Key, describe_clashes
 from jobrunner.dataset.records.field_notes import FIELDS_MAX, without_sent_fields
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
@@ -228,7 +228,7 @@ class _Merger:
         clashes = [name for name in right.fields if name in left.fields and name not in self._shared]
         certain = [name for name in clashes if left.known[name] and right.known[name]]
         if certain and spec.suffix is None:
-            raise clash_error(spec.name, certain)
+            raise Fatal(f"{spec.name}: {describe_clashes(certain)}")
         self._renames = {name: f"{name}{spec.suffix}" for name in clashes if spec.suffix}
         taken = [name for name in self._renames.values() if name in left.fields or name in right.fields]
         if taken:
@@ -302,7 +302,8 @@ class _Merger:
 
     def merged(self, row: Fields, added: Fields) -> Fields:
         if not self.added_names.isdisjoint(row):
-            raise clash_error(self._name, [name for name in self._right_nulls if name in row])
+            clashes = [name for name in self._right_nulls if name in row]
+            raise Fatal(f"{self._name}: {describe_clashes(clashes)}")
         return row | added
 
 
@@ -323,23 +324,6 @@ class _Right(list[object]):
     """A list of one right record. Left records are not wrapped, because the shuffle is fastest with flat values."""
 
 
-class _RecentKeys:
-    """The keys that a task has sent recently. A hot key is nearly always among them."""
-
-    def __init__(self) -> None:
-        self._keys: set[object] = set()
-
-    def add(self, key: object) -> bool:
-        """Add a key, and return whether it is new. Raises UnsupportedKey."""
-        key = _lookup_key(key)
-        if key in self._keys:
-            return False
-        if len(self._keys) == _RECENT_KEYS_MAX:
-            self._keys.clear()
-        self._keys.add(key)
-        return True
-
-
 class JoinSide(Operator, frozen=True):
     """Pairs of a key and a record, followed by the task's summary."""
 
@@ -358,7 +342,7 @@ class JoinSide(Operator, frozen=True):
         has_only_keys = not is_left and self.how in ("semi", "anti")
         is_null = KeyTypes(summary.kinds.update).is_null
         known = summary.fields.keys()
-        recent = _RecentKeys()
+        recent = set[object]()  # The keys that were sent last. A hot key is nearly always among them.
         pairs = keyed_records(self.key, items)
         if has_only_keys:
             pairs = ((key, None) for key, _ in pairs)
@@ -373,8 +357,13 @@ class JoinSide(Operator, frozen=True):
                 record = {name: record[name] for name in self.wanted if name in record}
             if is_left:
                 yield key, record
-            elif not has_only_keys or recent.add(key):
+            elif not has_only_keys:
                 yield key, _Right((record,))
+            elif (lookup_key := _lookup_key(key)) not in recent:
+                if len(recent) == _RECENT_KEYS_MAX:
+                    recent.clear()
+                recent.add(lookup_key)
+                yield key, _Right((None,))
         summary.known = known_fields(self.steps)
         yield None, (is_left, summary.packed())
 
@@ -630,7 +619,7 @@ class _JoinTable:
         self.records = records
         self.rows: dict[object, list[Fields]] = {}
         if not self._right.has_other_records:
-            self.rows = self._by_key(self._added_fields)
+            self.rows = self._by_key(lambda record: self.merger.added_fields(as_row(record) or {}))
         if join.copies and any(len(rows) > 1 or not _is_flat(rows[0]) for rows in self.rows.values()):
             self.rows = {}
 
@@ -659,11 +648,6 @@ class _JoinTable:
     @cached_property
     def _matches(self) -> dict[object, list[Match]]:
         return self._by_key(self.merger.match_of)
-
-    def _added_fields(self, record: object) -> Fields:
-        if type(record) is dict:
-            return self.merger.added_fields(record)
-        return self.merger.added_fields(as_row(record) or {})
 
     def _by_key(self, convert: Callable[[object], Value]) -> dict[object, list[Value]]:
         table: dict[object, list[Value]] = {}

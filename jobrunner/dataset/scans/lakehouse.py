@@ -95,7 +95,7 @@ class _TableVersion:
             recorded = self._recorded_ranges(name, kind)
             ranges = []
             for file, footer in footers:
-                stored = self._stored_names(file, footer, [name])
+                stored = self.stored_names(file, footer, [name])
                 if stored:
                     ranges += footer.value_ranges(stored[0], kind)
                 else:
@@ -120,28 +120,13 @@ class _TableVersion:
         self._footers.update(zip((file.url for file in unread), map_files(_read_footer, unread), strict=True))
         return [self._footers[file.url] for file in files]
 
-    def _stored_names(self, file: ScanFile, footer: Footer, names: Sequence[str]) -> list[str]:
+    def stored_names(self, file: ScanFile, footer: Footer, names: Sequence[str]) -> list[str]:
         """Return the file's own names for those of the columns that are read from it."""
         fields = [field for field in self.scan.stored_schema if field.name in names]
         try:
             return list(snapshots.stored_names(file, fields, footer.source.schema_arrow).values())
         except ValueError:  # The file's task reports it.
             return []
-
-    def measure(self, files: Sequence[ScanFile], columns: Sequence[str]) -> TableSize | None:
-        if len(files) > _FOOTERS_MAX:
-            return None
-        rows = 0
-        size = 0
-        for file, footer in zip(files, self.footers(files), strict=True):
-            if footer is None:
-                return None
-            groups = file.groups or range(len(footer.groups))
-            stored = self._stored_names(file, footer, columns)
-            file_rows = sum(footer.groups[number].num_rows for number in groups)
-            rows += file_rows
-            size += footer.memory_bytes(groups, stored) + file_rows * (len(columns) - len(stored)) * CONSTANT_BYTES
-        return TableSize(rows=rows, bytes=size)
 
     def work(self, files: Sequence[ScanFile], columns: Sequence[str]) -> ScanWork:
         """Estimate the work of reading the columns, from the footer of the largest file."""
@@ -152,7 +137,7 @@ class _TableVersion:
         own_groups = len(largest.groups or footer.groups)
         groups = sum(max(1, own_groups * file.bytes // max(1, largest.bytes)) for file in files)
         return ScanWork(
-            share=footer.stored_share(self._stored_names(largest, footer, columns)),
+            share=footer.stored_share(self.stored_names(largest, footer, columns)),
             groups=groups,
             rows=footer.metadata.num_rows * sum(file.bytes for file in files) // footer.size,
             opening_bytes=opening_bytes(file.url for file in files),
@@ -214,9 +199,14 @@ def _measure(columns: Sequence[str], chosen: dict[_TableVersion, list[ScanFile]]
     rows = 0
     size = 0
     for table, files in chosen.items():
-        table_size = table.measure(files, columns)
-        if table_size is None:
+        if len(files) > _FOOTERS_MAX:
             return None
-        rows += table_size.rows
-        size += table_size.bytes
+        for file, footer in zip(files, table.footers(files), strict=True):
+            if footer is None:
+                return None
+            groups = file.groups or range(len(footer.groups))
+            stored = table.stored_names(file, footer, columns)
+            file_rows = sum(footer.groups[number].num_rows for number in groups)
+            rows += file_rows
+            size += footer.memory_bytes(groups, stored) + file_rows * (len(columns) - len(stored)) * CONSTANT_BYTES
     return TableSize(rows=rows, bytes=size)

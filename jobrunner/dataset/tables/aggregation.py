@@ -19,7 +19,16 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, array_of, batch_of, number_column, numbers_of, validity
+from jobrunner.data.columns.arrow import (
+    Integers,
+    array_of,
+    batch_of,
+    decoded,
+    integers_of,
+    number_column,
+    numbers_of,
+    validity,
+)
 from jobrunner.data.columns.types import value_type
 from jobrunner.dataset.expressions.arrays import both_valid
 from jobrunner.dataset.expressions.evaluation import to_float64
@@ -195,7 +204,7 @@ class GroupingSpec(msgspec.Struct, frozen=True):
 
 
 def _as_floats(numbers: pa.Array) -> pa.Array:
-    numbers = folding.decoded(numbers)
+    numbers = decoded(numbers)
     if pa.types.is_floating(numbers.type):
         return array_of(float_values(numbers), pa.float64(), validity(numbers))
     if pa.types.is_null(numbers.type):
@@ -391,13 +400,13 @@ def _result_column(result: ResultColumn, groups: pa.RecordBatch) -> pa.Array:
     """Compute a reducer's results from its states. Raises SumOverflow."""
     states = groups.column(result.state.name)
     if result.count is not None:
-        counts = numbers_of(folding.or_zero(groups.column(result.count.name)))
+        counts = integers_of(groups.column(result.count.name))
         if result.unit:
             return folding.mean_durations(states, counts, unit=result.unit, kind=result.type)
         means = float_values(_as_floats(states)) / np.maximum(counts, 1)
         return array_of(means, pa.float64(), counts > 0)
     if result.state.fold in ("count", "distinct"):
-        return folding.or_zero(states)
+        return number_column(integers_of(states))
     if result.state.fold == "sum":
         return folding.narrowed(states, result.type)
     if result.state.fold == "moments":

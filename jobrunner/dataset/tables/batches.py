@@ -6,7 +6,16 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import Integers, Mask, array_of, batch_of, copy_if_table, number_column, numbers_of
+from jobrunner.data.columns.arrow import (
+    BATCH_ROWS,
+    Integers,
+    Mask,
+    array_of,
+    batch_of,
+    copy_if_table,
+    integers_of,
+    pieces,
+)
 from jobrunner.data.columns.conversion import as_list, conform
 from jobrunner.data.columns.types import contains_type, without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
@@ -15,8 +24,6 @@ from jobrunner.engine.functions.context import StoredBatches, task
 
 Columns = dict[str, pa.Array]
 
-# The most rows in a batch that an operator makes. Their keys and row numbers fit in the CPU cache.
-BATCH_ROWS = 1 << 17
 BYTE_STRINGS = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 _OFFSET_BYTES = 4
 _KERNEL_ROW_BYTES = 64  # What an index or a grouping needs for each row, besides copies of the row.
@@ -88,19 +95,13 @@ def _concatenated_column(parts: Sequence[pa.Array]) -> pa.Array:
 def flattened(lists: pa.Array) -> tuple[pa.Array, Integers]:
     """Return the items of all lists, or the entries of all maps, and how many each row has."""
     lists = as_list(lists)
-    return lists.flatten(), _or_zero(pc.list_value_length(lists))
+    return lists.flatten(), integers_of(pc.list_value_length(lists))
 
 
 def list_items(lists: pa.Array) -> tuple[pa.Array, Integers]:
     """Return the items of all lists, and the row of each item."""
     items, lengths = flattened(lists)
     return items, np.repeat(np.arange(len(lists)), lengths)
-
-
-def _or_zero(lengths: pa.Array) -> Integers:
-    if lengths.null_count:
-        lengths = lengths.fill_null(number_column(np.zeros(1, np.int64)).cast(lengths.type)[0])
-    return numbers_of(lengths).astype(np.int64)
 
 
 # --- sizes -----------------------------------------------------------------------------------------------------------
@@ -119,7 +120,7 @@ def _value_bytes(column: pa.Array) -> Integers | int:
     if isinstance(column, pa.ExtensionArray):
         return _value_bytes(column.storage)
     if kind in BYTE_STRINGS:
-        return _or_zero(pc.binary_length(column)) + _OFFSET_BYTES
+        return integers_of(pc.binary_length(column)) + _OFFSET_BYTES
     if pa.types.is_struct(kind):
         return sum(map(_value_bytes, column.flatten()))
     if pa.types.is_nested(kind) and not pa.types.is_union(kind):
@@ -142,18 +143,6 @@ def fits_in_memory(stored: StoredBatches) -> bool:
     """Return whether the task can concatenate these rows, and index or group them."""
     peak_bytes = 3 * stored.bytes + _KERNEL_ROW_BYTES * stored.rows
     return stored.bytes <= task().buffer_bytes // 2 or peak_bytes <= task().spare_bytes
-
-
-def pieces(sizes: Integers, bytes_max: int) -> Iterator[slice]:
-    """Divide rows of these sizes into ranges of at most `bytes_max`, or of a single row."""
-    ends = np.cumsum(sizes)
-    start = 0
-    while start < len(ends):
-        bytes_before = ends[start] - sizes[start]
-        fitting = int(np.searchsorted(ends, bytes_before + bytes_max, side="right"))
-        stop = min(max(fitting, start + 1), start + BATCH_ROWS)
-        yield slice(start, stop)
-        start = stop
 
 
 def cut(batch: pa.RecordBatch, sizes: Integers) -> Iterator[pa.RecordBatch]:
@@ -201,9 +190,6 @@ def _limited(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tupl
             yield batch[piece], int(sizes[piece].sum())
 
 
-# --- spilling --------------------------------------------------------------------------------------------------------
-
-
 def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.RecordBatch]:
     """Cut and join batches to `size` rows. The last has fewer, and so may those with very large rows."""
     held: list[pa.RecordBatch] = []
@@ -240,16 +226,27 @@ def _joined(batches: list[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         yield from read_ahead(batch)
 
 
-def growing_slices(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Cut batches so that each slice has at most as many rows as all before it, plus one."""
-    passed = 0
-    for batch in batches:
-        start = 0
-        while start < len(batch):
-            length = min(passed + 1, len(batch) - start)
-            yield from sliced(batch, start, length)
-            start += length
-            passed += length
+class GrowingSlices:
+    """Slices of growing size, so that a `limit` wastes few calls of a function, and large results fit in memory."""
+
+    def __init__(self) -> None:
+        self._rows_max = BATCH_ROWS
+
+    def slices(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        size = 1
+        for batch in batches:
+            start = 0
+            while start < len(batch):
+                yield from sliced(batch, start, size)
+                start += size
+                size = min(2 * size, self._rows_max)
+
+    def note_results(self, results: Iterable[pa.Array], *, rows: int) -> None:
+        size = max(1, sum(column.nbytes for column in results))
+        self._rows_max = min(max(1, piece_bytes() * rows // size), BATCH_ROWS)
+
+
+# --- spilling --------------------------------------------------------------------------------------------------------
 
 
 def open_spool() -> TableSpool:

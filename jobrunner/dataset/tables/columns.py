@@ -12,7 +12,7 @@ from typing import TypeVar
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import NoPythonValue, batch_of, binary_column, python_values
+from jobrunner.data.columns.arrow import NoPythonValue, batch_of, binary_column, pieces, python_values
 from jobrunner.data.columns.conversion import conform, conform_batch
 from jobrunner.data.columns.types import (
     NO_CATEGORY_ORDER,
@@ -30,18 +30,17 @@ from jobrunner.dataset.expressions.evaluation import Evaluator, result_type
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.keys import frozen, sort_encoder
-from jobrunner.dataset.origins import derived, point_at, sliced, task_cursor
+from jobrunner.dataset.origins import derived, point_at, task_cursor
 from jobrunner.dataset.plan import HIDDEN, Key, Projection
 from jobrunner.dataset.records.key_reader import keyed_records
 from jobrunner.dataset.tables.batches import (
-    BATCH_ROWS,
+    GrowingSlices,
     columns_of,
     cut,
     flattened,
     kept_rows,
     list_items,
     piece_bytes,
-    pieces,
     row_bytes,
     take,
     with_columns,
@@ -107,7 +106,7 @@ class ProjectColumns(operators.OnBatches, frozen=True):
         }
         evaluator = Evaluator(computed.values())
         calls_functions = bool(self.functions)
-        growing = _GrowingSlices()
+        growing = GrowingSlices()
         if calls_functions:
             items = growing.slices(items)
         elif computed:
@@ -138,19 +137,16 @@ class RowsWhere(operators.OnBatches, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         evaluator = Evaluator([self.condition])
         if self.functions:
-            items = _GrowingSlices().slices(items)
+            items = GrowingSlices().slices(items)
         for batch in _completed(items, columns_in(self.condition), self.method):
             (results,) = _evaluated(evaluator, batch)
             if results.null_count == len(results):
                 continue
             if results.type != pa.bool_():
-                results = self._as_booleans(results)
+                if not is_condition(results.type):
+                    raise Fatal(f"{self.method}: {no_condition(self.condition, results.type)}")
+                results = results.cast(pa.bool_())
             yield from kept_rows(batch, is_true(results), self.columns)
-
-    def _as_booleans(self, results: pa.Array) -> pa.Array:
-        if not is_condition(results.type):
-            raise Fatal(f"{self.method}: {no_condition(self.condition, results.type)}")
-        return results.cast(pa.bool_())
 
 
 def is_condition(kind: pa.DataType) -> bool:
@@ -237,7 +233,7 @@ def _with_results(
     waiting: deque[pa.RecordBatch] = deque()
 
     def noted() -> Iterator[pa.RecordBatch]:
-        for batch in _GrowingSlices().slices(batches):
+        for batch in GrowingSlices().slices(batches):
             waiting.append(batch)
             yield batch
 
@@ -249,26 +245,6 @@ def _with_results(
         cursor.leave()
         cursor.pinned = None
         yield batch, own_results
-
-
-class _GrowingSlices:
-    """Slices of growing size, so that a `limit` wastes few calls of a function, and large results fit in memory."""
-
-    def __init__(self) -> None:
-        self._rows_max = BATCH_ROWS
-
-    def slices(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        size = 1
-        for batch in batches:
-            start = 0
-            while start < len(batch):
-                yield from sliced(batch, start, size)
-                start += size
-                size = min(2 * size, self._rows_max)
-
-    def note_results(self, results: Iterable[pa.Array], *, rows: int) -> None:
-        size = max(1, sum(column.nbytes for column in results))
-        self._rows_max = min(max(1, piece_bytes() * rows // size), BATCH_ROWS)
 
 
 class _Verdicts(operators.Filter, frozen=True):

@@ -4,13 +4,13 @@ from collections.abc import Iterator
 
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import decoded
 from jobrunner.dataset.expressions.tree import Column, columns_in
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import derived
 from jobrunner.dataset.tables.aggregation import FoldRows
 from jobrunner.dataset.tables.batches import with_columns
 from jobrunner.dataset.tables.columns import ProjectColumns, RowsWhere
-from jobrunner.dataset.tables.folding import decoded
 from jobrunner.dataset.tables.key_filters import ApplyKeyFilter
 from jobrunner.engine.functions.context import task
 

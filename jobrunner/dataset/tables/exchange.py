@@ -3,6 +3,7 @@
 import pickle
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, compress, count, pairwise
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -159,19 +160,13 @@ class CountRecords(Operator, frozen=True):
 
     gives = "partitioned"
 
-    def run(self, items: Iterator[object]) -> Iterator[Part]:
-        yield _count_part(sum(1 for _ in items))
+    def run(self, items: Iterator[Any]) -> Iterator[Part]:
+        rows = sum(map(len, items)) if self.takes == "batches" else sum(1 for _ in items)
+        yield 0, batch_of({"rows": number_column(np.array([rows]))}, 1)
 
 
-class CountRows(Partitioner, frozen=True):
-    """Like `CountRecords`, for batches."""
-
-    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
-        yield _count_part(sum(map(len, items)))
-
-
-def _count_part(rows: int) -> Part:
-    return 0, batch_of({"rows": number_column(np.array([rows]))}, 1)
+class CountRows(CountRecords, frozen=True):
+    takes = "batches"
 
 
 class RowNumbers(Operator, frozen=True):

@@ -13,10 +13,10 @@ from jobrunner.data.columns.arrow import (
     Mask,
     array_of,
     batch_of,
+    decoded,
     number_column,
     numbers_of,
     python_values,
-    stored,
     validity,
 )
 from jobrunner.data.columns.types import DIGITS_MAX, UNITS, WIDE_DIGITS_MAX, is_list, value_type
@@ -48,12 +48,6 @@ def count(column: pa.Array | None, groups: Groups) -> pa.Array:
     if column is None or (valid := validity(decoded(column))) is None:
         return number_column(groups.sizes)
     return number_column(np.bincount(groups.ids[valid], minlength=len(groups.first_rows)))
-
-
-def decoded(column: pa.Array) -> pa.Array:
-    if pa.types.is_dictionary(column.type):
-        return column.dictionary_decode()
-    return column
 
 
 def _present(values: Integers, valid: Mask | None) -> Integers:
@@ -285,11 +279,3 @@ def _lists(items: pa.Array, groups: Codes) -> pa.Array:
     np.cumsum(np.bincount(groups.numbers, minlength=groups.limit), out=offsets[1:])
     in_order = items.take(number_column(stable_order(groups)))
     return pa.ListArray.from_arrays(number_column(offsets), in_order)
-
-
-def or_zero(counts: pa.Array) -> pa.Array:
-    """Replace the nulls of an int64 column by 0."""
-    valid = validity(counts)
-    if valid is None:
-        return counts
-    return number_column(stored(counts, np.dtype(np.int64)) * valid)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import NoPythonValue, batch_of, python_values
+from jobrunner.data.columns.arrow import NoPythonValue, batch_of, copy_if_table, decoded, python_values
 from jobrunner.data.columns.conversion import conform_batch
 from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.types import ColumnTypeError, contains_type, is_tensor, plain_schema, value_type
@@ -52,8 +52,7 @@ def to_frame(table: pa.Table) -> "pd.DataFrame":
 
 def _to_numpy(column: pa.Array) -> np.ndarray:
     """Convert a column. Integers with nulls become objects, not rounded floats. Fixed-size lists become a matrix."""
-    if pa.types.is_dictionary(column.type):
-        column = column.dictionary_decode()
+    column = decoded(column)
     if isinstance(column, pa.FixedShapeTensorArray):
         return _objects(column) if column.null_count else np.array(python_values(column))
     if pa.types.is_fixed_size_list(column.type) and not column.null_count:
@@ -109,8 +108,7 @@ def batches_in(result: object, schema: pa.Schema | None) -> Iterator[pa.RecordBa
         if len(set(names)) < len(names):
             raise Fatal(f"map_batches: the function returned columns with the same name: {names}; rename one")
         if len(batch):
-            plain = conform_batch(batch, plain_schema(batch.schema))
-            yield batch_of({name: pa.concat_arrays([column]) for name, column in columns_of(plain).items()}, len(batch))
+            yield copy_if_table(conform_batch(batch, plain_schema(batch.schema)))
 
 
 def _as_batches(result: object, types: Mapping[str, pa.DataType]) -> Iterable[pa.RecordBatch]:

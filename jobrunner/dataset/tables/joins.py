@@ -18,12 +18,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import (
+    BATCH_ROWS,
     Bytes,
     Integers,
     Mask,
     array_of,
     batch_of,
     number_column,
+    pieces,
     stored,
     validity,
 )
@@ -32,7 +34,6 @@ from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import derived
 from jobrunner.dataset.plan import How
 from jobrunner.dataset.tables.batches import (
-    BATCH_ROWS,
     chunks,
     columns_of,
     concatenated,
@@ -40,7 +41,6 @@ from jobrunner.dataset.tables.batches import (
     kept_rows,
     nulls_of,
     piece_bytes,
-    pieces,
     row_bytes,
     selected,
     take,
@@ -327,13 +327,6 @@ def _joined_in_chunks(matching: HashJoin, left: StoredBatches, right: StoredBatc
         yield from _left_only(matching, batch, is_matched)
 
 
-def _whole(batches: Iterable[pa.RecordBatch]) -> pa.RecordBatch | None:
-    held = list(batches)
-    if not held:
-        return None
-    return concatenated(held)
-
-
 def _joined_in_passes(matching: HashJoin, left: pa.RecordBatch, right: StoredBatches) -> Iterator[pa.RecordBatch]:
     """Join in the order of the left rows, and hold only the right rows that match them. Not for an outer join."""
     index = _KeyIndex(left, matching.left_keys)
@@ -392,7 +385,7 @@ class ShuffleJoin(Operator, frozen=True):
         matching = self.matching
         bytes_max = task().buffer_bytes // 2  # The index may be larger than the rows.
         if fits_in_memory(right):
-            yield from _joined(matching, left, _whole(right))
+            yield from _joined(matching, left, concatenated(list(right)) if right.rows else None)
             return
         if level == LEVELS_MAX:
             yield from _joined_in_chunks(matching, left, right)

@@ -233,13 +233,9 @@ def _compacted(codes: Codes) -> Codes:
     return _dense_codes(codes.numbers, stable_order(codes))
 
 
-def _has_few_entries(column: pa.Array) -> bool:
-    """Return True for a dictionary column whose entries are quicker to compare than its rows."""
-    return pa.types.is_dictionary(column.type) and not column.null_count and len(column.dictionary) < len(column)
-
-
 def _key_codes(column: pa.Array, key: SortKey, *, is_ordered: bool) -> Codes:
-    if _has_few_entries(column):
+    if pa.types.is_dictionary(column.type) and not column.null_count and len(column.dictionary) < len(column):
+        # The dictionary's entries are quicker to compare than the rows.
         numbers, limit = _key_codes(column.dictionary, key, is_ordered=is_ordered)
         return Codes(numbers.take(stored(column.indices, numpy_type(column.type.index_type)).astype(np.int64)), limit)
     column = comparable(column)

@@ -67,3 +67,17 @@ async def _cancel(find_tasks: Callable[[], Collection[asyncio.Task[Any]]]) -> No
         task.cancel()
     if tasks:
         await asyncio.wait(tasks, timeout=_CANCEL_S)
+
+
+async def in_thread(call: Callable[..., Result], *arguments: object) -> Result:
+    """Run a call like asyncio.to_thread, but wait for the thread to finish on cancellation.
+
+    Otherwise the caller could close files or objects that the thread is still using.
+    """
+    work = asyncio.ensure_future(asyncio.to_thread(call, *arguments))
+    try:
+        return await asyncio.shield(work)
+    except asyncio.CancelledError:
+        with suppress(Exception):
+            await work
+        raise

@@ -16,6 +16,7 @@ Clients import this module early, so it must not import pyarrow or numpy.
 """
 
 import math
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
@@ -613,3 +614,16 @@ class Quantile(msgspec.Struct, frozen=True):
 
 
 Reducer = FieldReducer | TopK | Collect | Quantile  # The reducers of a dataset. Each has a `field`.
+
+
+def first_refused(values: list[object], fold: Callable[[list[object]], object]) -> object:
+    """Return the last value of the shortest prefix that cannot be folded."""
+
+    def fails(count: int) -> bool:
+        try:
+            fold(values[: count + 1])
+        except TypeError:
+            return True
+        return False
+
+    return values[bisect_left(range(len(values) - 1), True, key=fails)]

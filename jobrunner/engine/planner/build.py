@@ -4,7 +4,7 @@ JobRequest, InputDivision, ShuffleParameters, ShippedCode ─► build_plan ─�
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -29,7 +29,6 @@ from jobrunner.protocol.client import (
     EdgeKind,
     HostRules,
     LargeBlob,
-    StageSpec,
     SubmitJob,
     WorkRetention,
     check_graph,
@@ -124,7 +123,10 @@ def build_plan(
         formats[MAIN_OUTPUT] = target.format
 
     stages = _StagePlanner(request, settings, division, shuffling, split_counts, formats).plan()
-    outputs = _output_plans(request, formats, target, settings.output.compression)
+    compression = settings.output.compression
+    outputs = {name: _output_plan(request, format, target, compression) for name, format in formats.items()}
+    for name, schema in graph.schemas.items():
+        outputs[name] = with_schema(outputs[name], schema)
     entries = tuple(_format_entry(graph, name, output) for name, output in outputs.items())
     large_blobs = {}
     if code.spools:
@@ -201,16 +203,6 @@ def _check_task_counts(maps: int, division: InputDivision, reducers: int, tasks_
         raise SpecError(f"{option('reducers')} asks for {reducers} reduce tasks, {excess}")
 
 
-def _output_plans(
-    request: JobRequest, formats: Mapping[str, OutputFormat], target: OutputTarget, compression: str
-) -> dict[str, OutputPlan]:
-    """Return the plan of each output. `compression` applies only to line-based formats."""
-    plans = {name: _output_plan(request, format, target, compression) for name, format in formats.items()}
-    for name, schema in request.graph.schemas.items():
-        plans[name] = with_schema(plans[name], schema)
-    return plans
-
-
 def _format_entry(graph: JobGraph, name: str, output: OutputPlan) -> FormatEntry:
     entry = manifest_entry(name, output.format)
     return replace(entry, schema=output.schema, expects_pairs=graph.expects_pairs)
@@ -284,8 +276,7 @@ class _StagePlanner:
         self._regrouped = self._find_regrouped(formats)
 
     def plan(self) -> list[StagePlan]:
-        specs = list(self._graph_specs())
-        specs += [replace(spec, resources=self._resources) for spec in self._side_specs()]
+        specs = list(_numbered([*map(self._stage_plan, self._graph.stages), *self._side_plans()]))
         check_graph(specs)
         rules = balancing_rules(
             self._graph,
@@ -297,27 +288,10 @@ class _StagePlanner:
         for name in rules.keys() & self._model_tasks.keys():  # Only their empty partitions are coalesced.
             rules[name] = replace(rules[name], slots=self._model_tasks[name])
         with_headers = stages_with_headers(specs, rules)
-        stages = {stage.name: stage for stage in self._graph.stages}
-        numbering = _PartNumbering()
-        plans = []
-        for spec in specs:
-            first_partition, first_part = numbering.take(spec, spec.tasks)
-            if spec.is_side:
-                plan = StagePlan(**asdict(spec), shuffle=self._shuffle(spec.tasks), first_partition=first_partition)
-            else:
-                stage = stages[spec.name]
-                plan = StagePlan(
-                    **asdict(replace(spec, balancing=rules.get(spec.name))),
-                    shuffle=self._shuffle_of(stage),
-                    first_partition=first_partition,
-                    first_part=first_part,
-                    header_partitions=int(spec.name in with_headers),
-                    side_partitions=self._side_partitions(stage),
-                    regroup_bytes=self._settings.output.regroup_bytes if spec.name in self._regrouped else 0,
-                    batch_partitions=self._readers(stage) if stage.stores_batches else 0,
-                )
-            plans.append(plan)
-        return plans
+        return [
+            replace(spec, balancing=rules.get(spec.name), header_partitions=int(spec.name in with_headers))
+            for spec in specs
+        ]
 
     def _count_tasks(self, split_counts: Mapping[str, int]) -> dict[str, int]:
         tasks_max = self._settings.limits.tasks_max
@@ -373,35 +347,48 @@ class _StagePlanner:
     def _is_final(self, stage: Stage) -> bool:
         return bool(stage.output) and stage.name not in self._regrouped
 
-    def _graph_specs(self) -> Iterator[StageSpec]:
-        splits_before = 0
-        for stage in self._graph.stages:
-            edge_kind = EdgeKind.SHUFFLE if stage.is_reduce else EdgeKind.ONE_TO_ONE
-            edges = [Edge(StageName(parent), edge_kind) for parent in stage.parents]
-            edges += [Edge(StageName(parent), EdgeKind.BROADCAST) for parent in stage.broadcasts]
-            first_split = 0
-            if stage.sources:
-                first_split = splits_before
-                splits_before += self._tasks[stage.name]
-            yield StageSpec(
-                name=StageName(stage.name),
-                kind=TaskKind.REDUCE if stage.is_reduce else TaskKind.MAP,
-                tasks=self._tasks[stage.name],
-                final=self._is_final(stage),
-                edges=tuple(edges),
-                first_split=first_split,
-                output=stage.output or MAIN_OUTPUT,
-                resources=stage.resources.with_defaults(self._resources),
-            )
+    def _stage_plan(self, stage: Stage) -> StagePlan:
+        edge_kind = EdgeKind.SHUFFLE if stage.is_reduce else EdgeKind.ONE_TO_ONE
+        edges = [Edge(StageName(parent), edge_kind) for parent in stage.parents]
+        edges += [Edge(StageName(parent), EdgeKind.BROADCAST) for parent in stage.broadcasts]
+        return StagePlan(
+            name=StageName(stage.name),
+            kind=TaskKind.REDUCE if stage.is_reduce else TaskKind.MAP,
+            tasks=self._tasks[stage.name],
+            final=self._is_final(stage),
+            edges=tuple(edges),
+            output=stage.output or MAIN_OUTPUT,
+            resources=stage.resources.with_defaults(self._resources),
+            shuffle=self._shuffle_of(stage),
+            side_partitions=self._side_partitions(stage),
+            regroup_bytes=self._settings.output.regroup_bytes if stage.name in self._regrouped else 0,
+            batch_partitions=self._readers(stage) if stage.stores_batches else 0,
+        )
 
-    def _side_specs(self) -> Iterator[StageSpec]:
+    def _side_plans(self) -> Iterator[StagePlan]:
         for position, stage in enumerate(self._graph.stages):
             if stage.name in self._regrouped:
-                yield _side_spec(stage, position, "write", tasks=self._tasks[stage.name], output=stage.output)
+                yield self._side_plan(stage, position, "write", tasks=self._tasks[stage.name], output=stage.output)
         output = next(iter(self._graph.named_outputs), MAIN_OUTPUT)
         for position, stage in enumerate(self._graph.stages):
             if tasks := self._side_partitions(stage):
-                yield _side_spec(stage, position, "named", tasks=tasks, output=output)
+                yield self._side_plan(stage, position, "named", tasks=tasks, output=output)
+
+    def _side_plan(self, parent: Stage, position: int, suffix: str, *, tasks: int, output: str) -> StagePlan:
+        prefix = parent.name
+        if len(prefix) > _NAME_CHARS_MAX:
+            prefix = str(position)
+        return StagePlan(
+            name=StageName(f"{prefix}.{suffix}"),
+            kind=TaskKind.REDUCE,
+            tasks=tasks,
+            final=True,
+            edges=(Edge(StageName(parent.name), EdgeKind.SHUFFLE),),
+            output=output,
+            is_side=True,
+            resources=self._resources,
+            shuffle=self._shuffle(tasks),
+        )
 
     def _side_partitions(self, stage: Stage) -> int:
         """Return the number of tasks that write a stage's named outputs and kept records for it."""
@@ -447,35 +434,19 @@ def _default_resources(graph: JobGraph, settings: Settings) -> ResourceRequest:
     return replace(graph.resources, memory_bytes=settings.attempt.memory_bytes)
 
 
-def _side_spec(parent: Stage, position: int, suffix: str, *, tasks: int, output: str) -> StageSpec:
-    prefix = parent.name
-    if len(prefix) > _NAME_CHARS_MAX:
-        prefix = str(position)
-    return StageSpec(
-        name=StageName(f"{prefix}.{suffix}"),
-        kind=TaskKind.REDUCE,
-        tasks=tasks,
-        final=True,
-        edges=(Edge(StageName(parent.name), EdgeKind.SHUFFLE),),
-        output=output,
-        is_side=True,
-    )
-
-
-class _PartNumbering:
-    """Numbers the tasks of the final stages consecutively, both in the job and in each output."""
-
-    def __init__(self) -> None:
-        self._parts = Counter[str]()
-
-    def take(self, stage: StageSpec, tasks: int) -> tuple[int, int]:
-        """Return the `first_partition` and the `first_part` of the next stage."""
-        if not stage.final:
-            return 0, 0
-        first_partition = self._parts.total()
-        first_part = 0 if stage.is_side else self._parts[stage.output]
-        self._parts[stage.output] += tasks
-        return first_partition, first_part
+def _numbered(stages: Iterable[StagePlan]) -> Iterator[StagePlan]:
+    """Number the splits of all stages consecutively, and the tasks of final stages in the job and in each output."""
+    splits = 0
+    parts = Counter[str]()
+    for stage in stages:
+        if stage.reads_splits:
+            stage = replace(stage, first_split=splits)
+            splits += stage.tasks
+        if stage.final:
+            first_part = 0 if stage.is_side else parts[stage.output]
+            stage = replace(stage, first_partition=parts.total(), first_part=first_part)
+            parts[stage.output] += stage.tasks
+        yield stage
 
 
 def _capped_buffer(buffer_bytes: int, attempt_bytes: int) -> int:
@@ -492,24 +463,16 @@ def _capped_buffer(buffer_bytes: int, attempt_bytes: int) -> int:
 def with_splits(plan: JobPlan, files: list[PlannedInput], splits: Mapping[str, Sequence[list[FileRange]]]) -> JobPlan:
     """Return a plan with other splits for each stage that reads any, and with the task counts that follow."""
     stages = dict[str, StagePlan]()
-    numbering = _PartNumbering()
-    splits_before = 0
     for stage in plan.stages:
         tasks = stage.tasks
-        first_split = 0
         if stage.reads_splits:
             tasks = len(splits[stage.name])
-            first_split = splits_before
-            splits_before += tasks
         elif stage.one_to_one:
             tasks = stages[stage.one_to_one[0]].tasks
-        first_partition, first_part = numbering.take(stage, tasks)
-        stages[stage.name] = replace(
-            stage, tasks=tasks, first_split=first_split, first_partition=first_partition, first_part=first_part
-        )
+        stages[stage.name] = replace(stage, tasks=tasks)
     packed = Splits.pack(split for stage in plan.stages for split in splits.get(stage.name, ()))
     paths = group_inputs(files, packed)
-    return replace(plan, inputs=files, splits=packed, stages=list(stages.values()), input_paths=paths)
+    return replace(plan, inputs=files, splits=packed, stages=list(_numbered(stages.values())), input_paths=paths)
 
 
 # --- the command, for masters ----------------------------------------------------------------------------------------

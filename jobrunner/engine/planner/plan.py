@@ -12,7 +12,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import accumulate, chain, groupby, pairwise
+from itertools import accumulate, chain, groupby, pairwise, takewhile
 from operator import sub
 
 import msgspec
@@ -452,12 +452,9 @@ def group_inputs(files: Sequence[PlannedInput], splits: Splits) -> tuple[InputPa
 
 def _common_path(urls: Sequence[str]) -> str:
     """Return the leading components that all URLs share, or the first URL if they share none."""
-    shared = []
     # Whatever the least and the greatest URL share, those between them share too.
-    for least, greatest in zip(min(urls).split("/"), max(urls).split("/"), strict=False):
-        if least != greatest:
-            break
-        shared.append(least)
+    pairs = zip(min(urls).split("/"), max(urls).split("/"), strict=False)
+    shared = [name for name, _ in takewhile(lambda pair: pair[0] == pair[1], pairs)]
     return "/".join(shared) or urls[0]
 
 

@@ -267,15 +267,9 @@ def _effective_section(listed: Sequence[InputFile], request: SplitRequest) -> In
         split_bytes = max(split_bytes, large_bytes)
     if split_bytes == default.split_bytes and all(workload.shuffles_every_pair for workload in request.workloads):
         split_bytes = small_split_bytes(_stored_bytes(listed))
-    return replace(section, split_bytes=split_bytes, split_files_max=_files_max(request))
-
-
-def _files_max(request: SplitRequest) -> int:
-    """Return the limit on the files in a split. `mappers` overrides the default."""
-    files_max = request.section.split_files_max
-    if request.mappers and files_max == InputSection().split_files_max:
-        return _FILES_UNLIMITED
-    return files_max
+    if request.mappers and section.split_files_max == default.split_files_max:
+        section = replace(section, split_files_max=_FILES_UNLIMITED)
+    return replace(section, split_bytes=split_bytes)
 
 
 def _large_split_bytes(split_bytes: int, input_bytes: int, slots: Callable[[], int]) -> int:

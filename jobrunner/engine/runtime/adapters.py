@@ -22,8 +22,8 @@ from jobrunner.engine.functions.timing import as_input
 from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, items_of
 from jobrunner.engine.runtime.inputs import MapInput, StepOutput
-from jobrunner.engine.runtime.record_errors import ErrorGuard, guard_for
-from jobrunner.engine.runtime.user_code import BatchPositions, ProgressMeter, RecordCursor, next_step
+from jobrunner.engine.runtime.record_errors import ErrorGuard
+from jobrunner.engine.runtime.user_code import BatchPositions, RecordCursor, Steps, with_progress
 from jobrunner.engine.shipping.loading.input_paths import refuse_package_paths
 from jobrunner.engine.shuffle.kernels.groups import read_once
 from jobrunner.engine.shuffle.timing import phased
@@ -66,19 +66,14 @@ class InputReader:
 
     def steps(self) -> Iterator[Iterator[object]]:
         """Yield the records in steps, reporting progress after each step."""
-        size = 1
-        clock = self.task.clock
+        steps = Steps(self.task)
         for records in self._lists():
             end = 0
-            while end < len(records):
-                started = clock()
-                step = records[end : end + size]
+            for step in steps.of([records]):
                 end += len(step)
                 self._records += len(step)
                 self._step = self.cursor.step(step, end)
                 yield self._step
-                self.task.progress()
-                size = next_step(size, clock() - started)
 
     def _counted_lists(self) -> Iterator[list[object]]:
         for records in self._lists():
@@ -125,7 +120,7 @@ def map_results(function: UserFunction, reader: InputReader, policy: ErrorPolicy
 
 
 def _parts(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _Parts:
-    watch = ProgressMeter(reader.task.progress).watch
+    watch = partial(with_progress, progress=reader.task.progress)
     yield watch(function.opening())
     if function.is_concurrent:
         yield from _concurrently(function, reader, policy)
@@ -144,7 +139,7 @@ def _parts(function: UserFunction, reader: InputReader, policy: ErrorPolicy | No
 
 
 def _each_record(function: UserFunction, reader: InputReader) -> _Parts:
-    watch = ProgressMeter(reader.task.progress).watch
+    watch = partial(with_progress, progress=reader.task.progress)
     calls = TimedCalls(function.call, function.label, gives_many=True)
     for step in reader.steps():
         is_slow = length_hint(step) == 1
@@ -178,7 +173,7 @@ def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPoli
             function,
             returned=lambda result: map(copy_pair_if_mutable, function.items(result)),
             yielded=lambda pair: (copy_pair_if_mutable(pair),),
-            guard=guard_for(policy, function.limits),
+            guard=ErrorGuard(policy, function.limits) if policy else None,
         )
         arguments = chain.from_iterable(reader.steps())
     else:

@@ -15,7 +15,7 @@ import inspect
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import partial
 from itertools import count
 from typing import Any, TypeVar
@@ -24,6 +24,7 @@ import msgspec
 
 from jobrunner.data.columns.object_reuse import is_large, own_copy
 from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SharedSplit, SplitInfo, current_call, task
+from jobrunner.engine.functions.event_loop import in_thread
 from jobrunner.engine.functions.rate_limit import RateLimiter
 from jobrunner.engine.functions.slot_state import slot_state
 from jobrunner.engine.functions.timing import FunctionTimer
@@ -216,7 +217,7 @@ class AsyncCalls:
         if self._limiter is not None:
             await self._take_permit(self._limiter)
         if self._is_blocking:
-            call.items.extend(await self._call_in_thread(argument))
+            call.items.extend(await in_thread(self._call_to_end, argument))
         else:
             await self._call_in_loop(call, argument)
         self._task.progress()
@@ -229,15 +230,6 @@ class AsyncCalls:
                     await self._add(call, item)
         else:
             call.items.extend(self._returned(await result))
-
-    async def _call_in_thread(self, argument: object) -> list[Any]:
-        in_thread = asyncio.create_task(asyncio.to_thread(self._call_to_end, argument))
-        try:
-            return await asyncio.shield(in_thread)
-        except asyncio.CancelledError:  # A thread cannot be stopped, and should not outlive close() or its task.
-            with suppress(Exception):
-                await in_thread
-            raise
 
     async def _try_repeatedly(self, call: _PendingCall, argument: object, guard: ErrorGuard) -> None:
         for tries in count(1):

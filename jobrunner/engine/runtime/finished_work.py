@@ -109,6 +109,7 @@ class _RecordedAttempt(OutputObserver):
         self._writers: list[tuple[str, OutputWriter]] = []  # The output's name and the writer of each file.
         self._files: dict[str, str | _LocalCopy] = {}  # The local path or the copy of each output file, by name.
         stage = plan.stage(run.start.attempt.stage)
+        self._fingerprints = [fingerprint for fingerprint in resume.fingerprints if fingerprint.stage == stage.name]
         self._side_partitions = stage.side_partitions
         self._schemas = dict(run.start.schemas)
         if run.start.schema:
@@ -117,7 +118,6 @@ class _RecordedAttempt(OutputObserver):
     def finish(self, compute: Callable[[], Done]) -> Done:
         if self._start.earlier is not None:
             return self._take_over(self._start.earlier)
-        stage = self._start.attempt.stage
         rerun_reason = ""
         if location := self._resume.record_of(self._start.attempt):
             try:
@@ -129,12 +129,7 @@ class _RecordedAttempt(OutputObserver):
             else:
                 self._keep(replace(record, report=done), store)
                 return done
-        named = {
-            path
-            for fingerprint in self._resume.fingerprints
-            if fingerprint.stage == stage
-            for path in fingerprint.files
-        }
+        named = {path for fingerprint in self._fingerprints for path in fingerprint.files}
         opens_input = any(isinstance(source.format, Files) for source in self._plan.sources)
         with (
             opened_files.observer.observing(
@@ -194,12 +189,7 @@ class _RecordedAttempt(OutputObserver):
             record = records.decode_record(store.read(f"{resume.lineage}/{name}", offset, length))
         if not isinstance(record, FinishedTask):
             raise _ReuseError("their record is damaged")
-        variables = {
-            _VARIABLE + name
-            for fingerprint in resume.fingerprints
-            if fingerprint.stage == stage
-            for name in fingerprint.variables
-        }
+        variables = {_VARIABLE + name for fingerprint in self._fingerprints for name in fingerprint.variables}
         for name, value in resume.environments[record.environment].items():
             is_used = name in variables or not name.startswith(_VARIABLE)
             if is_used and self._environment.values.get(name) != value:

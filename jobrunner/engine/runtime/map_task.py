@@ -93,19 +93,17 @@ def _open_input(
 ) -> tuple[MapInput, int]:
     """Return the attempt's records, and the digest of the map output that it reads."""
     bad = BadRecords(plan.input)
-    if not run.outputs:
+    input_digest = 0
+    if run.outputs:
+        fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
+        input_digest = fetched.input_digest
+        stopwatch.switch("map")
+        if not stage.reads_splits:
+            return StepOutput(fetched, bad), input_digest
+    else:
         stage_cache.cache_clear()
-        return _open_split(plan, task, bad), 0
-    fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
-    stopwatch.switch("map")
-    if stage.reads_splits:
-        return _open_split(plan, task, bad), fetched.input_digest
-    return StepOutput(fetched, bad), fetched.input_digest
-
-
-def _open_split(plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
     split = plan.split(plan.split_of(task.attempt_id))
-    return SplitInput(plan=plan, split=split, task=task, bad=bad, limit=dict(plan.split_limits).get(split.number, 0))
+    return SplitInput(plan, split, task, bad, limit=dict(plan.split_limits).get(split.number, 0)), input_digest
 
 
 class MapRunner:
@@ -154,8 +152,9 @@ class MapRunner:
             if isinstance(error, UnicodeDecodeError) and self.gives == "tables":
                 remedy = "set input.encoding correctly, or set input.errors = replace"
                 error.add_note(f"a column contains undecodable bytes: {remedy}")
-            position = self._reader.cursor.position()
+            mark = self._reader.cursor.mark(is_kept=False)
+            position = mark.position()
             is_late = isinstance(error, _BAD_OUTPUT) and not isinstance(error, BadResult)
             if position is None or is_late or isinstance(error, BadInput | GeneratorExit):
                 raise
-            raise UserCodeError(error, position, self._reader.cursor.shown_record()) from error
+            raise UserCodeError(error, position, mark.shown_record()) from error

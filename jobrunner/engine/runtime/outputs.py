@@ -310,7 +310,7 @@ class FinalOutputs:
         return 0
 
     def _write_rows(self, fill: Callable[[RowBuffer], object]) -> int:
-        buffer = self._buffer(self._stage.output, self._start.schema)
+        buffer = self._buffer(self._stage.output)
         fill(buffer)
         self._store_result(buffer)
         return buffer.records
@@ -329,11 +329,7 @@ class FinalOutputs:
 
     def _add_named(self, name: str, chunk: Chunk) -> None:
         if name not in self._buffers:
-            if name == self._stage.output:
-                schema = self._start.schema
-            else:
-                schema = self._start.schemas.get(name, "")
-            self._buffers[name] = self._buffer(name, schema)
+            self._buffers[name] = self._buffer(name)
         if isinstance(chunk, list):
             self._buffers[name].add_rows(chunk)
         elif isinstance(chunk, tuple):
@@ -371,7 +367,8 @@ class FinalOutputs:
             return msgspec.structs.replace(self._plan.output, format=format, extension=format.extension, schema="")
         return row_output(self._plan.outputs.get(name, self._plan.output))
 
-    def _buffer(self, name: str, schema: str) -> RowBuffer:
+    def _buffer(self, name: str) -> RowBuffer:
+        schema = self._start.schema if name == self._stage.output else self._start.schemas.get(name, "")
         output = self._row_output(name)
         bytes_max = self._stage.shuffle.buffer_bytes // (2 + len(self._plan.named_outputs))
         buffer = RowBuffer(

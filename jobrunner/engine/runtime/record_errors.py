@@ -14,6 +14,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+import msgspec
+
 from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.data.columns.object_reuse import own_copy
 from jobrunner.data.formats.bad_records import BadRecords
@@ -74,20 +76,19 @@ class ErrorGuard:
                 original_error(error).add_note(f"(the last of {self.policy.retries + 1} tries)")
             raise error
         reason = summary(original_error(error))
-        self._bad.failed(self.policy, self._cursor.exact_position(), original, reason)
+        mark = self._cursor.mark(is_kept=False)
+        position = None if mark.record is msgspec.UNSET else mark.position()  # A batch has no exact position.
+        self._bad.failed(self.policy, position, original, reason)
         return self._dropped
 
     def each(self, results_of: Results, records: Iterable[object]) -> Iterator[Iterable[Any]]:
         """Call a function that is not async for each record, and yield the results of each."""
-        call = self._call_once
-        if self.policy.retries:
-            call = self._call_with_retries
         for record in records:
-            yield call(results_of, record)
-
-    def _call_once(self, results_of: Results, record: object) -> Iterable[Any]:
-        original = self.original(record)
-        return self.finish_record(original, *self._try(results_of, record))
+            if self.policy.retries:
+                yield self._call_with_retries(results_of, record)
+            else:
+                original = self.original(record)
+                yield self.finish_record(original, *self._try(results_of, record))
 
     def _call_with_retries(self, results_of: Results, record: object) -> Iterable[Any]:
         """Call until a try succeeds or none is left. Only the last try writes to named outputs."""
@@ -120,12 +121,6 @@ class ErrorGuard:
         except Exception as error:
             return [], error
         return results, None
-
-
-def guard_for(policy: ErrorPolicy | None, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> ErrorGuard | None:
-    if policy is None:
-        return None
-    return ErrorGuard(policy, limits, dropped=dropped)
 
 
 def may_be_caused_by_record(error: BaseException) -> bool:

@@ -42,14 +42,12 @@ from jobrunner.support.system.files import empty_directory
 
 
 def _write_side_partition(
-    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, tracker: OutputTracker | None
+    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, fetched: FetchedInput
 ) -> OutputResult | MapResult:
-    """Write the rows that the previous stage has stored for a side stage. Raises BadOutput, LostOutput, OSError."""
-    stage = plan.stage(run.start.attempt.stage)
-    fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
-    stopwatch.switch("reduce")
+    """Write the rows that the previous stage has stored for a side stage. Raises BadOutput, OSError."""
+    limits = plan.stage(run.start.attempt.stage).shuffle
     with open_outputs(plan, run, task) as outputs:
-        for rows in merge_all(_watched(fetched.runs, stage.shuffle, task), stage.shuffle, Path(run.scratch), None):
+        for rows in merge_all(_watched(fetched.runs, limits, task), limits, Path(run.scratch)):
             outputs.write_side_partition(pairs_of(rows))
         return outputs.finish(fetched.input_digest, empty_tally)
 
@@ -71,13 +69,12 @@ def run_reduce(
     task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress, plan=plan)
     stage = plan.stage(run.start.attempt.stage)
     try:
-        if stage.is_side:
-            with running(task):  # A custom format may use task() and param().
-                return _write_side_partition(run, plan, task, tracker)
         fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
         failpoint("reduce.fetched")
         stopwatch.switch("reduce")
         with running(task):
+            if stage.is_side:
+                return _write_side_partition(run, plan, task, fetched)
             reducer = ReduceRunner(fetched, code.reduce, stage, task, scratch)
             return write_results(run, plan, code, reducer, fetched.input_digest)
     finally:
@@ -148,12 +145,9 @@ class WatchedRun:
     """A run that reports progress for each batch that is read from it."""
 
     def __init__(self, run: SortedRun, progress: Callable[[], None]) -> None:
+        self.peak = run.peak
         self._run = run
         self._progress = progress
-
-    @property
-    def peak(self) -> int:
-        return self._run.peak
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         for batch in self._run.batches():

@@ -24,7 +24,7 @@ from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.outputs import FinalOutputs, SidePartitions, block_report, open_outputs
-from jobrunner.engine.runtime.user_code import ProgressMeter, StepTimer
+from jobrunner.engine.runtime.user_code import StepTimer, with_progress
 from jobrunner.engine.shuffle.kernels.groups import GroupIterator
 from jobrunner.engine.shuffle.map_side.batch_writer import BatchWriter
 from jobrunner.engine.shuffle.map_side.writer import NO_ROWS, BlockSummary, MapOutputWriter, write_partitions
@@ -78,7 +78,7 @@ def write_results(
         with open_outputs(plan, run, runner.task) as outputs:
             runner.bad.store = partial(outputs.named.write_reserved, BAD_RECORDS)
             with runner.locate_errors():
-                results = ProgressMeter(runner.task.progress).watch(runner.results())
+                results = with_progress(runner.results(), runner.task.progress)
                 runner.written = write(outputs, results)
             runner.bad.flush()
             return outputs.finish(input_digest, runner.tally)

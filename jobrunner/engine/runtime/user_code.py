@@ -23,7 +23,7 @@ import jobrunner
 from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.formats.inputs import BadRecord, RecordReader
 from jobrunner.data.storage.filesystem import InputChanged
-from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.context import Task, task
 from jobrunner.engine.functions.user_function import AWAIT_IT
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.errors import BadInput, CorruptData, Fatal, Refused, StorageFailed, TaskError
@@ -94,22 +94,17 @@ class IsolatedError(Exception):
 # the number of remaining items, from which the record count and the current record can be derived at any time.
 
 
-class ProgressMeter:
-    """A reporter of progress while items pass through an iterator."""
+def with_progress(items: Iterable[Any], progress: Callable[[], None]) -> Iterator[Any]:
+    """Yield `items`, and call `progress` after each step."""
 
-    def __init__(self, progress: Callable[[], None]) -> None:
-        self._progress = progress
-
-    def watch(self, items: Iterable[Any]) -> Iterator[Any]:
-        """Yield `items`, and call `progress` after each step."""
-        return compress(items, chain.from_iterable(self._steps()))
-
-    def _steps(self) -> Iterator[Iterable[bool]]:
-        end_step = StepTimer(self._progress)
+    def steps() -> Iterator[Iterable[bool]]:
+        end_step = StepTimer(progress)
         size = 1
         while True:
             yield repeat(True, size)
             size = end_step(size)
+
+    return compress(items, chain.from_iterable(steps()))
 
 
 class CursorMark(msgspec.Struct, frozen=True, gc=False):
@@ -180,43 +175,19 @@ class RecordCursor:
         self._records = records
         return self._step
 
-    def mark(self) -> CursorMark:
-        """Return a mark for the current record, which stays valid when the cursor advances."""
+    def mark(self, *, is_kept: bool = True) -> CursorMark:
+        """Return a mark for the current record. Unless it `is_kept`, it is valid only until the cursor advances."""
         if self.pinned is not None:
             return self.pinned
         if self._source is None:
             return CursorMark()
-        if self._positions is None:
+        if self._positions is None and is_kept:
             self._positions = self._source.positions(self._count)
+        source = self._positions if is_kept else self._source
         behind = length_hint(self._step) + 1
         if behind > len(self._records):
-            return CursorMark(self._positions, self._end - behind)
-        return CursorMark(self._positions, self._end - behind, self._records[-behind])
-
-    def position(self) -> RecordPosition | None:
-        """Return the position of the current record or batch, or None if it is not from a file."""
-        if self.pinned is not None:
-            return self.pinned.position()
-        if self._source is None:
-            return None
-        return self._source.position(max(0, self._end - length_hint(self._step) - 1))
-
-    def exact_position(self) -> RecordPosition | None:
-        """Like `position`, but None if the cursor is at a whole batch."""
-        if self.pinned is not None and self.pinned.record is msgspec.UNSET:
-            return None
-        if self.pinned is None and not self._records:
-            return None
-        return self.position()
-
-    def shown_record(self) -> str:
-        """Return a prefix of the current record, or "" for a batch."""
-        if self.pinned is not None:
-            return self.pinned.shown_record()
-        index = len(self._records) - length_hint(self._step) - 1
-        if 0 <= index < len(self._records):
-            return _shown_record(self._records[index])
-        return ""
+            return CursorMark(source, self._end - behind)
+        return CursorMark(source, self._end - behind, self._records[-behind])
 
 
 def _shown_record(record: object) -> str:
@@ -249,8 +220,8 @@ class StepTimer:
 class Steps:
     """Cuts lists of records into steps, and reports progress after each. The steps shrink if the records are slow."""
 
-    def __init__(self) -> None:
-        self._task = task()
+    def __init__(self, current: Task | None = None) -> None:
+        self._task = current or task()
         self._size = 1
 
     def of(self, lists: Iterable[list[Any]]) -> Iterator[list[Any]]:

@@ -315,7 +315,7 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     # Given a list, pyarrow would try to import pandas.
     numbers = jobrunner.data.columns.arrow.number_column(numpy.array([1, 2, 3]))
     table = pyarrow.table({"key": pyarrow.compute.cast(numbers, pyarrow.string()), "value": numbers})
-    jobrunner.data.columns.arrow.aggregate(table, [("value", "sum")])
+    jobrunner.data.columns.arrow.aggregate("sum", *table.columns)
     pyarrow.compute.cast(table["value"], pyarrow.float64())
     for kind in (ipc.ExecuteAttempt, MapOutputs, Winners, Bundle, SavedJob):
         msgspec.msgpack.Decoder(kind)

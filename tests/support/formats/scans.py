@@ -24,8 +24,9 @@ def table_of(scan, columns=None, filters=()):
     return pa.Table.from_batches(scan.narrow(columns, filters).read(), schema)
 
 
-def _copy(row):
-    yield row
+@jr.batch
+def _copy(batch):
+    return batch
 
 
 def run_job(narrowed, output, **options):

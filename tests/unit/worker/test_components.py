@@ -7,6 +7,7 @@ import itertools
 import os
 import socket
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -219,9 +220,9 @@ def test_progress_is_rate_limited() -> None:
 
 def test_progress_meter_forwards_every_item() -> None:
     reports: list[int] = []
-    meter = user_code.ProgressMeter(lambda: reports.append(1))
-    assert list(meter.watch(range(10_000))) == list(range(10_000)) and reports
-    assert list(meter.watch("abc")) == ["a", "b", "c"] and list(meter.watch(())) == []
+    watch = partial(user_code.with_progress, progress=lambda: reports.append(1))
+    assert list(watch(range(10_000))) == list(range(10_000)) and reports
+    assert list(watch("abc")) == ["a", "b", "c"] and list(watch(())) == []
 
 
 def test_each_slow_item_reports_progress() -> None:

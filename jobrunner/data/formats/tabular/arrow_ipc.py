@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from typing import Any, BinaryIO, Literal
+from typing import BinaryIO, Literal
 
 from jobrunner.data.formats.detection import require_magic
 from jobrunner.data.formats.inputs import ByteRange
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
-from jobrunner.data.formats.outputs import ReadBatches, RecordWriter, RowWriter, StoredPart, refuse_input_options
+from jobrunner.data.formats.outputs import ReadBatches, RecordWriter, RowWriter, refuse_input_options
 from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, has_variant
-from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs, read_pairs, read_table_rows
+from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -60,9 +60,6 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return open_pairs(stream, schema, self.open_rows)
 
-    def _read_back(self, part: StoredPart) -> Iterator[Any]:
-        return read_pairs(part, _read_batches)
-
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return ArrowRowWriter(pa.ipc.new_file(stream, schema))
 
@@ -73,9 +70,6 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
         """Return `schema` without dictionaries, because an Arrow file cannot change one between batches."""
         fields = [field.with_type(arrow_types.without_dictionaries(field.type)) for field in schema]
         return pa.schema(fields, schema.metadata)
-
-    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
-        return read_table_rows(part, _read_batches)
 
     def check_output_options(self) -> None:
         refuse_input_options(self, "schema")

@@ -25,7 +25,7 @@ from jobrunner.data.formats.inputs import (
     rows_of,
     sample_of,
 )
-from jobrunner.data.formats.lazy_imports import arrow, np, pa
+from jobrunner.data.formats.lazy_imports import arrow, pa
 from jobrunner.data.formats.markers import find_marker
 from jobrunner.data.formats.options import check_choice
 from jobrunner.data.storage.blobs import is_blob_name
@@ -318,16 +318,3 @@ def has_variant(field: pa.Field) -> bool:
     if extension.endswith(b"parquet.variant") or is_annotated:
         return True
     return any(has_variant(field.type.field(index)) for index in range(field.type.num_fields))
-
-
-def stored_numbers(array: pa.Array, dtype: type) -> arrow.Integers:
-    """Return the numbers of unsliced dates or timestamps as an int64 numpy array, with 0 for nulls."""
-    numbers: arrow.Integers = np.frombuffer(array.buffers()[1] or b"", dtype, len(array)).astype(np.int64, copy=False)
-    if array.null_count:
-        numbers = numbers * arrow.numbers_of(array.is_valid())
-    return numbers
-
-
-def with_numbers(array: pa.Array, numbers: arrow.Integers, kind: pa.DataType) -> pa.Array:
-    """Return an array of `numbers` that is null where `array` is."""
-    return pa.Array.from_buffers(kind, len(array), [array.buffers()[0], pa.py_buffer(numbers)], array.null_count)

@@ -23,7 +23,7 @@ from jobrunner.data.formats.inputs import ByteRange
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
 from jobrunner.data.formats.options import check_choice
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
-from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, stored_numbers, with_numbers
+from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat
 from jobrunner.data.formats.tabular.orc_footer import OrcFooter, OrcType, OrcTypeKind
 from jobrunner.data.storage.read_ahead import PIECE_BYTES, SMALL_BYTES, RemoteFile, remote_file_of
 from jobrunner.support.errors import SpecError
@@ -255,7 +255,8 @@ class _StripeDecoder:
         if kind.kind in _TIMESTAMPS:
             return self._timestamps(array, kind)
         if kind.kind == OrcTypeKind.DATE and self._footer.is_julian:
-            return with_numbers(array, from_julian(stored_numbers(array, np.int32)).astype(np.int32), array.type)
+            days = from_julian(arrow.integers_of(array)).astype(np.int32)
+            return arrow.array_of(days, array.type, arrow.validity(array))
         if kind.kind == OrcTypeKind.CHAR:  # As in Hive, the padding is not part of the value.
             return pc.ascii_rtrim(array, characters=" ")
         if kind.kind == OrcTypeKind.LONG and kind.spark_type.startswith(("time", "interval")):
@@ -288,7 +289,7 @@ class _StripeDecoder:
         return type(array).from_arrays(array.offsets, *children, mask=array.is_null())
 
     def _timestamps(self, array: pa.Array, kind: OrcType) -> pa.Array:
-        numbers = stored_numbers(array, np.int64)
+        numbers = arrow.integers_of(array)
         if array.type.unit == "ns":
             numbers, rest = np.divmod(numbers, 1_000)
             if rest.any():
@@ -299,7 +300,7 @@ class _StripeDecoder:
             self._check_certain(numbers, has_zone=has_zone, is_instant=is_instant)
         if self._footer.is_julian:
             numbers = from_julian(numbers, per_day=DAY_US)
-        return with_numbers(array, numbers, pa.timestamp("us", "UTC" if is_instant else None))
+        return arrow.array_of(numbers, pa.timestamp("us", "UTC" if is_instant else None), arrow.validity(array))
 
     def _check_certain(self, numbers: arrow.Integers, *, has_zone: bool, is_instant: bool) -> None:
         if has_zone and not self._zone:

@@ -25,7 +25,6 @@ from jobrunner.data.formats.outputs import (
     ReadBatches,
     RecordWriter,
     RowWriter,
-    StoredPart,
     refuse_input_options,
 )
 from jobrunner.data.formats.tabular.columnar import ColumnarReader, ColumnFormat
@@ -38,7 +37,7 @@ from jobrunner.data.formats.tabular.parquet_groups import (
     rows_between,
 )
 from jobrunner.data.formats.tabular.parquet_types import ParquetTypes, types_of
-from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs, read_pairs, read_table_rows
+from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs
 from jobrunner.data.storage.read_ahead import RemoteFile, borrowed_buffer
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import InputFile, RecordShares
@@ -130,9 +129,6 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
             ParquetRowWriter(io.BytesIO(), pa.schema([field])).close()
         return schema
 
-    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
-        return read_table_rows(part, _read_batches)
-
     def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
         options = ", hive_partitioning=True" if self.partition_by else ""
         polars = f"polars.read_parquet('{parts}'{options})"
@@ -141,9 +137,6 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         # A pair must be read back as it was written.
         return open_pairs(stream, schema, partial(ParquetRowWriter, compression=self.compression, is_exact=True))
-
-    def _read_back(self, part: StoredPart) -> Iterator[Any]:
-        return read_pairs(part, _read_batches)
 
     def check_output_options(self) -> None:
         refuse_input_options(self, "schema", "compression", "max_file_bytes")
@@ -260,8 +253,7 @@ class ParquetReader(ColumnarReader):
 
     def _converted(self, name: str, column: pa.Array, kind: pa.DataType) -> pa.Array:
         texts = (pa.string(), pa.large_string(), pa.string_view())
-        if pa.types.is_dictionary(column.type):
-            column = column.dictionary_decode()
+        column = arrow.decoded(column)
         try:
             if column.type in texts or (pa.types.is_integer(column.type) and kind in texts):
                 return value_texts.parse_texts(column.cast(pa.string()), kind)
@@ -376,12 +368,9 @@ def _numbers(table: pa.Table) -> arrow.Integers:
 
 
 def _described_bytes(metadata: pq.FileMetaData) -> int:
-    return _data_end(metadata) + int(metadata.serialized_size) + TRAILER_BYTES
-
-
-def _data_end(metadata: pq.FileMetaData) -> int:
-    """Return the file offset after the last row group. Page indexes and Bloom filters may follow it."""
-    if not metadata.num_row_groups:
-        return 0
-    group = metadata.row_group(metadata.num_row_groups - 1)
-    return first_byte(group) + sum(group.column(number).total_compressed_size for number in range(group.num_columns))
+    """Return the size of the row groups and the footer. Page indexes and Bloom filters may lie between them."""
+    size = int(metadata.serialized_size) + TRAILER_BYTES
+    if metadata.num_row_groups:
+        last = metadata.row_group(metadata.num_row_groups - 1)
+        size += first_byte(last) + sum(last.column(number).total_compressed_size for number in range(last.num_columns))
+    return size

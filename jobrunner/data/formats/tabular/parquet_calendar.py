@@ -10,9 +10,8 @@ import json
 import re
 from collections.abc import Iterator
 
-from jobrunner.data.formats.lazy_imports import np, pa, pq
+from jobrunner.data.formats.lazy_imports import arrow, np, pa, pq
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
-from jobrunner.data.formats.tabular.columnar import stored_numbers, with_numbers
 
 _Path = tuple[str, ...]  # The names of a column and of the fields in it that lead to a value.
 _TICKS_PER_DAY = {"ms": DAY_US // 1_000, "us": DAY_US, "ns": DAY_US * 1_000}
@@ -60,15 +59,16 @@ class ParquetCalendar:
             values = self._restore(array.values, (*path, kind.field(0).name))
             return pa.Array.from_buffers(kind, len(array), array.buffers()[: kind.num_buffers], children=[values])
         if pa.types.is_date32(kind):
-            return with_numbers(array, from_julian(stored_numbers(array, np.int32)).astype(np.int32), kind)
-        numbers = stored_numbers(array, np.int64)
+            days = from_julian(arrow.integers_of(array)).astype(np.int32)
+            return arrow.array_of(days, kind, arrow.validity(array))
+        numbers = arrow.integers_of(array)
         per_day = _TICKS_PER_DAY[getattr(kind, "unit", "ms")]
         if self._zone not in UTC_NAMES and numbers.min() < ZONE_RULES_START_US // DAY_US * per_day:
             raise UncertainTime(
                 f"column {path[0]}: has a timestamp before 1900, when Java's rules for {self._zone} differ from "
                 "everyone else's; omit it with columns=..., or write the file again in Spark's rebase mode CORRECTED"
             )
-        return with_numbers(array, from_julian(numbers, per_day=per_day), kind)
+        return arrow.array_of(from_julian(numbers, per_day=per_day), kind, arrow.validity(array))
 
 
 def _legacy_types(metadata: dict[bytes, bytes], created_by: str) -> set[str]:

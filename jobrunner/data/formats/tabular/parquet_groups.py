@@ -6,8 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import BinaryIO
 
-from jobrunner.data.formats.lazy_imports import np, pa, pc, pq
-from jobrunner.data.formats.tabular.columnar import stored_numbers
+from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc, pq
 from jobrunner.data.formats.tabular.parquet_calendar import leaf_paths
 from jobrunner.data.storage.read_ahead import PIECE_BYTES, WINDOW_BYTES, Span, remote_file_of
 
@@ -129,7 +128,7 @@ class RowGroupReader:
             lengths = pc.binary_length(column.dictionary)
             is_long = (pc.max(lengths).as_py() or 0) > _TRUNCATED_BYTES
             if is_long:
-                long_columns.append(stored_numbers(lengths.cast(pa.int64()).take(column.indices), np.int64))
+                long_columns.append(arrow.integers_of(lengths.cast(pa.int64()).take(column.indices)))
             if is_long or field.name not in self._encoded or field.type != pa.string():
                 decoded[field.name] = field
         starts = set(range(0, len(batch), rows))

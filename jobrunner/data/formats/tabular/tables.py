@@ -13,7 +13,7 @@ from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import pa, row_values, value_types
-from jobrunner.data.formats.outputs import PartitionedFormat, ReadBatches, RecordWriter, RowWriter, StoredPart
+from jobrunner.data.formats.outputs import PartitionedFormat, RecordWriter, RowWriter, StoredPart
 from jobrunner.data.formats.schemas import declared_schema, is_described_schema, load_schema
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field
 from jobrunner.support.errors import SpecError
@@ -45,11 +45,14 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
     def row_schema(self) -> pa.Schema | None:
         return load_schema(self.schema)
 
+    def _part_batches(self, part: StoredPart) -> Iterator[pa.RecordBatch]:
+        read_batches = self.batch_reader()
+        assert read_batches is not None, "a format without a batch reader overrides read_rows and read_back"
+        with part.open() as file:
+            yield from read_batches(file)
 
-def read_table_rows(part: StoredPart, read_batches: ReadBatches) -> Iterator[dict[str, Any]]:
-    """Yield the rows of a part. Raises SpecError."""
-    with part.open() as file:
-        for batch in read_batches(file):
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        for batch in self._part_batches(part):
             types = {name: part.columns.get(name, "null") for name in batch.schema.names}
             restore = value_types.restorer(types, value_types.FROM_ARROW)
             for start in range(0, len(batch), _READ_ROWS):
@@ -57,24 +60,11 @@ def read_table_rows(part: StoredPart, read_batches: ReadBatches) -> Iterator[dic
                     rows = rows_of(batch.slice(start, _READ_ROWS))
                 except RowConversionError as error:
                     raise part.unreadable(f"{error}; read it with arrow()") from error
-                if restore is None:
-                    yield from rows
-                else:
-                    yield from map(restore, rows)
+                yield from map(restore, rows) if restore else rows
 
-
-def open_pairs(stream: BinaryIO, schema: str, open_rows: Callable[[BinaryIO, pa.Schema], RowWriter]) -> RecordWriter:
-    """Return a writer that passes pairs to a RowWriter, as rows with the fields `key` and `value`."""
-    from jobrunner.data.formats.values.pairs import PairWriter  # Lazy: it imports pyarrow.
-
-    return PairWriter(stream, schema, open_rows)
-
-
-def read_pairs(part: StoredPart, read_batches: ReadBatches) -> Iterator[tuple[Any, Any]]:
-    """Yield the pairs of a part with their original types."""
-    restorers = [value_types.restorer(kind, value_types.FROM_ARROW) for kind in part.types]
-    with part.open() as file:
-        for batch in read_batches(file):
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        restorers = [value_types.restorer(kind, value_types.FROM_ARROW) for kind in part.types]
+        for batch in self._part_batches(part):
             keys, values = map(_restored, batch.columns, restorers)
             yield from zip(keys, values, strict=True)
 
@@ -84,3 +74,10 @@ def _restored(column: pa.Array, restore: Callable[[object], object] | None) -> I
     if restore is None:
         return values
     return map(restore, values)
+
+
+def open_pairs(stream: BinaryIO, schema: str, open_rows: Callable[[BinaryIO, pa.Schema], RowWriter]) -> RecordWriter:
+    """Return a writer that passes pairs to a RowWriter, as rows with the fields `key` and `value`."""
+    from jobrunner.data.formats.values.pairs import PairWriter  # Lazy: it imports pyarrow.
+
+    return PairWriter(stream, schema, open_rows)

@@ -282,10 +282,9 @@ class LineReader(RecordReader):
             if not block and position < size < ENDLESS:
                 raise changed(self.url, f"ends at {position} of {size} bytes")
             cut = _end_of_lines(block, excess=position - end)
-            if cut == 0:
-                self._check_length(len(block), held_bytes)
-            else:
-                self._check_length(block.find(b"\n"), held_bytes)
+            first_line_bytes = block.find(b"\n") if cut else len(block)
+            if held_bytes + first_line_bytes > self._line_bytes_max:
+                self._refuse_long_line(self._offset)
             if cut == 0 and block:
                 held.append(block)
                 held_bytes += len(block)
@@ -352,10 +351,6 @@ class LineReader(RecordReader):
         if size > 0:
             return read_exactly(file, size)
         return b""
-
-    def _check_length(self, first: int, held_bytes: int) -> None:
-        if held_bytes + first > self._line_bytes_max:
-            self._refuse_long_line(self._offset)
 
     def _check_lines(self, data: bytes) -> None:
         """Raise BadInput if a line in the block exceeds the length limit."""

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import json
 import re
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time
@@ -351,28 +350,26 @@ def encode_text(text: str) -> bytes:
     try:
         return text.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError:
-        return b"".join(_encode_character(character) for character in text)
-
-
-def _encode_character(character: str) -> bytes:
-    try:
-        return character.encode("utf-8", "surrogateescape")
-    except UnicodeEncodeError:
-        return character.encode("ascii", "backslashreplace")
+        if len(text) == 1:
+            return text.encode("ascii", "backslashreplace")
+        return b"".join(map(encode_text, text))
 
 
 def format_text(value: object) -> str:
     """Return a key or value as text. Raises BadOutput."""
     if isinstance(value, str):
         if _SPECIAL.search(value):
-            return _SPECIAL.sub(_escape, value)
+            return _SPECIAL.sub(lambda match: _ESCAPES[match[0]], value)
         return str.__str__(value)
     if value is None:
         return ""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int):
-        return _decimal_text(value)
+        try:
+            return int.__repr__(value)
+        except ValueError:  # Python limits that conversion to a few thousand digits.
+            return str(Decimal(value))
     if isinstance(value, float):
         return float.__repr__(value)
     if isinstance(value, bytes):
@@ -397,27 +394,11 @@ def without_numpy(value: Any) -> Any:
         raise BadOutput(f"{shown} cannot be written as text: {error}", value=shown) from error
 
 
-def _escape(match: re.Match[str]) -> str:
-    return _ESCAPES[match[0]]
-
-
 def unescaped(text: str) -> str:
     r"""Undo the escapes \t \n \r \\ of text output."""
     if "\\" in text:
         return _ESCAPED.sub(lambda match: _UNESCAPED[match[1]], text)
     return text
-
-
-def _decimal_text(value: int) -> str:
-    try:
-        return int.__repr__(value)
-    except ValueError:  # By default, Python limits conversion to a few thousand digits.
-        limit = sys.get_int_max_str_digits()
-        sys.set_int_max_str_digits(0)
-        try:
-            return int.__repr__(value)
-        finally:
-            sys.set_int_max_str_digits(limit)
 
 
 def _json(value: object) -> str:
@@ -431,7 +412,7 @@ def _json(value: object) -> str:
 
 
 def json_default(value: Any) -> Any:
-    if isinstance(value, Decimal):
+    if isinstance(value, Decimal | Fraction):
         return str(value)
     if isinstance(value, (date, time)):
         return value.isoformat()
@@ -439,8 +420,6 @@ def json_default(value: Any) -> Any:
         return "".join([_BYTES[byte] for byte in value])
     if hasattr(value, "tolist") or hasattr(value, "item"):  # An array or scalar from numpy or a similar library.
         return inference.plain_value(value)
-    if isinstance(value, Fraction):
-        return str(value)
     raise TypeError(f"{type(value).__name__} is not JSON serializable")
 
 

@@ -26,7 +26,16 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns import rows as row_values
-from jobrunner.data.columns.arrow import Integers, NoPythonValue, number_column, numbers_of, python_values, struct_of
+from jobrunner.data.columns.arrow import (
+    Integers,
+    NoPythonValue,
+    decoded,
+    join_batches,
+    number_column,
+    numbers_of,
+    python_values,
+    struct_of,
+)
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
@@ -415,13 +424,13 @@ class RowBuffer:
             size += size_of(piece)
             if size < bytes_min and len(held) * len(schema) < _ARRAYS_MAX:
                 continue
-            held = _joined(held)
+            held = join_batches(held)
             size = sum(map(size_of, held))  # Without the padding and the repeated dictionaries.
             if 2 * size >= bytes_min or len(held) > 1:
                 yield from held
                 held = []
                 size = 0
-        yield from _joined(held)
+        yield from join_batches(held)
 
     def _take_held(self) -> Iterator[tuple[str, pa.RecordBatch]]:
         """Yield the held rows in record batches, each with its partition directory, and forget them."""
@@ -454,7 +463,7 @@ class RowBuffer:
                 column = self._conform(column, whole)
             batches.append(pa.RecordBatch.from_struct_array(column))
         self._held = []
-        return _joined(batches)
+        return join_batches(batches)
 
     def _partition_keys(self, batch: pa.RecordBatch) -> list[pa.Array]:
         if self._format._derives_partitions:
@@ -481,34 +490,17 @@ def size_of(batch: pa.RecordBatch) -> int:
     return size
 
 
-def _joined(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
-    """Concatenate batches of one schema, as far as offsets and dictionary indices allow. A single one is not copied."""
-    if len(batches) < 2:
-        return batches
-    try:
-        column = pa.concat_arrays([batch.to_struct_array() for batch in batches])
-    except (pa.ArrowInvalid, pa.ArrowCapacityError):
-        middle = len(batches) // 2
-        return _joined(batches[:middle]) + _joined(batches[middle:])
-    return [pa.RecordBatch.from_struct_array(column).replace_schema_metadata(batches[0].schema.metadata)]
-
-
 def _group(keys: list[pa.Array]) -> tuple[Integers, Integers]:
     """Return the row numbers, stably ordered by group of equal keys, and where each group starts among them."""
     codes = np.zeros(len(keys[0]), np.int64)
     count = 1
     for key in keys:
         if key.null_count < len(key):
-            if pa.types.is_dictionary(key.type):
-                key = key.dictionary_decode()
-            encoded = key.dictionary_encode(null_encoding="encode")
+            encoded = decoded(key).dictionary_encode(null_encoding="encode")
             codes = codes * len(encoded.dictionary) + numbers_of(encoded.indices)
             count *= len(encoded.dictionary)
         if count > len(codes):  # Prevents an overflow.
             distinct, codes = np.unique(codes, return_inverse=True)
             count = len(distinct)
-    if count <= 1 << 16:
-        order = np.argsort(codes.astype(np.uint16), kind="stable")  # numpy uses radix sort for 16 bits.
-    else:
-        order = np.argsort(codes, kind="stable")
+    order = np.argsort(codes.astype(np.min_scalar_type(count - 1)), kind="stable")  # A radix sort, up to 16 bits.
     return order, np.flatnonzero(np.diff(codes[order], prepend=-1))

@@ -10,6 +10,8 @@ from functools import cached_property, lru_cache
 import msgspec
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import batch_of
+from jobrunner.data.formats.values.spool import encode_table
 from jobrunner.engine.shuffle.files.blocks import PartitionFile
 from jobrunner.engine.shuffle.files.frames import (
     LAYOUTS_MAX,
@@ -20,7 +22,6 @@ from jobrunner.engine.shuffle.files.frames import (
     write_frame,
 )
 from jobrunner.engine.shuffle.files.runs import StoredRun
-from jobrunner.engine.shuffle.kernels.batches import without_columns
 from jobrunner.support.errors import TaskError
 
 _JOINED_BYTES_MAX = 1 << 16  # Consecutive frames are decoded into one batch up to this size.
@@ -80,10 +81,7 @@ class BatchEncoder:
 
 
 def _stream_without_schema(batch: pa.RecordBatch) -> memoryview:
-    sink = pa.BufferOutputStream()
-    with pa.ipc.new_stream(sink, batch.schema, options=pa.ipc.IpcWriteOptions(use_threads=False)) as writer:
-        writer.write_batch(batch)
-    stream = memoryview(sink.getvalue())
+    stream = memoryview(encode_table(batch))
     schema_bytes = int.from_bytes(stream[4:_MESSAGE_PREFIX_BYTES], "little")
     return stream[_MESSAGE_PREFIX_BYTES + schema_bytes :]
 
@@ -151,5 +149,5 @@ def _decode(frames: list[Frame], layout: _BatchLayout) -> pa.RecordBatch:
         stream = pa.py_buffer(b"".join([layout.message, frame.body()]))
         return pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False)).read_next_batch()
     if not layout.types:
-        return without_columns(sum(frame.header.rows for frame in frames))
+        return batch_of({}, sum(frame.header.rows for frame in frames))
     return pa.RecordBatch.from_arrays(decode_columns(frames, layout.types), schema=layout.schema)

@@ -372,17 +372,7 @@ def _offer(root: Path, path: Path) -> BlockOffer | None:
         return None
     if block_path(root, description.attempt, description.token) != path:
         return None
-    return BlockOffer(
-        attempt=description.attempt,
-        token=description.token,
-        digest=digest,
-        rows=description.rows,
-        bytes=path.stat().st_size,
-        counters=description.counters,
-        notes=description.notes,
-        input_digest=description.input_digest,
-        weights=description.weights,
-    )
+    return BlockOffer(digest=digest, bytes=path.stat().st_size, **msgspec.structs.asdict(description))
 
 
 # A reducer fetches map output from another worker's agent with `POST /blocks`.

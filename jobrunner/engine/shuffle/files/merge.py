@@ -182,17 +182,13 @@ def _remove_pass(scratch: Path, level: int) -> None:
 
 def fold_batches(batches: Iterable[pa.RecordBatch], reducer: BuiltinReducer) -> Iterator[pa.RecordBatch]:
     """Fold a sorted stream so that its keys are distinct. Batches may differ in value type. Raises BadValue."""
-    held: pa.RecordBatch | None = None  # Partial result of the last key, which may continue in the next batch.
+    held: list[pa.RecordBatch] = []  # Partial result of the last key, which may continue in the next batch.
     for batch in batches:
-        if held is None:
-            rows = fold_sorted(batch, reducer)
-        else:
-            rows = fold_sorted(concat_rows([held, batch]), reducer)
-        held = rows.slice(len(rows) - 1)
+        rows = fold_sorted(concat_rows([*held, batch]), reducer)
+        held = [rows.slice(len(rows) - 1)]
         if len(rows) > 1:
             yield rows.slice(0, len(rows) - 1)
-    if held is not None:
-        yield held
+    yield from held
 
 
 def sort_group(

@@ -1,7 +1,7 @@
-"""Operations on record batches of any Arrow types: their size, joining and cutting them, and their digest."""
+"""Operations on record batches of any Arrow types: their size, cutting them, and their digest."""
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import pairwise
 
 import numpy as np
@@ -20,23 +20,6 @@ def batch_bytes(batch: pa.RecordBatch | pa.Array) -> int:
         return int(batch.nbytes)
     except (pa.ArrowTypeError, pa.ArrowNotImplementedError):  # Arrow cannot measure a slice of a view type.
         return int(batch.get_total_buffer_size())
-
-
-def without_columns(rows: int) -> pa.RecordBatch:
-    """Return a batch that has rows, but no columns."""
-    return pa.RecordBatch.from_struct_array(pa.Array.from_buffers(pa.struct([]), rows, [None], children=[]))
-
-
-def join_batches(batches: Sequence[pa.RecordBatch]) -> list[pa.RecordBatch]:
-    """Copy batches of one schema into a new one. Return them as they are if their dictionaries do not fit in one."""
-    schema = batches[0].schema
-    if not schema.names:
-        return [without_columns(sum(map(len, batches)))]
-    try:
-        columns = [pa.concat_arrays(chunks) for chunks in zip(*(batch.columns for batch in batches), strict=True)]
-    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
-        return list(batches)
-    return [pa.RecordBatch.from_arrays(columns, schema=schema)]
 
 
 def cut_batch(batch: pa.RecordBatch, *, rows_max: int, bytes_max: int) -> Iterator[tuple[pa.RecordBatch, int]]:

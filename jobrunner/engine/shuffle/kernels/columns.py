@@ -23,7 +23,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import Bytes, Integers, binary_column, binary_scalar, number_column, numbers_of
+from jobrunner.data.columns.arrow import (
+    Bytes,
+    Integers,
+    binary_column,
+    binary_scalar,
+    number_column,
+    numbers_of,
+    pieces,
+)
 from jobrunner.data.columns.object_reuse import IMMUTABLE
 from jobrunner.engine.functions.keys import (
     UnsupportedKey,
@@ -130,13 +138,9 @@ def concat_keys(parts: Sequence[KeyColumns]) -> KeyColumns:
     encoded = pa.concat_arrays([part.encoded for part in parts])
     if all(part.originals is None for part in parts):
         return KeyColumns(encoded)
-    originals = [_empty_rows(len(part)) if part.originals is None else part.originals for part in parts]
+    empty = binary_scalar(b"", PICKLED)
+    originals = [pa.repeat(empty, len(part)) if part.originals is None else part.originals for part in parts]
     return KeyColumns(encoded, pa.concat_arrays(originals))
-
-
-def _empty_rows(count: int) -> pa.Array:
-    offsets = np.zeros(count + 1, np.int64)
-    return pa.Array.from_buffers(PICKLED, count, [None, pa.py_buffer(offsets), pa.py_buffer(b"")])
 
 
 def value_column(values: Sequence[Any], kind: type | None = None) -> pa.Array:
@@ -289,11 +293,12 @@ def rows_bytes(rows: pa.RecordBatch) -> int:
     return sum(map(column_bytes, rows.columns)) + 8 * len(rows)
 
 
-def largest_row(rows: pa.RecordBatch) -> tuple[int, int]:
-    """Return the index of the largest row and its size, measured as in `rows_bytes`."""
-    sizes = np.diff(sum(map(_ends, rows.columns)), prepend=0) + 8
-    row = int(sizes.argmax())
-    return row, int(sizes[row])
+def row_sizes(rows: pa.RecordBatch) -> Integers:
+    """Return the size of each row, measured as in `rows_bytes`."""
+    sizes = np.full(len(rows), 8, np.int64)
+    for column in rows.columns:
+        sizes += np.diff(column_offsets(column)) if _is_binary(column) else _fixed_bytes(column)
+    return sizes
 
 
 def cut_rows(rows: pa.RecordBatch, *, rows_max: int, bytes_max: int) -> Iterator[pa.RecordBatch]:
@@ -307,15 +312,8 @@ def cut_rows(rows: pa.RecordBatch, *, rows_max: int, bytes_max: int) -> Iterator
         for start in range(0, count, rows_max):
             yield rows.slice(start, rows_max)
         return
-    ends = sum(map(_ends, rows.columns)) + np.arange(1, count + 1) * 8
-    start = 0
-    base = 0
-    while start < count:
-        stop = int(np.searchsorted(ends, base + bytes_max, side="right"))
-        stop = min(max(stop, start + 1), start + rows_max, count)
-        yield rows.slice(start, stop - start)
-        start = stop
-        base = int(ends[stop - 1])
+    for piece in pieces(row_sizes(rows), bytes_max, rows_max=rows_max):
+        yield rows[piece]
 
 
 def column_offsets(column: pa.Array) -> Integers:
@@ -362,14 +360,6 @@ def _fixed_bytes(column: pa.Array) -> int:
     if is_mean(column):
         return 16
     return 8
-
-
-def _ends(column: pa.Array) -> Integers:
-    """Return the cumulative size of the column at the end of each row."""
-    if not _is_binary(column):
-        return np.arange(1, len(column) + 1, dtype=np.int64) * _fixed_bytes(column)
-    offsets = column_offsets(column)
-    return offsets[1:] - int(offsets[0])
 
 
 _NONE = 0x01

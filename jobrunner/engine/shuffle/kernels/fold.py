@@ -4,7 +4,6 @@ Sums never overflow: int64 is used only if max(abs) * rows is below 2^63, and Py
 row order, so the sum is the same on every machine.
 """
 
-from bisect import bisect_left
 from collections.abc import Callable
 from itertools import pairwise
 
@@ -12,8 +11,18 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import Integers, aggregate, as_array, number_column, numbers_of
-from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Distinct, First, Max, Min, Sum, TopK
+from jobrunner.data.columns.arrow import Integers, aggregate, number_column, numbers_of
+from jobrunner.engine.functions.reducers import (
+    BuiltinReducer,
+    Count,
+    Distinct,
+    First,
+    Max,
+    Min,
+    Sum,
+    TopK,
+    first_refused,
+)
 from jobrunner.engine.shuffle.kernels.columns import (
     KeyColumns,
     is_mean,
@@ -29,13 +38,7 @@ from jobrunner.engine.shuffle.kernels.sorting import sort_rows
 
 _DECODED_ROWS = 4_096
 _KERNELS: dict[type[BuiltinReducer], str] = {Sum: "sum", Count: "sum", Min: "min", Max: "max", Distinct: "min"}
-_UFUNCS: dict[type[BuiltinReducer], np.ufunc] = {
-    Sum: np.add,
-    Count: np.add,
-    Min: np.minimum,
-    Max: np.maximum,
-    Distinct: np.minimum,
-}
+_UFUNCS: dict[str, np.ufunc] = {"sum": np.add, "min": np.minimum, "max": np.maximum}
 
 
 def fold_rows(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
@@ -49,16 +52,15 @@ def fold_rows(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
 
 def _fold_by_hash(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
     if is_mean(rows.column("value")):
-        return _fold_means(rows)
+        keys, totals, counts = aggregate("sum", rows.column("key"), *rows.column("value").flatten())
+        return make_rows(keys, mean_column(totals, counts))
     if isinstance(reducer, Sum | Count):
         shared_value = constant(rows.column("value"))
         if shared_value is not None:  # Counting keys is faster than summing values.
             counted = count_rows(rows.column("key"))
             totals = numbers_of(counted.column("value")) * shared_value
             return make_rows(counted.column("key"), number_column(totals))
-    kernel = _KERNELS[type(reducer)]
-    grouped = aggregate(pa.Table.from_batches([rows]), [("value", kernel)]).combine_chunks()
-    return make_rows(as_array(grouped.column("key")), as_array(grouped.column(f"value_{kernel}")))
+    return make_rows(*aggregate(_KERNELS[type(reducer)], rows.column("key"), rows.column("value")))
 
 
 def with_first_originals(folded: pa.RecordBatch, keys: KeyColumns) -> pa.RecordBatch:
@@ -82,18 +84,8 @@ def fold_sorted(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch
     if is_mean(values) or (pa.types.is_float64(values.type) and isinstance(reducer, Sum)):
         # numpy does not add in row order. Arrow does, but does not preserve key order.
         return sort_rows(fold_rows(rows, reducer))
-    folded = _UFUNCS[type(reducer)].reduceat(numbers_of(values), firsts)
+    folded = _UFUNCS[_KERNELS[type(reducer)]].reduceat(numbers_of(values), firsts)
     return keys_of(rows).take(number_column(firsts)).with_values(number_column(folded))
-
-
-def _fold_means(rows: pa.RecordBatch) -> pa.RecordBatch:
-    """Fold columnar partial results of Mean(). Keys may be in any order."""
-    totals = rows.column("value").field(0)
-    counts = rows.column("value").field(1)
-    table = pa.table({"key": rows.column("key"), "total": totals, "count": counts})
-    grouped = aggregate(table, [("total", "sum"), ("count", "sum")])
-    means = mean_column(as_array(grouped.column("total_sum")), as_array(grouped.column("count_sum")))
-    return make_rows(as_array(grouped.column("key")), means)
 
 
 def gather_rows(rows: pa.RecordBatch, reducer: TopK) -> pa.RecordBatch:
@@ -122,21 +114,8 @@ def _fold_in_python(
             folded.append(fold(group))
         except TypeError as error:
             (key,) = keys.take(number_column(np.array([len(folded)]))).to_list()
-            raise reducer._refuse(key, _first_refused(group, fold), error) from error
+            raise reducer._refuse(key, first_refused(group, fold), error) from error
     return keys.with_values(value_column(folded))
-
-
-def _first_refused(values: list[object], fold: Callable[[list[object]], object]) -> object:
-    """Return the last value of the shortest prefix that cannot be folded."""
-
-    def fails(count: int) -> bool:
-        try:
-            fold(values[: count + 1])
-        except TypeError:
-            return True
-        return False
-
-    return values[bisect_left(range(len(values) - 1), True, key=fails)]
 
 
 def count_distinct(rows: pa.RecordBatch) -> pa.RecordBatch:

@@ -23,7 +23,6 @@ from jobrunner.data.columns.arrow import (
     Integers,
     Words,
     aggregate,
-    as_array,
     binary_column,
     binary_scalar,
     number_column,
@@ -35,12 +34,6 @@ SHORT = 8  # Longest string, in bytes, that fits in one integer.
 
 _CHUNK_ROWS = 1 << 14  # Strings are converted in chunks that fit in the CPU cache.
 _ONES = np.uint64(0x0101010101010101)
-
-
-def group_keys(keys: pa.Array | pa.ChunkedArray) -> pa.RecordBatch:
-    """Return unordered (key, count) rows for an array or chunked array of any type."""
-    grouped = aggregate(pa.table({"key": keys}), [("", "count_all")])
-    return make_rows(as_array(grouped.column("key")), as_array(grouped.column("count_all")))
 
 
 def common_first_byte(column: pa.Array) -> bytes:
@@ -56,10 +49,7 @@ def text_bytes(column: pa.Array) -> tuple[Bytes, Integers]:
     offsets = np.frombuffer(column.buffers()[1], np.int32)[column.offset : column.offset + len(column) + 1]
     start = int(offsets[0])
     end = int(offsets[-1])
-    if end > start:
-        raw = np.frombuffer(column.buffers()[2], np.uint8)[start:end]
-    else:
-        raw = np.zeros(0, np.uint8)
+    raw = np.frombuffer(column.buffers()[2] or b"", np.uint8)[start:end]
     if start:
         offsets = offsets - start
     return raw, offsets
@@ -143,7 +133,7 @@ def count_rows(keys: pa.Array) -> pa.RecordBatch:
     head = common_first_byte(keys)
     if counter.add_short(keys, len(head)):
         return counter.take(head)
-    return group_keys(keys)
+    return make_rows(*aggregate("count_all", keys))
 
 
 class TextCounter:
@@ -250,7 +240,7 @@ class TextCounter:
     def _group(self) -> None:
         """Count the pending long strings."""
         if self._slices:
-            self._long.append(group_keys(pa.chunked_array(self._slices)))
+            self._long.append(make_rows(*aggregate("count_all", pa.chunked_array(self._slices))))
             self._rows += len(self._long[-1])
             self._slices = []
             self._slices_bytes = 0
@@ -265,5 +255,4 @@ class TextCounter:
 
 def _summed(rows: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
     """Merge batches of counts, summing the counts of equal strings."""
-    grouped = aggregate(pa.Table.from_batches(rows), [("value", "sum")])
-    return make_rows(as_array(grouped.column("key")), as_array(grouped.column("value_sum")))
+    return make_rows(*aggregate("sum", *pa.Table.from_batches(rows).columns))

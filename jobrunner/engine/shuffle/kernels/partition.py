@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Bytes, Integers, Words, number_column, numbers_of
+from jobrunner.data.columns.arrow import Bytes, Integers, Words, number_column, numbers_of, stored
 from jobrunner.engine.functions.keys import encode_key, normalize_key, without_tags
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import prepare_function
@@ -64,13 +64,11 @@ def hash_column(column: pa.Array) -> Words:
         hashes = mix((hashes ^ word) * _G)
         offset += 8
     rows = np.flatnonzero((offset < lengths) & (lengths <= _LONG))
-    while True:
-        rows = rows[lengths[rows] > offset]
-        if not len(rows):
-            break
+    while len(rows):
         word = words[starts[rows] + offset] & _MASK[np.minimum(lengths[rows] - offset, 8)]
         hashes[rows] = mix((hashes[rows] ^ word) * _G)
         offset += 8
+        rows = rows[lengths[rows] > offset]
     _hash_long(hashes, starts, lengths, padded)
     return hashes
 
@@ -240,7 +238,7 @@ def _hash_values(values: pa.Array) -> Words:
         return _row_sums(values) * _M1
     if is_mean(values):
         return mix(_hash_values(values.field(0)) ^ _hash_values(values.field(1)) * _M2)
-    bits: Words = np.frombuffer(values.buffers()[1], np.uint64)[values.offset : values.offset + len(values)]
+    bits: Words = stored(values, np.uint64)
     if pa.types.is_int64(values.type):
         return mix(bits + _G)
     nans = np.isnan(bits.view(np.float64))  # A sum may produce any NaN bit pattern, so normalize them.
@@ -280,10 +278,7 @@ class HeavyHitters:
         rows = len(keys)
         if not rows:
             return
-        if rows <= _WHOLE_ROWS:
-            size = rows
-        else:
-            size = min(_SAMPLE_MAX, max(_WHOLE_ROWS, rows // 32))
+        size = min(rows, _SAMPLE_MAX, max(_WHOLE_ROWS, rows // 32))
         if isinstance(keys, KeyColumns):
             size = min(size, 1 + _KEPT_BYTES * rows // (keys.bytes + 1))
         chosen = keys.take(number_column(_sample_rows(rows, size)))  # A slice would keep all of `keys` in memory.

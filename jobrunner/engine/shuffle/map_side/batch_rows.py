@@ -48,8 +48,6 @@ def table_chunks(table: object, *, bytes_max: int, keys_only: bool) -> Iterator[
     if isinstance(table, pa.Table):
         chunks = table.to_batches()
     for chunk in chunks:
-        if not len(chunk):
-            continue
         rows_max = max(1, bytes_max * len(chunk) // (chunk.nbytes + 1))
         for start in range(0, len(chunk), rows_max):
             rows = chunk.slice(start, rows_max)

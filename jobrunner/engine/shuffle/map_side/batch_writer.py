@@ -8,16 +8,17 @@ Nothing is sorted or merged. A batch is encoded once, and only small batches are
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import msgspec
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import copy_if_table, join_batches
 from jobrunner.engine.shuffle.files.batch_blocks import BatchEncoder
 from jobrunner.engine.shuffle.files.blocks import PartitionFile, read_range
 from jobrunner.engine.shuffle.files.runs import write_partition
-from jobrunner.engine.shuffle.kernels.batches import BatchDigest, cut_batch, join_batches
+from jobrunner.engine.shuffle.kernels.batches import BatchDigest, cut_batch
 from jobrunner.engine.shuffle.map_side.writer import BlockSummary
 from jobrunner.engine.shuffle.timing import phase
 from jobrunner.protocol.values import Weights, heaviest_partitions
@@ -111,7 +112,8 @@ class BatchWriter:
         is_slice = memory > size + size // 4
         is_written_now = self._count == 1 and self._has_units(len(batch), size, 1)
         if is_slice and 2 * memory > self._plan.buffer_bytes and not is_written_now:
-            (batch,) = join_batches([batch])  # Otherwise every slice of this parent would cause a spill.
+            with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
+                batch = copy_if_table(batch)  # Otherwise every slice of this parent would cause a spill.
             memory = batch.get_total_buffer_size()
         elif is_slice:
             memory -= self._counted_bytes(batch)
@@ -177,7 +179,7 @@ class BatchWriter:
             is_large = self._has_units(len(batch), size, 1)
             is_full = self._has_units(small_rows, small_bytes, _JOINED_UNITS)
             if small and (is_large or is_full or not batch.schema.equals(small[0].schema, check_metadata=True)):
-                yield from _join_small(small)
+                yield from join_batches(small)
                 small = []
                 small_rows = 0
                 small_bytes = 0
@@ -187,7 +189,7 @@ class BatchWriter:
                 small.append(batch)
                 small_rows += len(batch)
                 small_bytes += size
-        yield from _join_small(small)
+        yield from join_batches(small)
 
     def finish(
         self,
@@ -232,9 +234,3 @@ class BatchWriter:
                 file.write(chunk)
             self._progress()
         self._encode(partition, file)
-
-
-def _join_small(small: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
-    if len(small) < 2:
-        return small
-    return join_batches(small)

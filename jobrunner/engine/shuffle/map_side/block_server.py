@@ -13,11 +13,11 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from itertools import chain
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from aiohttp import web
 
+from jobrunner.engine.functions.event_loop import in_thread
 from jobrunner.engine.shuffle.files.blocks import (
     BLOCKS_MAX,
     CHUNK_BYTES,
@@ -32,8 +32,6 @@ from jobrunner.engine.shuffle.files.blocks import (
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.ids import STAGE_PATTERN, AttemptId, StageName, Token, parse_job_id
-
-Result = TypeVar("Result")
 
 _STAGE = re.compile(STAGE_PATTERN)
 _READ_BYTES_MAX = 1 << 18  # Larger partitions are sent with sendfile.
@@ -58,7 +56,7 @@ def blocks_handler(
             return web.Response(status=400, text="no such stage or partitions\n")
         if len(query.maps) > 1 and len(query.maps) * (query.end - query.first) > BLOCKS_MAX:
             return web.Response(status=400, text=f"more than {BLOCKS_MAX} blocks\n")
-        answers = await _in_thread(lambda: list(_answers(str(root), query)))
+        answers = await in_thread(lambda: list(_answers(str(root), query)))
         size = sum(len(answer.head) + answer.length for answer in answers)
         if not any(answer.length for answer in answers):
             on_sent(size)
@@ -98,13 +96,11 @@ def _answers(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]:
                 length = sum(index.lengths)
                 if length <= _READ_BYTES_MAX and early_bytes + length <= _EARLY_BYTES_MAX:
                     data = file.read(index.offsets[0], length)
-        except FileNotFoundError:
+        except (CorruptData, OSError) as error:
             # Answer for this map alone. If the request failed, the reducer would report the whole worker as
             # unreachable, and its intact outputs might be recomputed too.
-            yield _BlockResponse(HEADER.pack(partition, BlockStatus.MISSING, 0, False, 0, 0))
-            continue
-        except (CorruptData, OSError):
-            yield _BlockResponse(HEADER.pack(partition, BlockStatus.CORRUPT, 0, False, 0, 0))
+            status = BlockStatus.MISSING if isinstance(error, FileNotFoundError) else BlockStatus.CORRUPT
+            yield _BlockResponse(HEADER.pack(partition, status, 0, False, 0, 0))
             continue
         early_bytes += len(data)
         has_schemas = index.schemas != sent_schemas
@@ -128,7 +124,7 @@ async def _send(request: web.Request, response: web.StreamResponse, answers: lis
     if transport.get_extra_info("sslcontext") is None:  # sendfile cannot encrypt.
         whole_max = _READ_BYTES_MAX
     chunks = _chunks(answers, whole_max=whole_max)
-    while chunk := await _in_thread(next, chunks, b""):
+    while chunk := await in_thread(next, chunks, b""):
         if isinstance(chunk, bytes):
             await response.write(chunk)
         else:
@@ -150,15 +146,11 @@ def _chunks(answers: Iterable[_BlockResponse], *, whole_max: int | None) -> Iter
         for data in chain((answer.head,), body):
             held.append(data)
             size += len(data)
-            if size >= CHUNK_BYTES:
+            if size >= CHUNK_BYTES or is_large:
                 yield b"".join(held)
                 held = []
                 size = 0
         if is_large:
-            if held:
-                yield b"".join(held)
-                held = []
-                size = 0
             yield answer
     if held:
         yield b"".join(held)
@@ -168,12 +160,12 @@ async def _send_range(transport: asyncio.Transport, answer: _BlockResponse) -> N
     """Send a file range to a non-TLS socket whose transport has been drained. uvloop has no sendfile."""
     offset = answer.offset
     end = answer.offset + answer.length
-    file = await _in_thread(open, answer.path, "rb", 0)
+    file = await in_thread(open, answer.path, "rb", 0)
     socket = os.dup(transport.get_extra_info("socket").fileno())  # asyncio refuses to watch a transport's fd.
     try:
         while offset < end:
             try:
-                sent = await _in_thread(os.sendfile, socket, file.fileno(), offset, end - offset)
+                sent = await in_thread(os.sendfile, socket, file.fileno(), offset, end - offset)
             except BlockingIOError:
                 await _writable(socket)
                 continue
@@ -193,16 +185,3 @@ async def _writable(socket: int) -> None:
         await ready.wait()
     finally:
         loop.remove_writer(socket)
-
-
-async def _in_thread(call: Callable[..., Result], *arguments: object) -> Result:
-    """Run a call like asyncio.to_thread, but wait for the thread to finish on cancellation.
-
-    Otherwise the caller could close files that the thread is still using.
-    """
-    work = asyncio.ensure_future(asyncio.to_thread(call, *arguments))
-    try:
-        return await asyncio.shield(work)
-    except asyncio.CancelledError:
-        await asyncio.wait([work])
-        raise

@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import Integers, binary_scalar, number_column
+from jobrunner.data.columns.arrow import Integers, binary_scalar, number_column, offsets_of, pieces
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.engine.functions.reducers import Distinct
 from jobrunner.engine.functions.user_function import BadPair
@@ -34,7 +34,7 @@ from jobrunner.engine.shuffle.kernels.columns import (
     key_columns,
     key_prefixes,
     keys_of,
-    largest_row,
+    row_sizes,
     rows_bytes,
     value_column,
     values_list,
@@ -270,7 +270,9 @@ class MapOutputWriter:
 
     def _check_largest(self, rows: pa.RecordBatch) -> None:
         """Raise BadPair if any row is larger than the plan's `record_bytes_max`."""
-        row, size = largest_row(rows)
+        sizes = row_sizes(rows)
+        row = int(sizes.argmax())
+        size = sizes[row]
         if size > self._plan.record_bytes_max:
             keys = keys_of(rows)
             if self._is_composite:  # The key's header row, which comes first, has its original.
@@ -337,7 +339,7 @@ class MapOutputWriter:
         distinct = KeyColumns(keys, keys_of(rows).originals).take(number_column(firsts))
         groups, group_bounds = self._by_reducer(self._partition_keys(distinct))
         counts = sizes[groups]
-        new_starts = _bounds_of(counts)
+        new_starts = offsets_of(counts)
         positions = np.repeat(starts[groups] - new_starts[:-1], counts)
         positions += np.arange(len(positions))
         order = order[positions]
@@ -352,7 +354,7 @@ class MapOutputWriter:
         if self._reducers <= 65_536:
             numbers = numbers.astype(np.uint16)  # numpy uses radix sort for 16-bit integers.
         order = np.argsort(numbers, kind="stable")
-        return order, _bounds_of(np.bincount(numbers, minlength=self._reducers))
+        return order, offsets_of(np.bincount(numbers, minlength=self._reducers))
 
     def _partition_keys(self, keys: KeyColumns) -> ReducerNumbers:
         if self._partition_fn is None:
@@ -447,13 +449,8 @@ class MapOutputWriter:
         sizes = np.diff(held.bounds) * row_bytes
         for spill in self._spills:
             sizes += spill.sizes
-        totals = _bounds_of(sizes)
-        first = 0
-        while first < self._reducers:
-            fitting = int(totals.searchsorted(totals[first] + self._plan.batch_bytes, side="right")) - 1
-            end = max(fitting, first + 1)
-            yield range(first, end)
-            first = end
+        for piece in pieces(sizes, self._plan.batch_bytes):
+            yield range(piece.start, piece.stop)
 
     def _merged_span(self, held: _PartitionedRows, reducers: range) -> PartitionSpan:
         """Merge the spilled and the held rows of several reducers with one sort."""
@@ -476,13 +473,6 @@ class MapOutputWriter:
             order = np.arange(len(rows))
         order = order[np.argsort(numbers, kind="stable")]
         return PartitionSpan(sorted_chunks(rows, order), np.bincount(numbers, minlength=len(reducers)).tolist())
-
-
-def _bounds_of(counts: Integers) -> Integers:
-    """Return 0 and the running totals of `counts`."""
-    bounds = np.zeros(len(counts) + 1, np.int64)
-    np.cumsum(counts, out=bounds[1:])
-    return bounds
 
 
 def write_partitions(
@@ -534,7 +524,7 @@ def _digested(batches: Iterable[pa.RecordBatch], partition: int, digest: OutputD
 
 def _digested_span(span: PartitionSpan, first: int, digest: OutputDigest) -> Iterator[pa.RecordBatch]:
     """Yield the batches of a span that starts at partition `first`, and add each to the digest."""
-    bounds = _bounds_of(np.array(span.counts))
+    bounds = offsets_of(np.array(span.counts))
     position = 0
     for batch in span.batches:
         counts = np.diff(bounds.clip(position, position + len(batch)))

@@ -11,8 +11,10 @@ import jobrunner as jr
 from jobrunner.dataset.scans.factory import open_scan
 
 
-def pairs(row):
-    yield from row.items()
+@jr.batch
+def pairs(batch):
+    for row in batch.to_pylist():
+        yield from row.items()
 
 
 def narrowed():

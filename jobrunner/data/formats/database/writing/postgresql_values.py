@@ -23,8 +23,9 @@ NAME_BYTES_MAX = 63  # The server truncates longer names.
 _NEW_TYPES = {
     "null": "text", "bool": "boolean", "int8": "smallint", "uint8": "smallint", "int16": "smallint",
     "uint16": "integer", "int32": "integer", "uint32": "bigint", "int64": "bigint", "uint64": "numeric(20,0)",
-    "halffloat": "real", "float": "real", "double": "double precision", "date32": "date", "date64": "date",
-    "time32": "time without time zone", "time64": "time without time zone", "duration": "interval",
+    "halffloat": "real", "float": "real", "double": "double precision", "text": "text", "bytes": "bytea",
+    "date": "date", "time": "time without time zone", "datetime": "timestamp without time zone",
+    "instant": "timestamp with time zone", "duration": "interval", "nested": "jsonb",
     "month_day_nano_interval": "interval", "extension<arrow.uuid>": "uuid", "extension<arrow.json>": "jsonb",
 }  # fmt: skip
 _ARROW_TYPES = {
@@ -52,21 +53,11 @@ def new_type(kind: pa.DataType, name: str) -> str:
         raise field_error(name, "PostgreSQL has a system column of this name; rename the field")
     if pa.types.is_dictionary(kind):
         return new_type(kind.value_type, name)
-    if is_list(kind) and not is_nested(kind.value_type):
+    if is_list(kind) and not is_nested(kind.value_type):  # An array of several dimensions must be rectangular.
         return f"{new_type(kind.value_type, name)}[]"
-    if is_nested(kind):  # An array of several dimensions would have to be rectangular.
-        return "jsonb"
-    if family(kind) is Family.TEXT:
-        return "text"
-    if family(kind) is Family.BYTES:
-        return "bytea"
     if pa.types.is_decimal(kind):
         return f"numeric({kind.precision - min(kind.scale, 0)},{max(kind.scale, 0)})"
-    if pa.types.is_timestamp(kind):
-        if kind.tz:
-            return "timestamp with time zone"
-        return "timestamp without time zone"
-    type_name = str(kind).partition("[")[0]
+    type_name = texts.type_name(kind)
     if type_name not in _NEW_TYPES:
         raise field_error(name, f"PostgreSQL has no type for {kind}")
     return _NEW_TYPES[type_name]

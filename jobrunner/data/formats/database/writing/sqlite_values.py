@@ -23,11 +23,12 @@ NAME_BYTES_MAX = 1_000_000
 
 # The word TEXT gives a column that affinity.
 _NEW_TYPES = {
-    "null": "", "bool": "BOOLEAN", "halffloat": "REAL", "float": "REAL", "double": "REAL", "date32": "DATE",
-    "date64": "DATE", "time32": "TIME", "time64": "TIME", "duration": "INTERVAL",
-    "extension<arrow.uuid>": "UUID TEXT", "extension<arrow.json>": "JSON TEXT",
+    "null": "", "bool": "BOOLEAN", "halffloat": "REAL", "float": "REAL", "double": "REAL", "date": "DATE",
+    "time": "TIME", "datetime": "TIMESTAMP", "instant": "TIMESTAMPTZ", "duration": "INTERVAL", "text": "TEXT",
+    "bytes": "BLOB", "nested": "JSON TEXT", "extension<arrow.uuid>": "UUID TEXT", "extension<arrow.json>": "JSON TEXT",
 }  # fmt: skip
 _AFFINITIES = (("INT", "INTEGER"), ("CHAR|CLOB|TEXT", "TEXT"), ("BLOB|^$", "BLOB"), ("REAL|FLOA|DOUB", "REAL"))
+_AFFINITY_TYPES = {"TEXT": pa.string(), "INTEGER": pa.int64(), "REAL": pa.float64()}
 _DECIMAL_TEXT = re.compile(r"DECIMAL TEXT ?\((\d+), ?(\d+)\)")
 _NUMBER = r"^\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*$"
 _EXACT_MAX = 1 << 53  # Up to here, a double holds every integer.
@@ -37,21 +38,11 @@ def new_type(kind: pa.DataType, name: str) -> str:
     """Return the declared type of a new table's column."""
     if pa.types.is_dictionary(kind):
         return new_type(kind.value_type, name)
-    if is_nested(kind):
-        return "JSON TEXT"
-    if family(kind) is Family.TEXT:
-        return "TEXT"
-    if family(kind) is Family.BYTES:
-        return "BLOB"
     if pa.types.is_integer(kind):
         return "INTEGER"
     if pa.types.is_decimal(kind):
         return f"DECIMAL TEXT({kind.precision - min(kind.scale, 0)},{max(kind.scale, 0)})"
-    if pa.types.is_timestamp(kind):
-        if kind.tz:
-            return "TIMESTAMPTZ"
-        return "TIMESTAMP"
-    type_name = str(kind).partition("[")[0]
+    type_name = texts.type_name(kind)
     if type_name not in _NEW_TYPES:
         raise field_error(name, f"SQLite has no type for {kind}")
     return _NEW_TYPES[type_name]
@@ -61,8 +52,7 @@ def source_type(column: TargetColumn) -> pa.DataType | None:
     """Return the Arrow type into which a source's text is parsed for a column, or None if the column takes several."""
     if match := _DECIMAL_TEXT.fullmatch(column.type.upper()):
         return decimal_with(int(match[1]), int(match[2])) or pa.string()
-    types = {"TEXT": pa.string(), "INTEGER": pa.int64(), "REAL": pa.float64()}
-    return types.get(_affinity(column.type.upper()))
+    return _AFFINITY_TYPES.get(_affinity(column.type.upper()))
 
 
 def _affinity(declared: str) -> str:
@@ -87,10 +77,8 @@ def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
         stored = _stored(values, name)
     if affinity == "TEXT" and stored.type != pa.binary():
         return conform(stored, pa.string(), name)
-    if affinity == "INTEGER":
-        return conform(stored, pa.int64(), name)
-    if affinity == "REAL":
-        return conform(stored, pa.float64(), name)
+    if affinity in ("INTEGER", "REAL"):
+        return conform(stored, _AFFINITY_TYPES[affinity], name)
     if affinity == "NUMERIC" and stored.type == pa.string():
         numbers = stored.filter(pc.match_substring_regex(stored, _NUMBER))
         if len(numbers):

@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, from_numpy, python_values, text_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import Family, family, field_error, is_list
+from jobrunner.data.columns.types import Family, family, field_error, is_list, is_nested
 
 T = TypeVar("T")
 
@@ -30,12 +30,17 @@ def plain(values: pa.Array) -> pa.Array:
     if extension == "arrow.json":
         return values.storage
     if extension == "arrow.uuid":
-        return each_text(values.storage, _uuid_text)
+        return each_text(values.storage, lambda data: str(UUID(bytes=data)))
     return values
 
 
-def _uuid_text(data: bytes) -> str:
-    return str(UUID(bytes=data))
+def type_name(kind: pa.DataType) -> str:
+    """Return a name such as "int32" or "text", which all types share that get the same column in a new table."""
+    if is_nested(kind):
+        return "nested"
+    if family(kind) in (Family.INTEGER, Family.FLOAT, Family.OTHER):
+        return str(kind).partition("[")[0]
+    return family(kind).name.lower()
 
 
 def each_text(values: pa.Array, to_text: Callable[[T], str]) -> pa.Array:
