@@ -103,7 +103,7 @@ class Operator(msgspec.Struct, frozen=True):
         return self
 
     def before_limit(self) -> Self:
-        """Return the operator for a stage that may need only a few records, so that few calls are made in vain."""
+        """Return a variant that starts with small batches, because a later limit may need only a few records."""
         if "starts_small" in self.__struct_fields__:
             return msgspec.structs.replace(self, starts_small=True)
         return self
@@ -289,7 +289,7 @@ def rows_in_frame(frame: object, method: str) -> Iterator[object]:
 
 
 class CarriedRows(Operator, frozen=True):
-    """The rows of batches as dicts, whose vectors remember that they are float32."""
+    """The rows of batches as dicts. Vectors of float32 become `Float32List`s, so that they keep their type."""
 
     takes = "batches"
 

@@ -40,7 +40,7 @@ class _SelectedPositions(RecordReader):
 
 
 def read_ahead(rows: T) -> Iterator[T]:
-    """Yield rows that may come from several files, and meanwhile keep them from being attributed to the last record."""
+    """Yield buffered rows. Until the consumer is done, errors refer to the whole split, not to the last record read."""
     current = task()
     cursor = task_cursor()
     split_before = current.split

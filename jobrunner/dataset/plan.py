@@ -51,7 +51,7 @@ class CallSite(msgspec.Struct, frozen=True):
 
     @property
     def word(self) -> str:
-        """The word that stands for this call in the name of a stage."""
+        """This call's part of the name of a stage."""
         return f"{self.method}-{self.step}" if self.step else self.function or self.method
 
     def __str__(self) -> str:
@@ -306,7 +306,7 @@ class Node(msgspec.Struct, frozen=True, eq=False):
 
     @property
     def keys(self) -> tuple[Key, ...]:
-        """Everything that the node reads of a record, as opposed to what it only carries."""
+        """The fields, expressions and functions that the node evaluates. Other fields just pass through."""
         return ()
 
     @property
@@ -453,7 +453,7 @@ class KeySetNode(Node, frozen=True, eq=False):
 
 
 class KeyFilterNode(Node, frozen=True, eq=False):
-    """The rows of the first input, less most of those whose `columns` are not in the second, a `KeySetNode`."""
+    """A filter that drops most rows of the first input whose `columns` are not in the second, a `KeySetNode`."""
 
     columns: tuple[str, ...]
     precedes_groups: bool
@@ -512,14 +512,14 @@ def named_fields(node: Node) -> tuple[str, ...]:
 
 
 def is_selection(node: Node) -> bool:
-    """Return whether a node has some of the records of its input, unchanged but in any order."""
+    """Return whether a node only drops or reorders the records of its input."""
     if isinstance(node, MapNode):
         return node.method == "filter"
     return isinstance(node, FilterNode | DistinctNode | SortNode | LimitNode | SampleNode | ShuffleNode)
 
 
 def sees_order(node: Node, *, is_ordered: bool) -> list[bool]:
-    """Return for each input whether its order affects the node's result, or with `is_ordered` the result's order."""
+    """Return for each input whether its order affects the result. With `is_ordered`, the result's order counts too."""
     match node:
         case AggregateNode():
             return [any(map(_reducer_sees_order, node.reducers.values()))]

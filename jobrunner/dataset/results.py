@@ -277,7 +277,7 @@ def _run(job: Job, options: dict[str, Any]) -> JobResult:
 
 def _run_options(job: Job, options: dict[str, Any]) -> RunOptions:
     if options.get("reducers") and not (job._graph.has_reduce or job._graph.logical_plan):
-        del options["reducers"]  # Whether a join needs a shuffle is not the caller's concern.
+        del options["reducers"]  # The caller cannot know whether the query has a reduce stage.
     return select_options(RunOptions, options)
 
 

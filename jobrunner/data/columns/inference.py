@@ -60,7 +60,7 @@ def type_as_written(value: Decimal | datetime) -> pa.DataType:
     Raises ColumnTypeError.
     """
     if isinstance(value, datetime):
-        kind = _zoned(value.tzinfo)
+        kind = _datetime_type(value.tzinfo)
         offset = value.strftime("%z")  # Such as "+0530".
         if kind != "datetime UTC" or offset == "+0000":
             return scalar_arrow_type(kind)
@@ -103,9 +103,9 @@ def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
     if kind is datetime:
         return merge_types(sorted(datetime_types(present)))
     if kind is tuple and len(set(map(len, present))) == 1 and present[0]:
-        return _whole(["tuple", *map(type_of, zip(*present, strict=True))])
+        return _if_complete(["tuple", *map(type_of, zip(*present, strict=True))])
     if kind in (list, tuple):
-        return _whole(["list", type_of(list(chain.from_iterable(present)))])
+        return _if_complete(["list", type_of(list(chain.from_iterable(present)))])
     if kind is dict:
         return _dict_type(present)
     if items := _vector_items(present):
@@ -113,7 +113,7 @@ def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
     return type_of(list(map(plain_value, present)))
 
 
-def _whole(kind: list[Any]) -> ColumnType | None:
+def _if_complete(kind: list[Any]) -> ColumnType | None:
     return None if None in kind else kind
 
 
@@ -163,12 +163,12 @@ def _decimal_type(values: Sequence[Decimal]) -> str:
 def datetime_types(values: Sequence[datetime]) -> set[str]:
     zones = list(map(attrgetter("tzinfo"), values))
     try:
-        return set(map(_zoned, set(zones)))
+        return set(map(_datetime_type, set(zones)))
     except TypeError:  # The zones of dateutil are not hashable.
-        return set(map(_zoned, {id(zone): zone for zone in zones}.values()))
+        return set(map(_datetime_type, {id(zone): zone for zone in zones}.values()))
 
 
-def _zoned(zone: Any) -> str:
+def _datetime_type(zone: Any) -> str:
     """Return the datetime type for a time zone. Unnamed zones map to UTC, because not all readers support them."""
     if zone is None:
         return "datetime"

@@ -211,7 +211,7 @@ def scalar_type(kind: pa.DataType) -> ColumnType:
 
 
 def output_schema(schema: pa.Schema) -> pa.Schema:
-    """Return an equal schema with only the metadata that also holds in another file."""
+    """Return an equal schema with only the metadata that remains valid when the columns are copied to another file."""
     return with_metadata(without_metadata(schema), metadata_of(schema))
 
 
@@ -497,7 +497,7 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
     if target is not None and is_list(target):
         item_type = target.value_type
     # With a target, the dtype of vectors without items does not matter.
-    if kind is np.ndarray and _are_like_vectors(values) and (target is None or any(map(len, values))):
+    if kind is np.ndarray and _are_vectors_of_one_dtype(values) and (target is None or any(map(len, values))):
         numbers = np.concatenate(values, dtype=values[0].dtype.type)  # In the machine's byte order.
         return pa.ListArray.from_arrays(_offsets(values), _numbers(numbers))
     if kind is tuple and target is not None and _fit_struct(values, target):
@@ -519,7 +519,7 @@ def _interval_column(values: Sequence[Sized], path: str) -> pa.Array:
     return _numbers(np.rec.fromarrays(list(map(numbers_of, numbers.flatten()))), pa.month_day_nano_interval())
 
 
-def _are_like_vectors(arrays: Sequence[npt.NDArray[Any]]) -> bool:
+def _are_vectors_of_one_dtype(arrays: Sequence[npt.NDArray[Any]]) -> bool:
     return {(vector.dtype, vector.ndim) for vector in arrays} == {(arrays[0].dtype, 1)}
 
 

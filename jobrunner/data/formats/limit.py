@@ -31,15 +31,21 @@ class RecordBudget:
         progress: Callable[[], None] | None = None,
     ) -> RecordReader:
         """Like `formats.inputs.open_file_range`, but the reader stops when the budget is used up."""
-        unread: list[tuple[RecordPosition, str, str]] = []
+        bad_records_seen: list[tuple[RecordPosition, str, str]] = []
         lenient = msgspec.structs.replace(plan, bad_records="skip")
         reader = open_file_range(
-            lenient, files, file_range, counters, lambda *bad: unread.append(bad), batches=batches, progress=progress
+            lenient,
+            files,
+            file_range,
+            counters,
+            lambda *bad: bad_records_seen.append(bad),
+            batches=batches,
+            progress=progress,
         )
         context = ReadContext()
         if plan.bad_records != "fail":
             context = ReadContext(skip_record=skip_record)
-        return _LimitedReader(reader, self, unread, context)
+        return _LimitedReader(reader, self, bad_records_seen, context)
 
 
 class _LimitedReader(RecordReader):
@@ -49,12 +55,12 @@ class _LimitedReader(RecordReader):
         self,
         reader: RecordReader,
         budget: RecordBudget,
-        unread: list[tuple[RecordPosition, str, str]],
+        bad_records_seen: list[tuple[RecordPosition, str, str]],
         context: ReadContext,
     ) -> None:
         self._reader = reader
         self._budget = budget
-        self._unread = unread
+        self._bad_records_seen = bad_records_seen
         self._context = context
 
     def __iter__(self) -> Iterator[list[Any]]:
@@ -77,7 +83,7 @@ class _LimitedReader(RecordReader):
                 kept = budget.left
                 budget.left = 0
                 last = None
-                if self._unread:  # Finding a position is slow.
+                if self._bad_records_seen:  # Finding a position is slow.
                     last = self._reader.position(kept - 1)
                 self._report(last)
                 yield chunk[:kept]
@@ -89,8 +95,8 @@ class _LimitedReader(RecordReader):
 
     def _report(self, last: RecordPosition | None) -> None:
         """Report the bad records, except for those that are known to follow the record at `last`."""
-        for position, text, reason in self._unread:
+        for position, text, reason in self._bad_records_seen:
             is_later = last is not None and 0 <= last.offset < position.offset
             if not is_later:
                 self._context.bad_record(position.url, position.offset, text=text, reason=reason)
-        self._unread.clear()
+        self._bad_records_seen.clear()

@@ -13,7 +13,7 @@ from jobrunner.support.errors import SpecError
 # Alternative schemes for the same store. An output's path lock needs a single canonical URL.
 _ALIASES = {"s3a": "s3", "s3n": "s3", "gcs": "gs", "abfss": "abfs", "wasb": "abfs", "wasbs": "abfs", "az": "abfs"}
 _LOCAL = ("file://", "local://")
-_ONE_SLASH = ("hdfs:/", "viewfs:/")  # At least one slash.
+_HADOOP_PREFIXES = ("hdfs:/", "viewfs:/")  # Hadoop also accepts a single slash after the scheme.
 _SCHEME = re.compile(r"(?P<name>[a-z][a-z0-9+.-]+):(?P<slashes>/*)(?P<rest>.*)", re.IGNORECASE | re.DOTALL)
 _ESCAPE = re.compile(r"%[0-9a-f]{2}", re.IGNORECASE)
 _HADOOP_SCHEMES = ("hdfs", "viewfs")  # hdfs:/dir refers to the default cluster in Hadoop's configuration.
@@ -74,7 +74,7 @@ def _path_of_file_url(text: str, slashes: str, rest: str, subject: str) -> str:
 
 
 def is_local(url: str) -> bool:
-    return ("://" not in url or url.startswith(_LOCAL)) and not url.startswith(_ONE_SLASH)
+    return ("://" not in url or url.startswith(_LOCAL)) and not url.startswith(_HADOOP_PREFIXES)
 
 
 def is_object_store(url: str) -> bool:
@@ -144,7 +144,7 @@ def shown_url(text: str) -> str:
 
 
 def _mask_parameter(match: re.Match[str]) -> str:
-    """Mask a parameter, or else the first secret one inside its value, which may be a path followed by a query."""
+    """Mask a secret parameter. The value of another parameter may be a URL, so look for secrets there too."""
     for inner in _NAME.finditer(match[0]):
         if _SECRET.search(inner[0]):
             return f"{match[0][: inner.end()]}***"

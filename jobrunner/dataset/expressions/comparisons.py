@@ -1,5 +1,4 @@
-"""Comparisons, `is_in` and three-valued logic. They are exact for all comparable types, and no value makes them
-fail."""
+"""Comparisons, `is_in` and three-valued logic. They are exact for all comparable types, and never overflow."""
 
 import math
 import operator
@@ -40,7 +39,7 @@ _PYTHON: dict[str, Callable[[Any, Any], Any]] = {
 }  # fmt: skip
 _MIRRORED = {"==": "==", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 # The operator to use if the constant was rounded down to the column's type.
-_INEXACT = {"<": "<=", "<=": "<=", ">": ">", ">=": ">"}
+_AFTER_ROUNDING = {"<": "<=", "<=": "<=", ">": ">", ">=": ">"}
 _UNORDERED = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
 _INTEGER_BACKED = EXACT | TEMPORAL
 
@@ -71,9 +70,9 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     if left.null_count == len(left) or right.null_count == len(right):
         return pa.nulls(length, pa.bool_())
     if families == {Family.BOOL}:
-        return _compare_alike(symbol, left.cast(pa.int8()), right.cast(pa.int8()))
+        return _compare_directly(symbol, left.cast(pa.int8()), right.cast(pa.int8()))
     if left.type == right.type or not families & _INTEGER_BACKED:
-        return _compare_alike(symbol, left, right)
+        return _compare_directly(symbol, left, right)
     if len(right) == 1:
         return _with_constant(symbol, left, _number(right))
     if len(left) == 1:
@@ -92,8 +91,8 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     return array_of(_PYTHON[symbol](first.units, second.units), pa.bool_(), valid)
 
 
-def _compare_alike(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
-    """Compare two operands of one type, or else text or bytes."""
+def _compare_directly(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
+    """Compare operands that need no conversion: they have the same type, or both are text or bytes."""
     if family(left.type) is Family.DECIMAL and left.type.precision <= WORD_DIGITS:  # Arrow compares all 128 bits.
         answers = _PYTHON[symbol](decimal_words(left)[:, 0], decimal_words(right)[:, 0])
         return array_of(answers, pa.bool_(), both_valid(validity(left), validity(right), len(answers)))
@@ -101,7 +100,7 @@ def _compare_alike(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
         unscaled = pa.decimal256(left.type.precision)
         if pa.types.is_decimal128(left.type):
             unscaled = pa.decimal128(left.type.precision)
-        return _compare_alike(symbol, left.view(unscaled), right.view(unscaled))
+        return _compare_directly(symbol, left.view(unscaled), right.view(unscaled))
     return pc.call_function(_ARROW[symbol], broadcast(left, right))
 
 
@@ -128,7 +127,7 @@ def _fraction(number: float | Decimal) -> Fraction | float:
     return Fraction(number)
 
 
-def _always(answer: bool, column: pa.Array) -> pa.Array:
+def _constant_answer(answer: bool, column: pa.Array) -> pa.Array:
     return array_of(np.full(len(column), answer), pa.bool_(), validity(column))
 
 
@@ -136,17 +135,17 @@ def _with_constant(symbol: str, column: pa.Array, number: Fraction | float) -> p
     """Round the constant down to the column's type, so that the column needs no conversion."""
     constant, is_exact = _rounded_down(number, column.type)
     if constant is None:
-        return _always(_PYTHON[symbol](0, number), column)
+        return _constant_answer(_PYTHON[symbol](0, number), column)
     if is_exact:
-        return _compare_alike(symbol, column, constant)
-    if symbol in _INEXACT:
-        return _compare_alike(_INEXACT[symbol], column, constant)
-    return _always(symbol == "!=", column)
+        return _compare_directly(symbol, column, constant)
+    if symbol in _AFTER_ROUNDING:
+        return _compare_directly(_AFTER_ROUNDING[symbol], column, constant)
+    return _constant_answer(symbol == "!=", column)
 
 
 @lru_cache(maxsize=256)
 def _rounded_down(number: Fraction | float, kind: pa.DataType) -> tuple[pa.Array | None, bool]:
-    """Return the greatest value of a type up to `number`, or None if that is out of range, and whether it is equal."""
+    """Round `number` down to a type. Return the result, or None if it is out of range, and whether it is exact."""
     if isinstance(number, float):
         return None, False
     if family(kind) is Family.FLOAT:
@@ -179,7 +178,7 @@ def _with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
 
 
 class ValueSet(msgspec.Struct, frozen=True, eq=False):
-    """Those constants of `is_in` that a value of one type can equal, in that type."""
+    """The constants of `is_in`, converted to a column's type. Those that the type cannot hold are left out."""
 
     values: pa.Array
     has_null: bool

@@ -1,4 +1,4 @@
-"""Stages that are still open, and closing them.
+"""Stages under construction, and their conversion to the stages of a job.
 
 A node compiles to *branches*: open stages whose outputs, in order, are its records. A narrow operator is appended to
 each branch. A branch is closed, and becomes a stage, at a shuffle, at a broadcast, at the output, and at a node with
@@ -69,7 +69,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     source: Input | None = None
     read: ReadNode | None = None  # The node of `source`.
     scan: Callable[[Sequence[str]], PrunedSource] | None = None  # Reads other columns of a source with a schema.
-    text_columns: tuple[str, ...] = ()  # Of such a source, if it is columnar.
+    text_columns: tuple[str, ...] = ()  # The string columns of a columnar source.
     parents: tuple[str, ...] = ()
     shuffle: ShuffleOptions | None = None
     operators: tuple[Operator, ...] = ()
@@ -100,8 +100,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         return replace(self, steps=(*self.steps, step), tracks_fields=True)
 
     def ended(self, last: Operator, call: CallSite | None = None) -> "Branch":
-        """Like `then`, for the last operator. If it passes whole records to the next stage, send the known fields
-        too."""
+        """Append the last operator. If it passes whole records to the next stage, also send the known fields."""
         branch = self.then(last, call)
         if self.tracks_fields and isinstance(last, Store | ByPosition | ByOrder | ByValue):
             return branch.then(SendFields(self.steps, has_keys=not isinstance(last, Store)))
@@ -143,7 +142,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
 
     @property
     def gives_single_records(self) -> bool:
-        """True unless its records arrive many at once, in batches, in chunks or in the lists of a JSON reader."""
+        """True if the branch gives one record at a time, rather than batches, chunks or a JSON reader's lists."""
         if self.operators:
             return self.operators[-1].gives == "records"
         return self.scan is None and not (self.source and type(self.source.format) is JsonLines)
@@ -290,7 +289,7 @@ class Stages:
         return replace(branch, broadcasts=broadcasts), tuple(map(broadcasts.index, stages))
 
     def few(self, branches: Sequence[Branch], *, tasks: int = 0) -> Sequence[Branch]:
-        """Return the same records in so few branches that one stage can read them. See `gather` for `tasks`."""
+        """Merge branches until a single stage can read them all. See `gather` for `tasks`."""
         step = EDGES_MAX - 1
         while len(branches) > _BRANCHES_MAX:
             branches = [

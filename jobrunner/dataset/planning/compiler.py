@@ -56,8 +56,8 @@ def compile_plan(
 ) -> CompiledPlan:
     """Optimize a plan, and return the stages that write its records. Raises SpecError.
 
-    With `is_collected`, they fit in the submitter's memory, and their order must not depend on the number of reducers.
-    `parts` is that number, if the user has asked for so many output files. `counts_rows` is for `min_rows`.
+    With `is_collected`, the records go to the submitter, and their order must not depend on the number of reducers.
+    `parts` is the number of output files, if the user has chosen one. `counts_rows` is for `min_rows`.
     """
     compiler = Compiler(msgspec.structs.replace(plan, needs_result=sink != "count"), is_ordered=is_collected)
     stages = compiler.stages

@@ -193,7 +193,7 @@ def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
 
 
 def _without_bare_headers(node: nodes.ReadNode, settings: Settings) -> nodes.ReadNode:
-    """Read no CSV files if none has a row, since a new table would get only columns of text."""
+    """Skip new CSV files if all have only a header, since every column of a new table would become text."""
     format = node.source.format
     if type(format) is not Csv or node.incremental is None:
         return node

@@ -107,11 +107,11 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     typed = with_reads(root, with_expected)
     parsed = {name: kind for name, kind in types.items() if kind != pa.string() and name != table.delete_if}
     typed_plan = None
-    if not table._row_policy():  # Parsing late is slower, so it only serves to show the row that fails the job.
+    if not table._row_policy():  # Parsing in the writer is slower. Do so only to show a row that will fail.
         typed_plan = resolve(typed, settings)
         formats = [node.source.format for node in reads_of(output)]
         infers = any(type(format) is Csv and format.infer_types is not False for format in formats)
-        parsed = _mismatches(typed_plan, parsed) if infers and isinstance(table, LakehouseFormat) else {}
+        parsed = _incompatible_columns(typed_plan, parsed) if infers and isinstance(table, LakehouseFormat) else {}
     if parsed:
         with suppress(SpecError):  # Text may clash with another source's type.
             plan = _with_unparsed_columns(typed, parsed, settings)
@@ -135,7 +135,7 @@ def checked_columns(root: CheckedNode) -> tuple[str, ...] | None:
 
 
 def fixed_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
-    """Return the output's columns whose types cannot have been inferred from CSV, or None if that holds for all."""
+    """Return the output's columns whose types were not inferred from CSV, or None if no type was inferred."""
     fixed = set(plan.unparsed)
     infers = False
     for node in reads_of(output_of(plan.root)):
@@ -146,7 +146,7 @@ def fixed_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
     return tuple(sorted(fixed)) if infers else None
 
 
-def _mismatches(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
+def _incompatible_columns(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
     """Return the columns of a table that cannot take the types that the plan has for them."""
     from jobrunner.data.columns.conversion import conform  # Lazy, because they import pyarrow.
     from jobrunner.data.columns.types import ColumnTypeError
@@ -283,8 +283,7 @@ def _named_in_input(node: Node, position: int, later: set[str], settings: Settin
 
 
 def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set[str]]:
-    """Trace the column of `sequence_by` back to each node. Stop at a function, which may convert it, unless
-    `is_text`."""
+    """Trace the `sequence_by` column back to each node. Unless `is_text`, stop at functions, which may convert it."""
     sequences = {node: set[str]() for node in topological(root)}
     sequences[root].add(name)
     for node, names in reversed(sequences.items()):

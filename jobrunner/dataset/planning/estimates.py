@@ -1,4 +1,4 @@
-"""What the submitter can tell about a node without running it: whether it is small.
+"""Size estimates, from which the submitter decides whether a node is small without running it.
 
 Sizes are upper bounds, so filters do not reduce them. The sizes of tables come from footers and statistics. For sources
 without a schema, only local files are examined, and errors are left for the submission to report.

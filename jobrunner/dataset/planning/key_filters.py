@@ -51,7 +51,7 @@ _UNFILTERED_RATIO = 3  # An unfiltered table often has all keys, so the other si
 _FILTERED_SIDES = {"inner": (0, 1), "semi": (0, 1), "left": (1,), "anti": (1,), "outer": ()}
 
 
-class _Guess(NamedTuple):
+class _RowEstimate(NamedTuple):
     source_rows: float  # Infinite if unknown.
     share: float = 1.0  # The fraction of the source's rows that is left.
 
@@ -66,7 +66,7 @@ class _KeyPair(NamedTuple):
     type: pa.DataType
 
 
-class _Place(NamedTuple):
+class _FilterPlace(NamedTuple):
     """An input of a node, at which a filter can test `columns`."""
 
     consumer: Node
@@ -97,23 +97,25 @@ class _FilterPlanner:
         self._plan = plan
         self._estimates = Estimates(plan)
         self._uses = Counter[Node]()
-        self._guesses: dict[Node, _Guess] = {}
-        self._filters: dict[Node, list[tuple[_Place, KeySetNode]]] = defaultdict(list)  # By consumer.
+        self._row_estimates: dict[Node, _RowEstimate] = {}
+        self._filters: dict[Node, list[tuple[_FilterPlace, KeySetNode]]] = defaultdict(list)  # By consumer.
         for node in topological(plan.root):
             self._uses.update(node.inputs)
-            self._guesses[node] = self._guess(node)
-        broadcasts = sum(isinstance(node, JoinNode) and plan.strategy(node) != "shuffle" for node in self._guesses)
+            self._row_estimates[node] = self._estimate_rows(node)
+        broadcasts = sum(
+            isinstance(node, JoinNode) and plan.strategy(node) != "shuffle" for node in self._row_estimates
+        )
         self._spare_edges = EDGES_MAX - 1 - broadcasts  # A stage with more would have to store its rows in between.
 
-    def _guess(self, node: Node) -> _Guess:
+    def _estimate_rows(self, node: Node) -> _RowEstimate:
         if isinstance(node, ReadNode):
             if node not in self._plan.scans:
-                return _Guess(math.inf)
+                return _RowEstimate(math.inf)
             source = self._plan.pruned_source(node)
             if source.size is None:
-                return _Guess(source.stored_bytes / _STORED_ROW_BYTES or math.inf)
-            return _Guess(source.size.rows)
-        inputs = [self._guesses[source] for source in node.inputs]
+                return _RowEstimate(source.stored_bytes / _STORED_ROW_BYTES or math.inf)
+            return _RowEstimate(source.size.rows)
+        inputs = [self._row_estimates[source] for source in node.inputs]
         rows, share = inputs[0]
         match node:
             case FilterNode(condition=condition):
@@ -123,17 +125,17 @@ class _FilterPlanner:
             case SampleNode(fraction=fraction):
                 share *= fraction
             case LimitNode(count=count):
-                return _Guess(min(count, rows * share))
+                return _RowEstimate(min(count, rows * share))
             case AggregateNode(is_total=True):
-                return _Guess(1)
+                return _RowEstimate(1)
             case UnionNode():
-                return _Guess(sum(guess.rows for guess in inputs))
+                return _RowEstimate(sum(guess.rows for guess in inputs))
             case JoinNode(spec=spec):  # Assume a join of a foreign key with its primary key.
                 if not spec.filters:
                     rows = max(rows, inputs[1].source_rows)
                 if spec.how in ("inner", "semi"):
                     share *= inputs[1].share
-        return _Guess(rows, share)
+        return _RowEstimate(rows, share)
 
     def add(self, join: JoinNode) -> None:
         """Plan the filter of a join, if a filter is allowed and may save time."""
@@ -141,7 +143,7 @@ class _FilterPlanner:
         if filtered_side is None or not (pairs := list(_key_pairs(self._plan, join, filtered_side))):
             return
         columns, fields, types = zip(*pairs, strict=True)
-        start = _Place(join, filtered_side, columns, saves_shuffle=self._plan.strategy(join) == "shuffle")
+        start = _FilterPlace(join, filtered_side, columns, saves_shuffle=self._plan.strategy(join) == "shuffle")
         places = list(self._earliest(start))
         if any(map(self._may_save_time, places)):
             key_set = KeySetNode(join.call, (join.inputs[1 - filtered_side],), Key("join", fields), types)
@@ -151,20 +153,20 @@ class _FilterPlanner:
     def _side_to_filter(self, join: JoinNode) -> int | None:
         for position in _FILTERED_SIDES[join.spec.how]:
             is_broadcast = self._plan.strategy(join) == ("broadcast left", "broadcast right")[position]
-            other = self._guesses[join.inputs[1 - position]]
+            other = self._row_estimates[join.inputs[1 - position]]
             ratio = _UNFILTERED_RATIO if other.share == 1 else 1
-            is_larger = self._guesses[join.inputs[position]].rows > ratio * other.rows
+            is_larger = self._row_estimates[join.inputs[position]].rows > ratio * other.rows
             if is_larger and not is_broadcast and other.rows <= _ROWS_MAX:
                 return position
         return None
 
-    def _may_save_time(self, place: _Place) -> bool:
+    def _may_save_time(self, place: _FilterPlace) -> bool:
         source = place.source
         may_prune = isinstance(source, ReadNode) and self._plan.pruned_source(source).files > 0
         has_edge = len(self._filters[place.consumer]) < self._spare_edges
         return (place.saves_shuffle or (may_prune and has_edge)) and not self._estimates.is_small(source)
 
-    def _earliest(self, start: _Place) -> Iterator[_Place]:
+    def _earliest(self, start: _FilterPlace) -> Iterator[_FilterPlace]:
         waiting = [start]
         while waiting:
             place = waiting.pop()
@@ -173,7 +175,7 @@ class _FilterPlanner:
             if not earlier:
                 yield place
 
-    def _before(self, place: _Place) -> list[_Place]:
+    def _before(self, place: _FilterPlace) -> list[_FilterPlace]:
         """Return the inputs of the place's source to which its filter can move."""
         node = place.source
         if self._uses[node] > 1 or node.functions or not self._plan.input_schemas(node):
@@ -222,7 +224,7 @@ class _FilterPlanner:
 
 
 def _own_scan(plan: ResolvedPlan, side: Node) -> Node:
-    """Return a copy of an unfiltered table, since rereading its keys is cheaper than storing it, or else the side."""
+    """Give an unfiltered table a second scan, since rereading its keys is cheaper than storing its rows."""
     source, *steps = topological(side)
     assert isinstance(source, ReadNode)
     is_whole = all(is_plain(step) and not isinstance(step, FilterNode) for step in steps)

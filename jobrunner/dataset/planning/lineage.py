@@ -1,4 +1,4 @@
-"""The metadata of a result's columns. A column keeps it for as long as operations only carry its values."""
+"""The metadata of a result's columns. A column keeps it as long as no operation changes its values."""
 
 import logging
 from collections.abc import Mapping

@@ -16,7 +16,7 @@ from jobrunner.support.errors import SpecError
 
 
 def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule, *, place: str) -> Branch:
-    """Return the branch that gives the rows which the table gains: the winners, and the rest of the replaced files."""
+    """Return the branch with the rows to write: the winning new rows, and the unchanged rows of replaced files."""
     call = CallSite("merge", f"on={', '.join(rule.on)}", place)
     converted = []
     for branch in stages.few(branches):

@@ -32,7 +32,7 @@ from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.user_function import short_name
 
 Branches = Sequence[Branch]
-_Holder = TypeVar("_Holder", Operator, nodes.JoinSpec)
+_WithKeys = TypeVar("_WithKeys", Operator, nodes.JoinSpec)
 
 
 class RecordPlanner:
@@ -109,10 +109,10 @@ class RecordPlanner:
     def _narrow_operator(self, node: Node) -> Where | ProjectFields | Explode | Apply:
         match node:
             case nodes.FilterNode():
-                return Where(self._retyped(node.condition, node.inputs[0]), self._next_call("filter"))
+                return Where(self._with_float32_casts(node.condition, node.inputs[0]), self._next_call("filter"))
             case nodes.ProjectNode():
                 computed = {
-                    name: self._retyped(expression, node.inputs[0])
+                    name: self._with_float32_casts(expression, node.inputs[0])
                     for name, expression in node.projection.computed.items()
                 }
                 return ProjectFields(replace(node.projection, computed=computed), self._next_call(node.call.method))
@@ -131,8 +131,8 @@ class RecordPlanner:
         kinds: dict[str, type[Apply]] = {"map": Map, "flat_map": FlatMap, "filter": Filter}
         return kinds[node.method](node.function, limits, policy)
 
-    def _retyped(self, expression: Expression, source: Node) -> Expression:
-        """Return an expression that gives the float32 fields of `source` their type back."""
+    def _with_float32_casts(self, expression: Expression, source: Node) -> Expression:
+        """Cast the float32 fields of `source` back to float32, because Python's floats have 64 bits."""
         schema = self._plan.schemas.get(source) or self._plan.retained.get(source)
         if not schema or isinstance(expression, Column):
             return expression
@@ -150,13 +150,14 @@ class RecordPlanner:
         name, comma, side = method.partition(",")
         return f"{name} #{self._methods[method]}{comma}{side}"
 
-    def _numbered(self, holder: _Holder, node: Node) -> _Holder:
-        """Return an operator or a JoinSpec whose keys say which call of their method they belong to."""
+    def _numbered(self, holder: _WithKeys, node: Node) -> _WithKeys:
+        """Label the keys of an operator or a JoinSpec with the number of their call, as in "join #2"."""
         for name, key in asdict(holder).items():
             if isinstance(key, nodes.Key):
                 source = node.inputs[name == "right"]
                 fields = tuple(
-                    self._retyped(field, source) if isinstance(field, Call) else field for field in key.fields
+                    self._with_float32_casts(field, source) if isinstance(field, Call) else field
+                    for field in key.fields
                 )
                 holder = replace(holder, **{name: replace(key, fields=fields, method=self._next_call(key.method))})
         return holder

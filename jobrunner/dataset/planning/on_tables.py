@@ -269,7 +269,7 @@ class TablePlanner:
         return self._stages.close_all(self._stages.few(table.branches), ByHash(tuple(keys)), call)
 
     def _with_positions(self, table: TypedBranches) -> TypedBranches:
-        """Return a table whose order survives a shuffle by other columns, since no two rows tie."""
+        """Add row positions as the last sort key, so that the exact order can be restored after a shuffle."""
         name = self._hidden()
         few = self._stages.few(table.branches)
         branches = [branch.then(AddPositions(name, position)) for position, branch in enumerate(few)]
@@ -583,7 +583,7 @@ def _rescanned(branch: Branch, names: Sequence[str]) -> Branch | None:
 
 
 def _known_bytes(table: TypedBranches) -> int:
-    """Return the size of a table that has all rows of its sources, and otherwise 0: filters may leave very few."""
+    """Return the size of an unfiltered scan, or 0 for any other table, which may have very few rows."""
     total = 0
     for branch in table.branches:
         scanned = _columns_scanned(branch, list(table.types))

@@ -137,7 +137,7 @@ def filter_by_join_keys(plan: ResolvedPlan) -> ResolvedPlan:
 def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
     """Fix the strategy of each join for which the user has chosen one, or whose order can be observed.
 
-    The order depends on the strategy. Each side is therefore measured alone, whichever columns and rows are used later.
+    The strategy affects the order, so later operations must not change it. Each side is therefore measured in full.
     """
     ordered = nodes.ordered_nodes(plan.root, is_ordered=is_ordered)
 

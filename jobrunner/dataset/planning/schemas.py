@@ -76,7 +76,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
         return [name for name in self.schemas[node].names if used is None or name in used]
 
     def copy(self, node: Node, **changes: object) -> Node:
-        """Return a changed node with the same records, and add it to what the plan knows."""
+        """Return a changed copy of a node, which inherits the node's schema and scan."""
         copy = replace(node, **changes)
         if node in self.schemas:
             self.schemas[copy] = self.schemas[node]

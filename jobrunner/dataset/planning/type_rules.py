@@ -239,7 +239,7 @@ def _computed_type(
 
 
 def _family(kind: pa.DataType) -> str | None:
-    """Return a name for the values that a value of this type can equal, or None if it has only nulls."""
+    """Return a name such as "a number", which all comparable types share, or None for the null type."""
     kind = arrow_types.value_type(kind)
     if pa.types.is_null(kind):
         return None

@@ -17,7 +17,7 @@ from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
 
 # The result type of these calls depends on every branch, so a None must not take the type of other rows' values.
-_CHOICES = ("when", "coalesce", "fill_null")
+_CONDITIONAL_CALLS = ("when", "coalesce", "fill_null")
 
 
 class ChunkEvaluator:
@@ -39,11 +39,11 @@ class ChunkEvaluator:
             for names, positions in self._positions.items()
         }
         calls = [node for expression in self._expressions for node in walk(expression) if isinstance(node, Call)]
-        choices = [call for call in calls if call.name in _CHOICES]
-        self._chosen = set(columns_in(coalesce(None, *choices)))  # One walk, since choices may be nested deeply.
+        conditionals = [call for call in calls if call.name in _CONDITIONAL_CALLS]
+        self._branch_columns = set(columns_in(coalesce(None, *conditionals)))  # A single walk for all nested calls.
 
     def _flattened(self, expression: Expression) -> Expression:
-        """Replace each field of a column by a column of its own, so that the other fields need no Arrow type."""
+        """Read each struct field as a separate column, so that the other fields need no Arrow type."""
         if not isinstance(expression, Call):
             return expression
         operands = expression.operands
@@ -71,7 +71,7 @@ class ChunkEvaluator:
         ]
         for names, positions in self._positions.items():
             inputs = {name: self._converted(columns[name], name, chunk) for name in names}
-            batches = self._results(inputs, chunk, separated=self._chosen)
+            batches = self._results(inputs, chunk, untyped_nulls=self._branch_columns)
             for number, position in enumerate(positions):
                 results[position].assign([(rows, arrays[number]) for rows, arrays in batches])
         task().progress()
@@ -86,10 +86,10 @@ class ChunkEvaluator:
         return column
 
     def _results(
-        self, inputs: dict[str, MixedColumn], chunk: Chunk, *, separated: set[str]
+        self, inputs: dict[str, MixedColumn], chunk: Chunk, *, untyped_nulls: set[str]
     ) -> list[tuple[Integers, list[pa.Array]]]:
-        """Return the rows of each batch, and its results. A None has the null type in the columns `separated`."""
-        codes = [column.type_codes(separates_nulls=name in separated) for name, column in inputs.items()]
+        """Return the row numbers and results of each batch. In the columns `untyped_nulls`, None has the null type."""
+        codes = [column.type_codes(separates_nulls=name in untyped_nulls) for name, column in inputs.items()]
         results = []
         for rows in alike_rows(codes, len(chunk)):
             batch = batch_of({name: column.array_of(rows) for name, column in inputs.items()}, len(rows))
@@ -99,8 +99,8 @@ class ChunkEvaluator:
                 failure = error.__cause__ or error  # An error of a user's function is retried, as in map().
                 raise chunk.blame(failure, rows[error.row]) from failure.__cause__
             except ExpressionError as error:
-                if not separated.issuperset(inputs):  # The types that do not fit may never meet in one row.
-                    return self._results(inputs, chunk, separated=set(inputs))
+                if not untyped_nulls.issuperset(inputs):  # The conflicting types may occur in different rows.
+                    return self._results(inputs, chunk, untyped_nulls=set(inputs))
                 raise chunk.blame(Fatal(f"{self._method}: {error}"), rows[0]) from None
         return results
 

@@ -35,7 +35,7 @@ _HELD_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in mem
 
 
 class Partials(list[tuple[object, ...]]):
-    """The partial results of a group, one for each reducer. Each is in a tuple, which is empty without values."""
+    """The partial results of a group, one for each reducer. Each is a tuple of one item, or () if there is none."""
 
 
 class AggregateField(msgspec.Struct, frozen=True):
@@ -61,7 +61,7 @@ class AggregateField(msgspec.Struct, frozen=True):
 
 
 def fold_of(reducer: reducers.Reducer) -> reducers.BuiltinReducer:
-    """Return the fold for a reducer. It names no field, so it holds none of the user's functions."""
+    """Return the fold for a reducer, without the reducer's field, which may contain a user's function."""
     if isinstance(reducer, reducers.Collect):
         return _CollectFold()
     if isinstance(reducer, reducers.Distinct):
@@ -71,16 +71,16 @@ def fold_of(reducer: reducers.Reducer) -> reducers.BuiltinReducer:
     if isinstance(reducer, reducers.Quantile):
         return _QuantileFold(float(reducer.q))
     if isinstance(reducer, reducers.TopK):
-        return _ByInstant(reducers.TopK(reducer.count))
+        return _InstantOrder(reducers.TopK(reducer.count))
     if isinstance(reducer, reducers.Min | reducers.Max):
-        return _ByInstant(type(reducer)())
+        return _InstantOrder(type(reducer)())
     return type(reducer)()
 
 
 def empty_result(fold: reducers.BuiltinReducer) -> object:
     """Return the result of a fold for no values."""
-    if isinstance(fold, _ByInstant):
-        fold = fold.choice
+    if isinstance(fold, _InstantOrder):
+        fold = fold.inner
     if isinstance(fold, reducers.Count | _DistinctSet):
         return 0
     if isinstance(fold, reducers.TopK | _CollectFold):
@@ -105,21 +105,21 @@ class _FloatMean(reducers.Mean, frozen=True):
         return super()._finish(partial)
 
 
-class _ByInstant(reducers.BuiltinReducer, frozen=True):
-    """Min, Max or TopK, for which times with a zone compare as instants."""
+class _InstantOrder(reducers.BuiltinReducer, frozen=True):
+    """A wrapper that makes Min, Max or TopK compare times with a zone as instants."""
 
-    choice: reducers.BuiltinReducer
+    inner: reducers.BuiltinReducer
 
     def _gather(self, values: list[object]) -> object:
         if any(issubclass(kind, datetime | tuple) for kind in set(map(type, values))):
             values = list(map(pinned, values))
-        return self.choice._gather(values)
+        return self.inner._gather(values)
 
     def _merge(self, left: object, right: object) -> object:
-        return self.choice._merge(left, right)
+        return self.inner._merge(left, right)
 
     def _finish(self, partial: Any) -> object:
-        if isinstance(self.choice, reducers.TopK):
+        if isinstance(self.inner, reducers.TopK):
             return list(map(unpinned, partial))
         return unpinned(partial)
 
@@ -128,7 +128,7 @@ class _ByInstant(reducers.BuiltinReducer, frozen=True):
 
 
 class _QuantileFold(reducers.BuiltinReducer, frozen=True):
-    """A partial result has the float64 values that are not NaN, as bytes."""
+    """Quantile(). A partial result holds all values except NaN, as the bytes of a float64 array."""
 
     q: float
 

@@ -94,8 +94,7 @@ class Summary(msgspec.Struct):
         return not (self.fields or self.has_other_records)
 
     def complete(self, expected: Iterable[object] | None) -> None:
-        """Extend `fields` and `known` to the whole side. `expected` are the user's fields for a side without
-        records."""
+        """Add the fields of dropped records. If the side is empty, assume the fields that the user has `expected`."""
         assumed = []
         if self.is_empty:
             assumed = list(self.known if expected is None else expected)
@@ -106,7 +105,7 @@ class Summary(msgspec.Struct):
 
 
 class KeyTypes:
-    """A check for null keys, which passes the kinds of values in each new type of key to `on_kinds`."""
+    """Detects null keys. For each new type of key, it also passes the kinds of the key's values to `on_kinds`."""
 
     def __init__(self, on_kinds: Callable[[set[Kind]], None]) -> None:
         self._on_kinds = on_kinds
@@ -158,7 +157,7 @@ def _kind_of(value: object) -> str:
 
 
 def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[tuple[str, bool]]:
-    """Yield the message for each way in which no keys might be equal, and whether these left keys disprove it.
+    """Yield a message for each possible mismatch of key types, and whether these left keys rule that mismatch out.
 
     The messages do not depend on the left keys, of which each task of a broadcast join sees only some.
     """

@@ -41,7 +41,7 @@ class KeyReader:
         self._names = [field for field in key.fields if isinstance(field, str)]
         self._fields = FieldReader(key.method, self._names)
         self._computed: deque[object] = deque()  # The values of the expressions, record by record.
-        self.read: Callable[[Any], Any] = _ask_to_recover
+        self.read: Callable[[Any], Any] = _raise_lookup_error
         self._calls: TimedCalls | None = None
         if key.function is not None:
             function = _prepared(key)
@@ -119,5 +119,5 @@ def _prepared(key: Key) -> UserFunction:
     return function
 
 
-def _ask_to_recover(record: object) -> object:
+def _raise_lookup_error(record: object) -> object:
     raise LookupError

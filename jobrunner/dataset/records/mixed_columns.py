@@ -170,9 +170,9 @@ def _parts_of(values: list[Any], name: str) -> list[Part]:
     """Convert the values of each type. Raises ColumnTypeError."""
     if not _PLAIN.issuperset(map(type, values)):
         values = [_plain(value, name) for value in values]
-    forms = list(map(_form, values))
-    numbers = {form: number for number, form in enumerate(dict.fromkeys(forms))}
-    codes = np.fromiter(map(numbers.__getitem__, forms), np.int64, len(forms))
+    signatures = list(map(_type_signature, values))
+    numbers = {signature: number for number, signature in enumerate(dict.fromkeys(signatures))}
+    codes = np.fromiter(map(numbers.__getitem__, signatures), np.int64, len(signatures))
     parts = []
     for rows in alike_rows([codes], len(values)):
         alike = list(map(values.__getitem__, rows.tolist()))
@@ -187,7 +187,7 @@ def _plain(value: object, name: str) -> object:
     return row[name]
 
 
-def _form(value: Any) -> object:
+def _type_signature(value: Any) -> object:
     """Return a key that is quick to compute, and that only values with the same `_operand_type` share."""
     kind = type(value)
     if kind is int and value.bit_length() > 63:
@@ -197,11 +197,11 @@ def _form(value: Any) -> object:
     if kind is datetime:
         return str(value.tzinfo), value.utcoffset()
     if kind is list:
-        return kind, *dict.fromkeys(map(_form, value))
+        return kind, *dict.fromkeys(map(_type_signature, value))
     if kind is tuple:
-        return kind, *map(_form, value)
+        return kind, *map(_type_signature, value)
     if kind is dict:
-        return kind, tuple(value), *map(_form, value.values())
+        return kind, tuple(value), *map(_type_signature, value.values())
     if kind is np.ndarray:
         return str(value.dtype), value.ndim
     return kind
@@ -225,7 +225,7 @@ def _operand_type(value: Any, name: str) -> pa.DataType:
 
 
 def _item_type(items: Sequence[object], name: str) -> pa.DataType:
-    examples = {_form(item): item for item in items if item is not None}
+    examples = {_type_signature(item): item for item in items if item is not None}
     kinds = {_operand_type(item, name) for item in examples.values()}
     if len(kinds) == 1:
         return kinds.pop()

@@ -111,7 +111,7 @@ def is_file_scan(source: Input) -> bool:
 
 
 def may_know_columns(format: InputFormat) -> bool:
-    """Return False for formats whose files need not even be listed."""
+    """Return False if a format never has a schema, so that planning need not list its files."""
     if is_table(format) or type(format) is Database:
         return True
     owner = next(base for base in type(format).__mro__ if "table_schema" in vars(base))

@@ -294,7 +294,7 @@ class _ParquetScan(_FileScan):
         return [self._stored_range(file, name, kind) for file in self._files]
 
     def _stored_range(self, file: InputFile, name: str, kind: pa.DataType) -> ValueRange:
-        """Return what is known without statistics. Some writers put a partition column in the files too."""
+        """Return a column's range without using statistics. Some writers put a partition column in the files too."""
         if file not in self._footers.groups or self._footers.has_column(file, name) or name in file_columns(file):
             return UNKNOWN
         return constant_range(None)

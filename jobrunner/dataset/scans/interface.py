@@ -43,7 +43,7 @@ class EmptySourceError(UnreadableSourceError):
 
 
 class PrunedSource(msgspec.Struct, frozen=True, dict=True):
-    """Some columns of a source, without some of the rows that its filters reject.
+    """The selected columns of a source, which skips rows that its filters reject where it can.
 
     input:              Gives batches with exactly these columns.
     context:            The context with which this process reads it.

@@ -323,7 +323,7 @@ class FoldRows(OnBatches, frozen=True):
 def _merged(
     partials: Iterable[pa.RecordBatch], grouping: GroupingSpec, source: StoredBatches, level: int = 0
 ) -> Iterator[pa.RecordBatch]:
-    """Fold partial results that are no larger than `source`, and yield each group once."""
+    """Fold partial results, and yield each group once. The size of `source` is an upper bound for theirs."""
     bytes_max = task().buffer_bytes // 2
     if fits_in_memory(source):
         bytes_max = max(bytes_max, 2 * source.bytes)

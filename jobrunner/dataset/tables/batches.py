@@ -63,7 +63,7 @@ def where(batch: pa.RecordBatch, mask: Mask) -> pa.RecordBatch:
 
 
 def kept_rows(batch: pa.RecordBatch, mask: Mask, names: Iterable[str] | None = None) -> Iterator[pa.RecordBatch]:
-    """Yield the result of `where` through `derived`. With `names`, it has only those columns."""
+    """Yield the rows that a mask selects, keeping their origins. With `names`, it has only those columns."""
     rows = np.flatnonzero(mask)
     kept = batch
     if names is not None:
@@ -181,7 +181,7 @@ def _drained(held: list[pa.RecordBatch]) -> pa.RecordBatch:
 def _limited(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[pa.RecordBatch, int]]:
     """Yield batches with their sizes, after cutting those that are too large."""
     for batch in filter(len, batches):
-        size = batch.nbytes + len(batch)  # Rows without columns are not free: kernels give each a number.
+        size = batch.nbytes + len(batch)  # Even rows without columns need memory for their row numbers.
         if size <= bytes_max:
             yield batch, size
             continue

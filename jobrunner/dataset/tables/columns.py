@@ -81,7 +81,9 @@ def _evaluated(evaluator: Evaluator, batch: pa.RecordBatch) -> list[pa.Array]:
     raise blame(failure, row)
 
 
-def _completed(batches: Iterator[pa.RecordBatch], names: Sequence[str], method: str) -> Iterator[pa.RecordBatch]:
+def _with_missing_columns(
+    batches: Iterator[pa.RecordBatch], names: Sequence[str], method: str
+) -> Iterator[pa.RecordBatch]:
     """Add null columns for the `names` that a batch lacks. Without a `method`, the schema is known to have them all."""
     if not method:
         yield from filter(len, batches)
@@ -111,7 +113,7 @@ class ProjectColumns(operators.OnBatches, frozen=True):
             items = growing.slices(items)
         elif computed:
             items = operators.slices_of(items, _COMPUTED_VALUES_MAX // len(computed))
-        for batch in _completed(items, self.projection.reads, self.method):
+        for batch in _with_missing_columns(items, self.projection.reads, self.method):
             results = dict(zip(computed, _evaluated(evaluator, batch), strict=True))
             if calls_functions:
                 growing.note_results(results.values(), rows=len(batch))
@@ -138,7 +140,7 @@ class RowsWhere(operators.OnBatches, frozen=True):
         evaluator = Evaluator([self.condition])
         if self.functions:
             items = GrowingSlices().slices(items)
-        for batch in _completed(items, columns_in(self.condition), self.method):
+        for batch in _with_missing_columns(items, columns_in(self.condition), self.method):
             (results,) = _evaluated(evaluator, batch)
             if results.null_count == len(results):
                 continue
@@ -162,7 +164,7 @@ class ExplodeRows(operators.OnBatches, frozen=True):
     method: str = ""
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        for batch in _completed(items, [self.name], self.method):
+        for batch in _with_missing_columns(items, [self.name], self.method):
             lists = batch.column(self.name)
             if pa.types.is_null(lists.type):
                 continue
@@ -247,8 +249,8 @@ def _with_results(
         yield batch, own_results
 
 
-class _Verdicts(operators.Filter, frozen=True):
-    """Whether the function keeps each row."""
+class _FilterMask(operators.Filter, frozen=True):
+    """A filter that gives True or False for each row, instead of the rows that it keeps."""
 
     dropped = (False,)
 
@@ -280,9 +282,9 @@ class FilterRows(operators.OnBatches, frozen=True):
         return self.filter
 
     def start(self, items: Iterator[pa.RecordBatch], closings: list[Iterator[object]]) -> Iterator[pa.RecordBatch]:
-        decide = _Verdicts(self.filter.function, self.filter.limits, self.filter.policy)
-        with_verdicts = _with_results(items, lambda batches: decide.start(_unchanged_rows(batches), closings))
-        return chain.from_iterable(kept_rows(batch, np.array(verdicts)) for batch, verdicts in with_verdicts)
+        decide = _FilterMask(self.filter.function, self.filter.limits, self.filter.policy)
+        with_masks = _with_results(items, lambda batches: decide.start(_unchanged_rows(batches), closings))
+        return chain.from_iterable(kept_rows(batch, np.array(mask)) for batch, mask in with_masks)
 
 
 def _unchanged_rows(batches: Iterator[pa.RecordBatch]) -> Iterator[object]:

@@ -24,7 +24,7 @@ _SPLIT = f"{HIDDEN}split"
 _BUCKETS_MAX = 64
 _BRANCH_SHIFT = 60  # A position has the branch in its top bits, then the task, and then the row.
 _TASK_SHIFT = 36
-_DECIDED_RECORDS = 4_096
+_RANDOM_BLOCK_RECORDS = 4_096
 _STEP = np.uint64(0x9E3779B97F4A7C15)  # The increment of the splitmix64 generator.
 
 
@@ -218,8 +218,8 @@ class ByRandomKey(RowNumbers, frozen=True):
     seed: int
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[int, object]]:
-        starts = count(self.first_number(), _DECIDED_RECORDS)
-        keys = (_random_words(self.seed, np.arange(start, start + _DECIDED_RECORDS)) for start in starts)
+        starts = count(self.first_number(), _RANDOM_BLOCK_RECORDS)
+        keys = (_random_words(self.seed, np.arange(start, start + _RANDOM_BLOCK_RECORDS)) for start in starts)
         return zip(chain.from_iterable(words.view(np.int64).tolist() for words in keys), items, strict=False)
 
 
@@ -247,8 +247,8 @@ class SampleRecords(RowNumbers, frozen=True):
     seed: int
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        starts = count(self.first_number(), _DECIDED_RECORDS)
-        masks = (self.are_kept(np.arange(start, start + _DECIDED_RECORDS)).tolist() for start in starts)
+        starts = count(self.first_number(), _RANDOM_BLOCK_RECORDS)
+        masks = (self.are_kept(np.arange(start, start + _RANDOM_BLOCK_RECORDS)).tolist() for start in starts)
         return compress(items, chain.from_iterable(masks))
 
     def are_kept(self, numbers: Integers) -> Mask:

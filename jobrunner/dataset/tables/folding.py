@@ -194,7 +194,7 @@ def mean_durations(sums: pa.Array, counts: Integers, *, unit: str, kind: pa.Data
 # --- choices ---------------------------------------------------------------------------------------------------------
 
 
-def _preferences(column: pa.Array, *, is_largest: bool) -> Integers:
+def _sort_ranks(column: pa.Array, *, is_largest: bool) -> Integers:
     """Return numbers that are lowest for the smallest or for the largest values, and highest for NaN."""
     numbers = ranks(column)
     if is_largest:
@@ -223,7 +223,7 @@ def largest(column: pa.Array, groups: Codes, count: int) -> pa.Array:
         has_others = np.bincount(groups.numbers[rows[~has_nan]], minlength=groups.limit) > 0
         rows = rows[~(has_nan & has_others[groups.numbers[rows]])]
     if len(rows):
-        numbers = _preferences(column, is_largest=True)
+        numbers = _sort_ranks(column, is_largest=True)
         rows = rows[_may_be_lowest(numbers[rows], Codes(groups.numbers[rows], groups.limit), count)]
         keys = batch_of(
             {"group": number_column(groups.numbers[rows]), "value": number_column(numbers[rows])}, len(rows)
@@ -236,7 +236,7 @@ def largest(column: pa.Array, groups: Codes, count: int) -> pa.Array:
 
 
 def _may_be_lowest(numbers: Integers, groups: Codes, count: int) -> Mask:
-    """Rule out most numbers without sorting. The minima of `count` parts of a group bound its `count` lowest ones."""
+    """Rule out most numbers without sorting. Each group's bound is the largest minimum of `count` subsets."""
     if count * groups.limit > len(numbers):
         return np.ones(len(numbers), np.bool_)
     minima = np.full(count * groups.limit, _INT64.max)
@@ -247,7 +247,7 @@ def _may_be_lowest(numbers: Integers, groups: Codes, count: int) -> Mask:
 
 def extreme(column: pa.Array, groups: Groups, *, is_largest: bool) -> pa.Array:
     """Choose the first of the smallest or of the largest values. NaN is chosen only if there is no other."""
-    numbers = _preferences(column, is_largest=is_largest)
+    numbers = _sort_ranks(column, is_largest=is_largest)
     valid = validity(decoded(column))
     rows, ids, numbers = (_present(values, valid) for values in (np.arange(len(column)), groups.ids, numbers))
     best = np.full(len(groups.first_rows), _INT64.max)

@@ -108,7 +108,7 @@ class _HashIndex:
         counts = np.bincount((hashes >> self._shift).view(np.int64), minlength=1 << bucket_bits)
         self._starts = np.zeros(len(counts), np.uint32)
         np.cumsum(counts[:-1], dtype=np.uint32, out=self._starts[1:])
-        self._hashes = np.append(hashes, ~np.uint64(0))  # Every search ends here at the latest.
+        self._hashes = np.append(hashes, ~np.uint64(0))  # A sentinel that ends every search.
 
     def find(self, values: Integers) -> Integers:
         hashes = scattered(values)
@@ -299,7 +299,7 @@ def _joined(
 
 
 def _left_only(matching: HashJoin, left: pa.RecordBatch, is_matched: Mask) -> Iterator[pa.RecordBatch]:
-    """Yield the results that are not made of a left and a right row."""
+    """Yield the results that have no right row: the matches of a semi join, or the unmatched left rows."""
     left = selected(left, matching.left.names)
     if matching.how == "semi":
         yield where(left, is_matched)

@@ -78,10 +78,10 @@ from jobrunner.support.spec.file_counts import DELETED, INSERTED, MERGED, UPDATE
 _DELETES = f"{HIDDEN}deletes"  # A new row's `delete_if`, without nulls.
 _SEQUENCE = f"{HIDDEN}sequence"  # A new or an old row's `sequence_by`, with null for NaN.
 _FILE = f"{HIDDEN}file"  # The position of an old row's file times the number of tasks, plus the task that read it.
-_ROW = f"{HIDDEN}row"  # An old row's position among the live rows of its file, or _STAYS.
+_ROW = f"{HIDDEN}row"  # An old row's position among the live rows of its file, or _KEPT_ROW.
 _RANGES = f"{HIDDEN}ranges"  # The only column of a batch with encoded KeyRanges.
 _HASHED = f"{HIDDEN}hashed_"
-_STAYS = -1
+_KEPT_ROW = -1
 
 _SENT_INTERVALS = 2 * INTERVALS_MAX  # The most intervals that one task sends to all others together.
 _INTERVALS_MIN = 16
@@ -100,7 +100,7 @@ def _type_errors_as_fatal() -> Iterator[None]:
         raise Fatal(f"merge: {error}") from None
 
 
-def _having(name: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _batches_with(name: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     return (batch for batch in batches if name in batch.schema.names)
 
 
@@ -244,7 +244,7 @@ class ByMergeKey(Partitioner, frozen=True):
 
 
 def _by_value(batch: pa.RecordBatch, on: Sequence[str]) -> Iterator[Part]:
-    """Partition rows whose keys have no agreed type yet, so that 1, 1.0 and Decimal("1.00") meet."""
+    """Partition rows whose keys have no common type yet. 1, 1.0 and Decimal("1.00") get the same partition."""
     hashed = {}
     for name in on:
         column = batch.column(name)
@@ -292,7 +292,7 @@ def _ranges_batch(keys: KeyRanges) -> pa.RecordBatch:
 def _key_ranges(batches: Iterable[pa.RecordBatch]) -> KeyRanges | None:
     """Return the ranges of all new keys, or None if there are none."""
     keys = None
-    for batch in _having(_RANGES, batches):
+    for batch in _batches_with(_RANGES, batches):
         for encoded in batch.column(_RANGES).to_pylist():
             keys = united(keys, msgspec.msgpack.decode(encoded, type=KeyRanges))
     return keys
@@ -359,13 +359,13 @@ class Decide(Operator, frozen=True):
         new = Edges(others)
         if task().partition == 0 and (keys := _key_ranges(new)) is not None:
             yield 0, _ranges_batch(keys)
-        row_type = _common_type(_having(_DELETES, new))
+        row_type = _common_type(_batches_with(_DELETES, new))
         if row_type is None:
             return
         partitions = task().output_partitions
         writers = min(partitions, 1 + new.bytes * partitions // _WRITER_BYTES)
         writer = partitions - 1 - task().partition % writers  # The first tasks have the most files to rewrite.
-        rows = chain(self._matching(old, new), _having(_DELETES, new))
+        rows = chain(self._matching(old, new), _batches_with(_DELETES, new))
         # New rows have a null _FILE, which sorts first, so a new row beats an old one with the same sequence.
         order = [*map(SortKey, self.rule.on), SortKey(_SEQUENCE, descending=True, nulls_last=True), SortKey(_FILE)]
         selector = _WinnerSelector(self.rule)
@@ -380,14 +380,14 @@ class Decide(Operator, frozen=True):
         if not old.rows:
             return iter(())
         on = self.rule.on
-        keys = SpilledBatches(open_spool(), (selected(batch, on) for batch in _having(_DELETES, new)))
+        keys = SpilledBatches(open_spool(), (selected(batch, on) for batch in _batches_with(_DELETES, new)))
         matching = HashJoin("semi", on, on, left=next(iter(old)).schema, right=pa.schema([]))
         return ShuffleJoin(matching, left_edges=1).run(iter([old, keys]))
 
 
 def _check_replaceable(locations: pa.RecordBatch, files: Sequence[ScanFile]) -> None:
     """Fail before any file is written, because deltalake cannot remove a file that has a deletion vector."""
-    changed = numbers_of(locations.column(_FILE))[numbers_of(locations.column(_ROW)) != _STAYS]
+    changed = numbers_of(locations.column(_FILE))[numbers_of(locations.column(_ROW)) != _KEPT_ROW]
     for number in np.unique(changed // task().stage_tasks):
         if files[number].deletion_vector:
             raise Fatal(
@@ -467,7 +467,7 @@ class _WinnerSelector:
 
         locations = where(selected(batch, [_FILE, _ROW]), is_old)
         # An old row that wins is reported too, so that the publisher notices if another writer changes its file.
-        rows = np.where(is_replaced[is_old], numbers_of(locations.column(_ROW)), _STAYS)
+        rows = np.where(is_replaced[is_old], numbers_of(locations.column(_ROW)), _KEPT_ROW)
         return winners, with_columns(locations, {_ROW: number_column(rows)})
 
 
@@ -534,7 +534,7 @@ def _first_difference(first: pa.Array, second: pa.Array) -> int | None:
 
 
 class Rewrite(Operator, frozen=True):
-    """The rows that the table gains. The task's `Footprint` goes to the publisher."""
+    """The rows of the table's new files. The task's `Footprint` goes to the publisher."""
 
     takes = "stored"
     gives = "batches"
@@ -548,7 +548,7 @@ class Rewrite(Operator, frozen=True):
     def _remaining_rows(self, decided: StoredBatches) -> Iterator[pa.RecordBatch]:
         scan = _table_files().scan
         footprint = Footprint(keys=_key_ranges(decided), replaced=[], kept=[])
-        for file, rows in _rows_by_file(_having(_FILE, decided)):
+        for file, rows in _rows_by_file(_batches_with(_FILE, decided)):
             number = file // task().stage_tasks
             if not len(rows):
                 footprint.kept.append(scan.files[number].url)
@@ -572,4 +572,4 @@ def _rows_by_file(locations: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, In
 
     for file, file_pieces in groupby(pieces(), itemgetter(0)):
         rows = np.concatenate([piece for _, piece in file_pieces])
-        yield file, rows[rows != _STAYS]
+        yield file, rows[rows != _KEPT_ROW]

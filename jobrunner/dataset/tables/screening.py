@@ -1,6 +1,6 @@
 """The `on_error` of a Delta or Iceberg table: operators that reject the rows which would fail its writer or a merge.
 
-Rows are converted many at a time, and a range that fails is halved until the bad rows are alone. A column that the
+Rows are converted many at a time, and a range that fails is bisected to isolate the bad rows. A column that the
 table lacks is not the fault of one row, so it passes.
 """
 
@@ -132,19 +132,19 @@ class _RowCheck:
         self._columns = columns.all_optional()
         # One bad cell changes the inferred type of a whole column. To avoid rejecting every row because of that, the
         # job fails unless at least one value of each inferred column fits.
-        self._unproven = set[str]() if fixed is None else fields.keys() - fixed
+        self._without_valid_value = set[str]() if fixed is None else fields.keys() - fixed
 
     def note_rejected(self, row: Any) -> None:
-        for name in sorted(self._unproven.intersection(row)):
+        for name in sorted(self._without_valid_value.intersection(row)):
             try:
                 self._note_fitting(self._columns.convert_rows(row_values.capture_rows([{name: row[name]}])))
             except ColumnTypeError:
                 fail_provisionally(_NOTHING_FITS.format(name))
 
     def _note_fitting(self, converted: pa.StructArray) -> None:
-        for name in list(self._unproven):
+        for name in list(self._without_valid_value):
             if converted.field(name).null_count < len(converted):
-                self._unproven.remove(name)
+                self._without_valid_value.remove(name)
                 dismiss(_NOTHING_FITS.format(name))
 
     def records(self, records: list[object], rows: slice) -> list[object]:

@@ -211,7 +211,7 @@ class SampleKeys(Partitioner, frozen=True):
 
 
 def _sampled(numbers: Integers, stride: int) -> Integers:
-    """Return the indexes of one in `stride` row numbers, which include those for any larger stride.
+    """Sample one in `stride` row numbers, and return their indexes. A larger stride selects a subset of them.
 
     Multiples of the golden ratio are evenly spread but have no period, so they also find a key of every second row.
     Each task starts elsewhere, or tasks with sorted rows would all sample the same quantiles.

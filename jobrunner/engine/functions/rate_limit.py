@@ -19,7 +19,7 @@ import msgspec
 SLICE_S = 0.05  # The maximum length of a reservation of several calls.
 MARGIN = 0.05  # The share by which permits are spaced wider.
 LATE_S = 0.03  # How long a permit stays valid. Below one call per second, it is this share of the interval.
-MISSES_MAX = 3  # After this many reservations in a row have expired unused, a starved process may be late once.
+MISSES_MAX = 3  # After this many reservations in a row have expired unused, one late call is allowed.
 HORIZON_S = 1.0  # No reservation starts later than this, so a new leader knows when its predecessor's have ended.
 RATE_MIN, RATE_MAX = 1e-5, 1e9  # Calls per second.
 CONCURRENCY_MAX = 10_000

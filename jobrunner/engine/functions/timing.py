@@ -161,7 +161,7 @@ class FunctionTimer:
         began = self._clock()
         count = 0
         skipped = 0
-        unexplained_ns = 0  # The estimates cannot exceed the time of the runs that they stand for.
+        unexplained_ns = 0  # The time of unmeasured runs that no estimate has used yet. It caps the estimates.
         while True:
             ns_before = self._ns
             yield True, _SAMPLE_SIZE

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
 _BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
-_BUSY_BYTES = 256 << 20  # Of an attempt with its usual buffers. Half of any further memory is spare.
+_BUSY_BYTES = 256 << 20  # An attempt's memory with its usual buffers. Half of any excess is `spare_bytes`.
 _SPARE_BYTES_MAX = 2 << 30  # A third of it may become one column, which has 32-bit offsets.
 _BUFFER_BYTES_MIN = 65_536
 _SPECULATIVE_MIN = 10
@@ -318,7 +318,7 @@ class _StagePlanner:
         return min(waves * reducers, self._settings.limits.tasks_max)
 
     def _find_regrouped(self, formats: Mapping[str, OutputFormat]) -> set[str]:
-        """Return the stages whose rows are regrouped, since each of their tasks would write a file to each partition.
+        """Return the stages whose rows are regrouped. Otherwise each task would write a file to each partition.
 
         Those are the stages that follow a shuffle by hash. With a partitioner, the user has chosen each row's part.
         A small copy to a remote store is regrouped too, because the requests for its files cost more than its rows.

@@ -67,7 +67,7 @@ _SMALL_SPLIT_BYTES_MIN = 32  # Smaller ones would often have no record.
 _SCAN_BYTES_MIN = 4 << 20  # The minimum size of a split when a scan is spread over the slots.
 _PYTHON_ROWS_MIN = 1 << 15  # The minimum number of rows in such a split if a Python function processes them.
 _ROW_BYTES = 8  # The stored size that is assumed for a row of Parquet whose footer has not been read.
-_RATIO = 4  # The compression ratio that is assumed for text that has not been examined.
+_ASSUMED_RATIO = 4  # The compression ratio that is assumed for text that has not been examined.
 _FILES_UNLIMITED = 1 << 30
 _RANGES_MAX = {"gzip": 64, "zstd": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
 # A file is not examined if it fits in a split at this compression ratio. The higher one applies if its name shows that
@@ -84,7 +84,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     fills_slots: bool = False  # Use all slots, because even a small input may take long.
     prefers_small_splits: bool = False  # Repeating a task costs much more than starting one.
     prefers_large_splits: bool = False
-    shuffles_every_pair: bool = False  # A function of one record makes pairs, which nothing combines.
+    shuffles_every_pair: bool = False  # A per-record map function feeds a shuffle without a combiner.
     needs_whole_files: bool = False  # The function may rely on seeing a compressed or small file whole.
     calls_python: bool = False  # Processing a record takes much longer than decoding it.
     may_share_records: bool = True  # Several tasks may divide the records of a small file.
@@ -92,7 +92,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything but the listing that decides a job's splits."""
+    """The options that determine a job's splits, together with its list of files."""
 
     workloads: Sequence[Workload]  # One for each input.
     section: InputSection
@@ -142,7 +142,7 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         if workload.needs_whole_files or self.section.split_bytes != InputSection().split_bytes:
             return 0
         work_bytes = opening_bytes(file.url for file in files if file.bytes)
-        work_bytes += sum(file.bytes * (_RATIO if compression_of(file.url) else 1) for file in files)
+        work_bytes += sum(file.bytes * (_ASSUMED_RATIO if compression_of(file.url) else 1) for file in files)
         tasks = work_bytes // _SCAN_BYTES_MIN
         if workload.calls_python and workload.format._shares_rows:
             tasks = max(tasks, size // (_ROW_BYTES * _PYTHON_ROWS_MIN))
@@ -338,7 +338,7 @@ class _FileCutter:
     def mark_spread(
         self, files: list[InputFile], workload: Workload, format: FileInputFormat, tasks: int
     ) -> tuple[list[InputFile], set[int]]:
-        """Like `mark`, if `tasks` only serves to fill the slots. It makes no cut that could cause a job to fail."""
+        """Like `mark`, when `tasks` only aims to fill the slots. It avoids any cut that could make the job fail."""
         if workload.scan:
             return self.mark(files, workload, format, 0)
         task_bytes = _task_bytes(files, tasks)
@@ -452,7 +452,7 @@ def _shares_groups(workload: Workload, request: SplitRequest, tasks: int) -> boo
 
 
 def _is_small(file: InputFile, format: FileInputFormat, *, is_whole: bool) -> bool:
-    """Return True if several tasks may each read all of a file. The limit is higher if no other cut is even."""
+    """Return True if several tasks may each read all of a file. The limit is higher if it cannot be cut evenly."""
     has_no_cut = is_whole and not isinstance(file.cut, TextRanges)
     if has_no_cut or format.has_large_blocks:
         return file.wanted_bytes <= SHARED_BYTES_MAX

@@ -1,4 +1,4 @@
-"""The needs of a job's functions that affect its splits. `splits.py` makes the decisions."""
+"""The properties of a job's functions that affect its splits. `splits.py` makes the decisions."""
 
 from collections.abc import Callable
 
@@ -18,9 +18,9 @@ from jobrunner.engine.planner.splits import Workload
 
 def workloads_of(graph: JobGraph) -> list[Workload]:
     """Return the workload of each of the job's sources."""
-    feeding = _feeding(graph, _is_expensive)
-    feeding_models = _feeding(graph, _keeps_model)
-    feeding_python = _feeding(graph, _calls_python)
+    before_expensive = _upstream_stages(graph, _is_expensive)
+    before_models = _upstream_stages(graph, _keeps_model)
+    before_python = _upstream_stages(graph, _calls_python)
     # Each map task may write a file to every partition, so fewer tasks write fewer files.
     writes_partitions = len(graph.stages) == 1 and bool(graph.output_format.partitioning())
     workloads = []
@@ -28,23 +28,23 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
         for source in stage.sources:
             format = source.format._underlying
             has_unsized_work = format._has_unsized_work or format._one_record_per_file
-            # Such a task reads quickly, and a larger split combines more rows, so less data is written and merged.
+            # A @batch function with a built-in reducer is fast, and shuffles fewer rows if its splits are larger.
             combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
             # The programs of Streaming and mrjob expect any split that Hadoop could give them.
             needs_whole_files = is_stage_function(source.map) and not traits_of(source.map).runs_program
             # A dataset's chain takes a whole split too, but the user's functions in it see only records or batches.
             calls_per_record = is_fused(source.map) and bool(
-                user_functions(source.map) or stage.name in feeding | feeding_python
+                user_functions(source.map) or stage.name in before_expensive | before_python
             )
             is_per_record = not (is_batch(source.map) or is_stage_function(source.map))
             workload = Workload(
                 format=format,
-                fills_slots=has_unsized_work or stage.name in feeding or _is_expensive(source.map),
-                prefers_small_splits=stage.name in feeding_models or _keeps_model(source.map),
+                fills_slots=has_unsized_work or stage.name in before_expensive or _is_expensive(source.map),
+                prefers_small_splits=stage.name in before_models or _keeps_model(source.map),
                 prefers_large_splits=combines_batches or writes_partitions,
                 shuffles_every_pair=is_per_record and _reduces_uncombined(stage.functions),
                 needs_whole_files=needs_whole_files and not is_fused(source.map),
-                calls_python=stage.name in feeding_python or _calls_python(source.map),
+                calls_python=stage.name in before_python or _calls_python(source.map),
                 may_share_records=calls_per_record or not needs_whole_files,
                 scan=source.format._scan_work,
             )
@@ -54,9 +54,9 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
 
 def shuffles_before_models(graph: JobGraph) -> set[str]:
     """Return the reduce stages that decide how many tasks a class with `setup_slot()` gets."""
-    feeding = _feeding(graph, _keeps_model)
+    upstream = _upstream_stages(graph, _keeps_model)
     resizable = [stage for stage in graph.stages if stage.is_reduce and not stage.tasks and not stage.samples_input]
-    return {stage.name for stage in resizable if stage.name in feeding or _keeps_model(stage.function)}
+    return {stage.name for stage in resizable if stage.name in upstream or _keeps_model(stage.function)}
 
 
 def _reduces_uncombined(functions: StageFunctions) -> bool:
@@ -65,17 +65,17 @@ def _reduces_uncombined(functions: StageFunctions) -> bool:
     return functions.combine is None
 
 
-def _feeding(graph: JobGraph, is_wanted: Callable[[object], bool]) -> set[str]:
-    """Return the stages that decide the task count of a later map stage whose function `is_wanted`."""
-    feeding = set[str]()
+def _upstream_stages(graph: JobGraph, is_wanted: Callable[[object], bool]) -> set[str]:
+    """Return the stages that decide the task count of a later map stage whose function satisfies `is_wanted`."""
+    upstream = set[str]()
     for stage in reversed(graph.stages):
-        if not stage.is_reduce and (stage.name in feeding or is_wanted(stage.functions.map)):
-            feeding.update(stage.parents)
-    return feeding
+        if not stage.is_reduce and (stage.name in upstream or is_wanted(stage.functions.map)):
+            upstream.update(stage.parents)
+    return upstream
 
 
 def _calls_python(function: object) -> bool:
-    """Return True if a user's function processes all of the input, which a limit would prevent."""
+    """Return True if the stage calls a user's function, and no limit stops it early."""
     return any(called is not None for called in user_functions(function)) and not traits_of(function).stops_early
 
 
@@ -87,6 +87,6 @@ def _is_expensive(function: object) -> bool:
 def _keeps_model(function: object) -> bool:
     """Return True for a class with `setup_slot()`, whose calls are slow but whose extra tasks are cheap.
 
-    That does not hold before a limit, because each task computes as many records as the limit allows.
+    Before a limit, extra tasks are not cheap, because each task computes as many records as the limit allows.
     """
     return any(map(has_slot_setup, user_functions(function))) and not traits_of(function).stops_early

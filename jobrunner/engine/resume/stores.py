@@ -154,7 +154,7 @@ class DirectoryStore(WorkStore):
         path = os.path.join(self.url, name)
         with name_in_errors(path):
             try:
-                with open(path + TEMPORARY, "wb", opener=_open_for_own_writing) as file:
+                with open(path + TEMPORARY, "wb", opener=_open_owner_writable) as file:
                     file.writelines(chunks)
                     file.flush()
                     os.fsync(file.fileno())
@@ -180,7 +180,7 @@ class DirectoryStore(WorkStore):
         return os.stat(os.path.join(self.url, lineage)).st_mtime_ns // 1_000_000
 
 
-def _open_for_own_writing(path: str, flags: int) -> int:
+def _open_owner_writable(path: str, flags: int) -> int:
     """Create a file that only this user can change, whatever a worker's umask is."""
     return os.open(path, flags, 0o644)
 

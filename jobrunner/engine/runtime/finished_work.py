@@ -209,8 +209,8 @@ class _RecordedAttempt(OutputObserver):
 
         A timeout creates a marker among the job's scratch directories, so that later tasks do not wait again.
         """
-        silent_mark = Path(self._run.scratch).with_name(f"silent-{digest(store.url)}")
-        if silent_mark.exists():
+        unreachable_marker = Path(self._run.scratch).with_name(f"silent-{digest(store.url)}")
+        if unreachable_marker.exists():
             raise _ReuseError(f"{store} could not be read")
         try:
             yield
@@ -222,7 +222,7 @@ class _RecordedAttempt(OutputObserver):
             if self._is_checkpoint(store):
                 raise StorageFailed(f"cannot read the checkpoint: {error}") from None
             if isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH:
-                make_directories(silent_mark, levels=2)
+                make_directories(unreachable_marker, levels=2)
             raise _ReuseError(f"{store} could not be read") from None
 
     def _is_checkpoint(self, store: WorkStore) -> bool:

@@ -69,7 +69,7 @@ class StageCode(msgspec.Struct, frozen=True):
         try:
             return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, tracker))
         finally:
-            if not (self.stateful or self.reuse_processes):  # No later task can remember what this one has read.
+            if not (self.stateful or self.reuse_processes):  # Later tasks cannot inherit what this one has read.
                 opened_files.observer.forget_tasks()
 
     def _compute(

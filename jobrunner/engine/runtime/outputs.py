@@ -88,7 +88,7 @@ class NamedRows:
         self._rows: dict[str, list[dict[str, Any]]] = {name: [] for name in names}
         self._lock = threading.Lock()  # User code may write from its own threads.
         self._error: Exception | None = None
-        self._barred_thread: int | None = None
+        self._forbidden_thread: int | None = None
         task.write_named = self.write
 
     def write(self, name: str, row: Any) -> None:
@@ -98,7 +98,7 @@ class NamedRows:
             declared = f", only {', '.join(self._rows)}" if self._rows else ""
             self._error = Fatal(f"the job has no named output {name!r}{declared}; {fix}")
             raise self._error
-        if self._barred_thread == threading.get_ident():
+        if self._forbidden_thread == threading.get_ident():
             self._error = Fatal(
                 f"named_output({name!r}) cannot be written from a combine or partition function, which may run any "
                 "number of times; write it from a map or reduce function"
@@ -135,15 +135,15 @@ class NamedRows:
     def only_in(self, results: Iterable[Any]) -> Iterator[Any]:
         """From now on, allow this thread to write only while it computes the next item of `results`."""
         thread = threading.get_ident()
-        self._barred_thread = thread
+        self._forbidden_thread = thread
 
         def guarded() -> Iterator[Any]:
-            self._barred_thread = None
+            self._forbidden_thread = None
             for item in results:
-                self._barred_thread = thread
+                self._forbidden_thread = thread
                 yield item
-                self._barred_thread = None
-            self._barred_thread = thread
+                self._forbidden_thread = None
+            self._forbidden_thread = thread
 
         return guarded()
 

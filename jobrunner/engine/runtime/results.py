@@ -48,7 +48,7 @@ class TaskRunner(Protocol):
     task: Task
     bad: BadRecords
     gives: Gives
-    written: int  # The number of records that the results amount to. Their writer sets it.
+    written: int  # The number of records written. The writer of the results sets it.
 
     def results(self) -> Iterator[Any]:
         """Return the results. No user code runs before the first is requested."""

@@ -5,8 +5,9 @@
 
 A payload can contain anything, including another archive, so the text of a header does not mark a split boundary.
 
-- In a gzip file, a member that starts with a record belongs to the byte range in which it starts. A member in a payload
-  is visible only inside a stored deflate block, which has less than 64 KiB. A longer chain of valid members is real.
+- In a gzip file, a member that starts with a record belongs to the byte range in which it starts. A payload may contain
+  gzip members too, but they appear verbatim only inside an uncompressed deflate block, which has less than 64 KiB.
+  So a longer sequence of valid members belongs to the archive itself.
 - In an uncompressed file, a task follows the lengths of all records from the start of the file, and skips their blocks.
 
 warcio parses the headers. It does not read the records, because it hides truncation and corrupt data.
@@ -351,7 +352,7 @@ def _find_member(file: BinaryIO, *, start: int, end: int) -> int | None:
                         break
                 return candidate
         except compression.DAMAGED:
-            pass  # The chains from the members before `offset` would break in the same place.
+            pass  # Starting at any member before `offset` would fail at the same place.
         start = offset + 1
     return None
 

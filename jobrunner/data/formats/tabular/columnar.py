@@ -83,7 +83,7 @@ class ColumnFormat(SeekingFormat):
         return united_schema(map_files(schema_of, [file for file in files if file.bytes]))
 
     def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
-        """Read small files, since their metadata does not tell how much they are compressed."""
+        """Measure small files by reading them, because their metadata lacks the uncompressed size."""
         if sum(file.bytes for file in files) > self._measured_bytes_max:
             return None
         format = self.with_columns(schema)

@@ -13,7 +13,7 @@ from jobrunner.data.storage.read_ahead import PIECE_BYTES, WINDOW_BYTES, Span, r
 TRAILER_BYTES = 8  # The footer's length and the magic number.
 TAIL_BYTES_MIN = 1 << 16
 _TAIL_BYTES_MAX = 1 << 20
-_LOADED_BYTES_MAX = WINDOW_BYTES  # Of a row group, as it is stored.
+_LOADED_BYTES_MAX = WINDOW_BYTES  # The largest stored size at which a row group is loaded whole.
 _BATCH_BYTES_MAX = 32 << 20
 _VALUE_BYTES = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "INT64": 8, "DOUBLE": 8, "INT96": 8}
 _DECIMAL_BYTES = 16
@@ -56,8 +56,8 @@ def open_parquet(
 class RowGroupReader:
     """A reader of some columns of a file, or of all for None, whose memory does not grow with its row groups.
 
-    Columns with few different texts are read as dictionaries, which tell how large their rows will become. Those
-    among `encoded` stay so if their texts are short.
+    Text columns with few distinct values are read as dictionaries, from which their decoded size is computed. The
+    columns in `encoded` are returned as dictionaries if their values are short.
 
     leaves: The indices of Parquet's columns that store those columns.
     """

@@ -209,7 +209,7 @@ class CsvTexts(RowTexts):
 
     def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, Any]:
         self._merge(dict.fromkeys(batch.schema.names, "null"))  # Records the order of the fields.
-        direct = pa.schema([field for field in batch.schema if _is_spelled_alike(field.type)])
+        direct = pa.schema([field for field in batch.schema if _has_same_arrow_text(field.type)])
         self.declare(direct)
         columns = {name: batch.column(name).cast(pa.string()) for name in direct.names}
         if others := [name for name in batch.schema.names if name not in columns]:
@@ -217,7 +217,7 @@ class CsvTexts(RowTexts):
         return {name: columns[name] for name in batch.schema.names}
 
 
-def _is_spelled_alike(kind: pa.DataType) -> bool:
+def _has_same_arrow_text(kind: pa.DataType) -> bool:
     """Return True if Arrow writes the values of a type as `_field` does."""
     if pa.types.is_decimal128(kind):
         return bool(0 <= kind.scale <= _PLAIN_PLACES_MAX)

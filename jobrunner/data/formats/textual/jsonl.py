@@ -69,7 +69,7 @@ T = TypeVar("T")
 _NUMBERS = {"float64": float, "int64": int}
 _encode = json_encoder(allow_nan=False)
 _BLANK = " \t\r"  # JSON whitespace, except newline.
-_EXACT = 1 << 53  # A float represents every integer up to this one exactly.
+_FLOAT_INTEGER_MAX = 1 << 53  # A float represents every integer up to this one exactly.
 
 
 class _JsonKeywords(PartitionedFormat, frozen=True, kw_only=True):
@@ -188,7 +188,7 @@ class JsonReader(LineReader):
         self.options = options
         self._hints = options._hints
         self._gives_structs = self._hints.wants_long_lists and not (options.types or self._hints.path_column)
-        self._unseen = set(self._hints.used_fields or ()) - {self._hints.path_column}
+        self._unseen_fields = set(self._hints.used_fields or ()) - {self._hints.path_column}
 
     def _divide(self, data: bytes) -> Iterator[bytes]:
         if self._hints.wants_long_lists:
@@ -249,7 +249,7 @@ class JsonReader(LineReader):
     def _used_values(self, data: bytes) -> list[Any]:
         """Decode a block. Skip unused fields only once all used fields have occurred, so errors can list them all."""
         used = self._hints.used_fields
-        if used is not None and not self._unseen and not self.options.columns and self._text.encoding == "utf-8":
+        if used is not None and not self._unseen_fields and not self.options.columns and self._text.encoding == "utf-8":
             with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
                 if not data.isascii():
                     data.decode()  # msgspec does not check the text that it skips.
@@ -259,9 +259,9 @@ class JsonReader(LineReader):
                     self._gives_structs = False  # Some field is optional.
                 return _decode_lines(data, _decoder((*used, *self.options.types), None))
         values = self._values(data)
-        for name in tuple(self._unseen):
+        for name in tuple(self._unseen_fields):
             if name in self._defaults or any(type(value) is dict and name in value for value in values):
-                self._unseen.remove(name)
+                self._unseen_fields.remove(name)
         return values
 
     def _convert_field(self, data: bytes, values: list[Any], name: str, kind: str) -> None:
@@ -321,7 +321,7 @@ class JsonReader(LineReader):
             return [self._typed(item, kind, number, name) for item in value]
         if type(value) is dict:
             return {key: self._typed(item, kind, number, name) for key, item in value.items()}
-        if type(value) is int and kind == "float64" and abs(value) <= _EXACT:
+        if type(value) is int and kind == "float64" and abs(value) <= _FLOAT_INTEGER_MAX:
             return float(value)
         if type(value) is float and kind == "int64" and value.is_integer():
             return int(value)
@@ -359,12 +359,12 @@ def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:
     """Decode one value from each line that is not blank. Raises msgspec.DecodeError, RecursionError.
 
     msgspec's `decode_lines` also accepts values that span or share lines. No value contains "}" followed by "{", so
-    none spans a newline between those. If that holds for all newlines, the value count reveals shared lines.
+    no value spans such a line break. If all line breaks are like that, counting the values detects shared lines.
     """
     codes = np.frombuffer(data, np.uint8)
     ends = np.flatnonzero(codes[:-1] == ord("\n"))
-    lasts = ends - 1 - (codes[ends - 1] == ord("\r"))  # The last byte of each line, before \n or \r\n.
-    if data.startswith(b"{") and (codes[lasts] == ord("}")).all() and (codes[ends + 1] == ord("{")).all():
+    last_bytes = ends - 1 - (codes[ends - 1] == ord("\r"))  # The last byte of each line, before \n or \r\n.
+    if data.startswith(b"{") and (codes[last_bytes] == ord("}")).all() and (codes[ends + 1] == ord("{")).all():
         values = decoder.decode_lines(data)
         if len(values) == len(ends) + 1:
             return values
@@ -375,17 +375,17 @@ def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:
 class JsonBatchReader(JsonReader, BatchReader):
     """A reader of record batches with one column per field. A new batch starts when a field's type changes."""
 
-    _before = 0  # Records in the earlier batches of this block.
+    _earlier_records = 0  # Records in the earlier batches of this block.
 
     def position(self, record: int) -> RecordPosition:
-        return super().position(self._before + record)
+        return super().position(self._earlier_records + record)
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
-        self._before = 0
+        self._earlier_records = 0
         try:
             for batch in value_batches.batches_of(self._decode(data), is_strict=True):
                 yield batch
-                self._before += len(batch)
+                self._earlier_records += len(batch)
         except value_batches.BatchConversionError as error:
             advice = 'JsonLines(types={"a": "float64"}) reads all numbers in column a as floats'
             raise self._bad(0, f"at or after this line: {error}; {advice}").as_fatal() from error

@@ -186,7 +186,7 @@ class RowBuffer:
         self._bytes = 0  # The total size of all rows.
 
     def _declare_texts(self, texts: RowTexts, schema: pa.Schema) -> None:
-        """Fix the columns of a text format, which are the same for a row of nulls as for any other."""
+        """Set the columns of a text format by encoding a row of nulls, which gives the same columns as any row."""
         texts.declare(schema)
         columns = texts.encode([dict.fromkeys(schema.names)], self._partition_by)
         self._add_text_fields([*columns, *self._partition_by])

@@ -12,7 +12,7 @@ from jobrunner.data.formats.lazy_imports import pa
 
 
 class WriterContext(msgspec.Struct, frozen=True):
-    """What a writer needs from its task to postpone its work."""
+    """The task's callbacks for a writer that buffers its output on disk."""
 
     directory: Callable[[], str | None] = lambda: None  # Creates the directory for temporary files. None: the system's.
     progress: Callable[[], None] = lambda: None  # Resets the task's timeout.

@@ -22,9 +22,9 @@ from jobrunner.support.encoding.integers import divide_up
 
 _MASK = np.array([((1 << (8 * i)) - 1) << (64 - 8 * i) for i in range(9)], np.uint64)  # Keeps the first i bytes.
 _ROUNDS_MAX = 12  # After this many rounds, the tied keys are long or mostly equal, so Arrow sorts them whole.
-_FEW_ROWS = 2_000  # Up to this size, Arrow sorts whole keys faster than a single round of words.
-_MANY_ROWS = 1 << 12  # Minimum size at which to check for repeated keys.
-_FEW = 8  # If fewer than 1 in 8 rows differ from their predecessor, only the affected groups are sorted.
+_ARROW_SORT_ROWS_MAX = 2_000  # Up to this size, Arrow sorts whole keys faster than one round of words.
+_SAMPLED_ROWS_MIN = 1 << 12  # Minimum size at which to check for repeated keys.
+_SPARSE_RATIO = 8  # If fewer than 1 in 8 rows differ from their predecessor, only the affected groups are sorted.
 _SAMPLE_ROWS_MIN, _SAMPLE_ROWS_MAX = 256, 2_048  # Sample size for detecting repeated keys.
 _HEAD_ROWS = 8  # Sample size for the initial estimate of the common prefix.
 _GATHER_ROWS = 16_384  # Rows are copied in chunks that fit in the CPU cache.
@@ -50,7 +50,7 @@ def sort_order(column: pa.Array) -> Integers:
     """Return the indices that stably sort a binary column without nulls in bytewise order."""
     if len(column) < 2:
         return np.arange(len(column))
-    if len(column) <= _FEW_ROWS:
+    if len(column) <= _ARROW_SORT_ROWS_MAX:
         return np.array(numbers_of(pc.array_sort_indices(column)), np.int64)
     if has_repeated_keys(column):
         order, _ = sort_groups(column)
@@ -84,7 +84,7 @@ def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Integers, ties: _Ties,
         return _Ties(positions[:0], groups[:0]), 0
     words = keys.words(rows, offset)
     unequal = np.flatnonzero((words[1:] != words[:-1]) & same_group)
-    if len(unequal) * _FEW > len(rows):
+    if len(unequal) * _SPARSE_RATIO > len(rows):
         moved, left, bytes_compared = _sort_words(words, groups)
         order[positions] = rows[moved]
         return _Ties(positions[left.positions], left.groups), bytes_compared
@@ -172,7 +172,7 @@ def _find_ties(differs: np.ndarray) -> _Ties:
 
 def has_repeated_keys(column: pa.Array) -> bool:
     """Estimate from a sample whether more than a quarter of the keys are duplicates. False for few keys."""
-    if len(column) < _MANY_ROWS:
+    if len(column) < _SAMPLED_ROWS_MIN:
         return False
     size = min(max(len(column) // 64, _SAMPLE_ROWS_MIN), _SAMPLE_ROWS_MAX)
     stride = divide_up(len(column), size)
@@ -203,16 +203,18 @@ def sorted_chunks(
     """
     if not len(order):
         return
-    takers = list(map(_taker, rows.columns))
+    gatherers = list(map(_gather_function, rows.columns))
     if key_order is None:
         key_order = order
     orders = [key_order, order, order]  # For the columns key, value and original.
     count = max(1, min(_GATHER_ROWS, bytes_max * len(rows) // rows_bytes(rows)))
     for start in range(0, len(order), count):
-        yield make_rows(*(take(indices[start : start + count]) for take, indices in zip(takers, orders, strict=False)))
+        yield make_rows(
+            *(take(indices[start : start + count]) for take, indices in zip(gatherers, orders, strict=False))
+        )
 
 
-def _taker(column: pa.Array) -> Callable[[Integers], pa.Array]:
+def _gather_function(column: pa.Array) -> Callable[[Integers], pa.Array]:
     """Return a function that gathers rows of a column. For fixed-width rows, numpy is faster than Arrow's take."""
     cells = cells_of(column)
     if cells is None:
@@ -225,7 +227,7 @@ def sort_rows(rows: pa.RecordBatch) -> pa.RecordBatch:
     if len(rows) < 2:
         return rows
     order = sort_order(rows.column("key"))
-    return make_rows(*(_taker(column)(order) for column in rows.columns))
+    return make_rows(*(_gather_function(column)(order) for column in rows.columns))
 
 
 def cut_order(keys: pa.Array, order: Integers, cuts: Sequence[bytes], *, composite: bool) -> Integers:

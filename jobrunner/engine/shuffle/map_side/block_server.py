@@ -36,7 +36,9 @@ from jobrunner.support.ids import STAGE_PATTERN, AttemptId, StageName, Token, pa
 _STAGE = re.compile(STAGE_PATTERN)
 _READ_BYTES_MAX = 1 << 18  # Larger partitions are sent with sendfile.
 _DRAIN_POLL_S = 0.001
-_EARLY_BYTES_MAX = 1 << 20  # The first small blocks of a response are read with their index, while the file is open.
+_PRELOADED_BYTES_MAX = (
+    1 << 20
+)  # The first small blocks of a response are read with their index, while the file is open.
 
 _decoder = msgspec.msgpack.Decoder(BlocksRequest)
 
@@ -85,7 +87,7 @@ class _BlockResponse(msgspec.Struct, frozen=True):
 def _answers(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]:
     job = parse_job_id(query.job)
     partitions = range(query.first, query.end)
-    early_bytes = 0
+    preloaded_bytes = 0
     sent_schemas = b""
     for partition, number, token in query.maps:
         path = block_file(root, AttemptId(job, StageName(query.stage), partition, number), Token(token))
@@ -94,7 +96,7 @@ def _answers(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]:
             with BlockReader(path) as file:
                 index = file.index(partitions)
                 length = sum(index.lengths)
-                if length <= _READ_BYTES_MAX and early_bytes + length <= _EARLY_BYTES_MAX:
+                if length <= _READ_BYTES_MAX and preloaded_bytes + length <= _PRELOADED_BYTES_MAX:
                     data = file.read(index.offsets[0], length)
         except (CorruptData, OSError) as error:
             # Answer for this map alone. If the request failed, the reducer would report the whole worker as
@@ -102,7 +104,7 @@ def _answers(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]:
             status = BlockStatus.MISSING if isinstance(error, FileNotFoundError) else BlockStatus.CORRUPT
             yield _BlockResponse(HEADER.pack(partition, status, 0, False, 0, 0))
             continue
-        early_bytes += len(data)
+        preloaded_bytes += len(data)
         has_schemas = index.schemas != sent_schemas
         pieces = [
             HEADER.pack(partition, BlockStatus.OK, index.digest, has_schemas, len(index.schemas), crc32(index.schemas))

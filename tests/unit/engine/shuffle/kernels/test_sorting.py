@@ -20,9 +20,11 @@ parts = st.sampled_from([b"", b"\x00", b"\x06", b"a", b"ab\x00", b"abcdefgh", b"
 keys = st.lists(parts, max_size=4).map(b"".join) | st.binary(max_size=3)
 
 
-@pytest.fixture(autouse=True, scope="module", params=[0, sorting._FEW_ROWS], ids=["by words", "few by Arrow"])
+@pytest.fixture(
+    autouse=True, scope="module", params=[0, sorting._ARROW_SORT_ROWS_MAX], ids=["by words", "few by Arrow"]
+)
 def few_rows(request: pytest.FixtureRequest) -> Iterator[None]:
-    with patch.object(sorting, "_FEW_ROWS", request.param):
+    with patch.object(sorting, "_ARROW_SORT_ROWS_MAX", request.param):
         yield
 
 
@@ -57,7 +59,7 @@ def test_few_ties_among_many_keys_are_resolved(column: list[bytes], data: st.Dat
 def test_long_repeated_keys_are_sorted(column: list[bytes], few: int, rounds: int, ranked: bool) -> None:
     """The strategy is chosen only for thousands of rows; all strategies must produce the same order."""
     column = [b"\x06common beginning " + key for key in [*column, *column[::2]]]
-    with patch.multiple(sorting, _FEW=few, _ROUNDS_MAX=rounds, _MANY_ROWS=2 if ranked else 1 << 40):
+    with patch.multiple(sorting, _SPARSE_RATIO=few, _ROUNDS_MAX=rounds, _SAMPLED_ROWS_MIN=2 if ranked else 1 << 40):
         assert sort_order(pa.array(column, pa.binary())).tolist() == expected(column)
 
 

@@ -500,7 +500,7 @@ def test_blocks_that_are_not_read_with_their_index_arrive_in_chunks(
 ) -> None:
     with served(blocks_handler(tmp_path / "blocks-1")) as address:
         expected = fetch(at(outputs, address), tmp_path)
-        monkeypatch.setattr("jobrunner.engine.shuffle.map_side.block_server._EARLY_BYTES_MAX", 0)
+        monkeypatch.setattr("jobrunner.engine.shuffle.map_side.block_server._PRELOADED_BYTES_MAX", 0)
         for chunk_bytes in (50, 1 << 20):
             monkeypatch.setattr("jobrunner.engine.shuffle.map_side.block_server.CHUNK_BYTES", chunk_bytes)
             assert fetch(at(outputs, address), tmp_path) == expected
