@@ -8,16 +8,16 @@ alone, both in the submitter and in tasks, so `catalog` resolves those URLs, as 
 
 import errno
 import hashlib
-import io
 import os
 import tempfile
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import IO, Any, BinaryIO, Self, cast
+from typing import IO, BinaryIO, Self, cast
 
 import msgspec
 
+from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import Hash
 
@@ -152,7 +152,9 @@ class BlobSpool:
         return msgspec.msgpack.encode(BlobRange(self.hash, offsets.start, len(offsets)))
 
     def open(self) -> BinaryIO:
-        return cast(BinaryIO, _SpoolReader(self))
+        file = RemoteFile(lambda start, end: self.read_at(start, end - start), self.size, uses_threads=False)
+        file.expect(())  # Read only what is asked for.
+        return cast(BinaryIO, file)
 
     def read_at(self, offset: int, size: int) -> bytes:
         if self._file is None:
@@ -170,28 +172,3 @@ class BlobSpool:
         except OSError as error:
             fix = "free some space, or set TMPDIR to another directory"
             raise SpecError(f"{self.name} cannot be stored in a temporary file: {error.strerror}; {fix}") from error
-
-
-class _SpoolReader(io.RawIOBase):
-    """A reader with its own position in a spool."""
-
-    def __init__(self, spool: BlobSpool) -> None:
-        self._spool = spool
-        self._position = 0
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        origin = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._spool.size}[whence]
-        self._position = origin + offset
-        return self._position
-
-    def readinto(self, buffer: Any) -> int:
-        data = self._spool.read_at(self._position, len(buffer))
-        buffer[: len(data)] = data
-        self._position += len(data)
-        return len(data)

@@ -52,7 +52,7 @@ from jobrunner.support.error_text import first_few
 __all__ = ["Evaluator", "ExpressionError", "RowError", "result_type", "to_float64"]
 
 _SHOWN_NAMES = 20
-# These fail for no value, and give null for null.
+# These never fail and return null for null, so they can be evaluated on a dictionary instead of on each row.
 _TEXT_TESTS = frozenset({*COMPARISONS, "is_in", "str.contains", "str.starts_with", "str.ends_with"})
 
 
@@ -79,7 +79,7 @@ def _list_item(array: pa.Array, *, index: int) -> pa.Array:
     return items.take(array_of(positions, pa.int64(), (starts <= positions) & (positions < ends)))
 
 
-# Each takes plain operands, and a call's options as keywords.
+# Each function takes operands that were decoded by `plain`, and the call's options as keyword arguments.
 _ON_NUMBERS: dict[str, Callable[..., Operand]] = {
     **{symbol: partial(arithmetic.calculate, symbol) for symbol in ARITHMETIC},
     "negate": arithmetic.negate,
@@ -192,7 +192,7 @@ class Evaluator:
         self._signatures: dict[object, int] = {}
         self._uses: Counter[int] = Counter()
         self._constants: dict[str, pa.Array] = {}
-        self._members: dict[tuple[int, pa.DataType], comparisons.ValueSet] = {}
+        self._value_sets: dict[tuple[int, pa.DataType], comparisons.ValueSet] = {}
         self._functions: dict[int, UserFunction] = {}
         for expression in self._expressions:
             for node in walk(expression):
@@ -259,8 +259,8 @@ class Evaluator:
             return rows.column(_index_of(node.name, rows.batch.schema))
         assert isinstance(node, Call), node
         number = self._numbers[id(node)]
-        is_kept = self._uses[number] > 1 or isinstance(node, FunctionCall)
-        if is_kept and (values := rows.known(number)) is not None:
+        is_cached = self._uses[number] > 1 or isinstance(node, FunctionCall)
+        if is_cached and (values := rows.known(number)) is not None:
             return values
         if node.name == "when":
             branches = yield from self._branches_of_when(node, rows)
@@ -273,7 +273,7 @@ class Evaluator:
             for operand in node.operands:
                 operands.append((yield operand, rows))
             values = self._call(node, operands, rows)
-        if is_kept:
+        if is_cached:
             rows.results[number] = values
         return values
 
@@ -342,10 +342,10 @@ class Evaluator:
     def _is_in(self, call: Call, array: pa.Array) -> pa.Array:
         key = (id(call), array.type)
         values = plain(array)
-        if key not in self._members:
+        if key not in self._value_sets:
             constants = [compared_with(value, array.type) for value in call.options["other"]]
-            self._members[key] = comparisons.members_of(constants, values.type)
-        return self._members[key].test(values)
+            self._value_sets[key] = comparisons.members_of(constants, values.type)
+        return self._value_sets[key].test(values)
 
     # --- when, coalesce and fill_null --------------------------------------------------------------------------------
 

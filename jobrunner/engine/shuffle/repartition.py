@@ -21,7 +21,7 @@ from jobrunner.engine.functions.traits import stage_function
 if TYPE_CHECKING:
     import pyarrow as pa
 
-# The sizes of samples, unless there are many reducers.
+# The default sample sizes. A stage with many reducers takes larger samples.
 _TASK_KEYS = 512
 _STAGE_KEYS = 65_536
 _MERGED_KEYS = 8_192
@@ -41,7 +41,7 @@ class RowForwarder(msgspec.Struct, frozen=True):
 class KeySampler(msgspec.Struct, frozen=True):
     """A map function that emits evenly spaced keys of sorted rows, with the number of rows that each stands for."""
 
-    is_composite: bool  # The rows are those of Distinct().
+    is_composite: bool  # Each key is followed by a value, as Distinct() encodes it.
 
     def __call__(self, stored: list[Iterable["pa.RecordBatch"]]) -> Iterator[tuple[bytes, int]]:
         from jobrunner.engine.shuffle.kernels.columns import key_prefixes
