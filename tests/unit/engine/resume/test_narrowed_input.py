@@ -7,14 +7,15 @@ import pyarrow.parquet as pq
 from tests.support.inline.resumable import Project, project  # noqa: F401 - a fixture
 
 FLOW = """
+import pyarrow as pa
+
 import jobrunner as jr
 from jobrunner.dataset.scans.factory import open_scan
 
 
 @jr.batch
 def pairs(batch):
-    for row in batch.to_pylist():
-        yield from row.items()
+    return pa.table({"key": batch.schema.names * len(batch), "value": batch.column(0)})
 
 
 def narrowed():

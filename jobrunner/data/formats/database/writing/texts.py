@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
-from typing import TypeVar
+from typing import Any
 from uuid import UUID
 
 import msgspec
@@ -14,8 +14,6 @@ import pyarrow.compute as pc
 from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, from_numpy, python_values, text_column
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import Family, family, field_error, is_list, is_nested
-
-T = TypeVar("T")
 
 _DAYS = range(-719_162, 2_932_897)  # Since 1970, of the years 1 to 9999.
 _DAY_MICROSECONDS = 86_400_000_000
@@ -43,7 +41,7 @@ def type_name(kind: pa.DataType) -> str:
     return family(kind).name.lower()
 
 
-def each_text(values: pa.Array, to_text: Callable[[T], str]) -> pa.Array:
+def each_text(values: pa.Array, to_text: Callable[[Any], str]) -> pa.Array:
     """Return a string column with the result of a function for each Python value other than None."""
     return text_column([None if value is None else to_text(value) for value in python_values(values)])
 
