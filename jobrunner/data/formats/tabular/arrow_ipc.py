@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from typing import BinaryIO, Literal
+from typing import Any, BinaryIO, Literal
 
 from jobrunner.data.formats.detection import require_magic
 from jobrunner.data.formats.inputs import ByteRange

@@ -46,12 +46,12 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
         return load_schema(self.schema)
 
     def _part_batches(self, part: StoredPart) -> Iterator[pa.RecordBatch]:
-        read_batches = self.batch_reader()
-        assert read_batches is not None, "a format without a batch reader overrides read_rows and read_back"
+        read_batches = self._batch_reader()
+        assert read_batches is not None, "a format without a batch reader overrides _read_rows and _read_back"
         with part.open() as file:
             yield from read_batches(file)
 
-    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
         for batch in self._part_batches(part):
             types = {name: part.columns.get(name, "null") for name in batch.schema.names}
             restore = value_types.restorer(types, value_types.FROM_ARROW)
@@ -62,7 +62,7 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
                     raise part.unreadable(f"{error}; read it with arrow()") from error
                 yield from map(restore, rows) if restore else rows
 
-    def read_back(self, part: StoredPart) -> Iterator[Any]:
+    def _read_back(self, part: StoredPart) -> Iterator[Any]:
         restorers = [value_types.restorer(kind, value_types.FROM_ARROW) for kind in part.types]
         for batch in self._part_batches(part):
             keys, values = map(_restored, batch.columns, restorers)
