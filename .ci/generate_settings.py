@@ -11,7 +11,6 @@ from typing import Literal, get_args, get_origin
 from pydantic.fields import FieldInfo
 
 from jobrunner.support.settings import models
-from jobrunner.support.settings.cluster_file import toml_line
 from jobrunner.support.settings.models import QueueSection, Section, Settings, SinkSection
 from jobrunner.support.settings.validator import allowed_values
 
@@ -95,7 +94,7 @@ def _conf_text(intro: str) -> str:
     for section, fields in _sections().items():
         lines += ["", f"[{section}]"]
         for name, field in fields.items():
-            lines += [f"# {_description(name, field)}", f"# {toml_line(name, field.default)}"]
+            lines += [f"# {_description(name, field)}", f"# {name} = {json.dumps(field.default)}"]
     return "\n".join([*lines, _CONF_EXAMPLES])
 
 

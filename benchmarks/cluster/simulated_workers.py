@@ -18,7 +18,6 @@ import msgspec
 
 from benchmarks.cluster.probed_masters import Reading, start_masters
 from benchmarks.runner.definition import Figures
-from jobrunner.cluster.daemons import run_loop
 from jobrunner.cluster.directory import ClusterDir
 from jobrunner.cluster.local import masters_of
 from jobrunner.engine.planner.plan import blob_hash
@@ -30,6 +29,7 @@ from jobrunner.protocol.rpc.listener import raise_descriptor_limit
 from jobrunner.protocol.values import PARTITIONS_MAX, EndCause, HostInfo, OutputFile, PartitionWeight, TaskKind, Weights
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.system.event_loop import run_loop
 from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.daemon import artifact_cache

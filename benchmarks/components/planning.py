@@ -23,11 +23,11 @@ def generate(directory: Path, files: int) -> None:
 def with_jobrunner(trial: Trial) -> Figures:
     from benchmarks.jobs.scripts.count_job import job
     from jobrunner.client.submission.preparation import make_request, prepare
-    from jobrunner.support.settings.loader import resolve_settings
+    from jobrunner.support.settings.loader import checked_settings
 
     started = time.process_time()
     request = make_request(job, input=trial.data, output=trial.output)
-    built = prepare(request, resolve_settings(None), slots=lambda: 0)
+    built = prepare(request, checked_settings(None), slots=lambda: 0)
     cpu_s = time.process_time() - started
     assert built.submit.stages[0].tasks >= trial.size
     # getrusage would report the peak of the runner, from which this process was forked.

@@ -51,12 +51,10 @@ class ClusterAddress(msgspec.Struct, frozen=True):
         return file
 
 
-def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home: Path = HOME) -> ClusterAddress:
+def locate(where: ClusterOptions, environ: Mapping[str, str] = os.environ, home: Path = HOME) -> ClusterAddress:
     """Locate the cluster. Raises SpecError if the cluster or its token is not found."""
     from jobrunner.client.remote.client import parse_addresses
 
-    if environ is None:
-        environ = os.environ
     directory = where.directory
     given = where.cluster
     if not given and directory is None:

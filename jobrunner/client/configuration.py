@@ -92,9 +92,9 @@ def configure(**options: Unpack[DefaultOptions]) -> AbstractContextManager[None]
     check_names(DefaultOptions, options)
     resolve_options(DefaultOptions, {name: value for name, value in options.items() if value is not None})
     if options.get("settings") is not None:
-        from jobrunner.support.settings.loader import resolve_settings  # Workers import this module too.
+        from jobrunner.support.settings.loader import checked_settings  # Workers import this module too.
 
-        resolve_settings(options["settings"])
+        checked_settings(options["settings"])
     read_resource_request(options.get("cpus"), options.get("memory"), options.get("gpus"))
     check_combination(options)
     for later, earlier in itertools.permutations(_program_layers.copy(), 2):

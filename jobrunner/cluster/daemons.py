@@ -1,15 +1,14 @@
 """Foreground entry points for one master or worker, as started by systemd, Kubernetes or `cluster up`."""
 
-import asyncio
 import contextlib
 import fcntl
 import itertools
 import logging
 import os
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -35,7 +34,7 @@ from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.loader import override_worker, read_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.directory_watch import check_own_directory, run_in_own_directory
-from jobrunner.support.system.event_loop import new_event_loop
+from jobrunner.support.system.event_loop import run_loop
 from jobrunner.support.system.gc_freezing import with_short_collections
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.hash_seed import has_hash_seed
@@ -45,7 +44,6 @@ if TYPE_CHECKING:
     from jobrunner.cluster.web.servers.worker_handler import WorkerWebHandler
     from jobrunner.worker.process.forkserver import ForkServerHandle
 
-T = TypeVar("T")
 
 _LOCK_S = 10.0  # Several daemons may start from one directory concurrently.
 SWITCH_INTERVAL_S = 0.0005  # With Python's default, a busy event loop delays the thread that writes the log.
@@ -60,12 +58,6 @@ def start_logging() -> None:
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_SanitizingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     logging.basicConfig(level=os.environ.get("JOBRUNNER_LOG", "INFO").upper(), handlers=[handler], force=True)
-
-
-def run_loop(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine to completion, on uvloop if it is installed."""
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        return runner.run(work)
 
 
 def import_http() -> None:
@@ -99,9 +91,7 @@ def serve_master_of(directory: ClusterDir, master_id: int, address: BindAddress,
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     directory.refresh_member(master_id)
     config = _master_config(directory, master_id)
-    serving = serve_master(
-        config, None, address.host, address.port, load_web=load_master_web, handle_sigint=handle_sigint
-    )
+    serving = serve_master(config, address.host, address.port, load_web=load_master_web, handle_sigint=handle_sigint)
     file = config.directory / MEMBER_FILE
     try:
         status = run_loop(with_short_collections(run_in_own_directory(serving, file, config.member)))
@@ -264,7 +254,7 @@ def _make_member(path: Path, master_id: int, settings: Settings, *, join: bool) 
 
     address = master_address(directory.master(master_id), settings)
     config = _master_config(directory, master_id)
-    admission = run_loop(wait_admission(config, None, address.host, address.port))
+    admission = run_loop(wait_admission(config, address.host, address.port))
     with locked(path, wait_s=_LOCK_S):
         directory = ClusterDir.read(path)
         if admission is Admission.JOIN:

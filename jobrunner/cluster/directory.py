@@ -60,7 +60,6 @@ class Daemon(msgspec.Struct):
     member: str = ""  # A master's UUID. A worker's UUID is stored in its own directory.
     pid: int = 0  # 0 if never started.
     started: int = 0  # Start time in clock ticks since boot. With the pid, it identifies the process.
-    start_time: str = ""  # The start time in human-readable form.
     founded: bool = False  # The master's directory was created. If it is now missing, the master must not vote.
     joins: bool = False  # The master was added to a running group, so it starts with an empty log.
     listen: str = ""  # The host:port that a master binds, if it differs from `address` (for example behind NAT).

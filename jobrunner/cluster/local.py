@@ -33,7 +33,6 @@ from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.status import ClusterInfo, WorkerState, whole_cluster
 from jobrunner.support.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.clock import rfc3339
 from jobrunner.support.system.hash_seed import environment_with_hash_seed
 from jobrunner.support.system.portability import process_started
 
@@ -173,7 +172,6 @@ def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
         )
     daemon.pid = process.pid
     daemon.started = process_started(process.pid)
-    daemon.start_time = rfc3339(int(time.time() * 1000))
     _CHILDREN[process.pid] = process
 
 

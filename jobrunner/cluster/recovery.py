@@ -9,7 +9,6 @@ from the same snapshot, so any election quorum of them can form the group.
 """
 
 import asyncio
-import time
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
@@ -35,6 +34,7 @@ from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import load_settings, load_settings_text
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.clock import wall_ms
 from jobrunner.worker.directory import adopt_directory
 
 
@@ -229,10 +229,6 @@ def restored_settings(backup: Backup, *, masters: int | None, config: Path | Non
         return load_settings_text(backup.about.settings, "the backup's settings", sets)
     except SpecError as error:
         raise SpecError(f"{error}; use others with --config FILE") from error
-
-
-def wall_ms() -> int:
-    return int(time.time() * 1000)
 
 
 def _snapshot(cluster: ClusterDir, state: MasterState, *, index: int, epoch: int) -> Snapshot:

@@ -10,15 +10,14 @@ submitter's sentinel or the job's own output. Otherwise the step raises StageGon
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from types import TracebackType
-from typing import TYPE_CHECKING, ClassVar, Protocol
+from typing import TYPE_CHECKING, ClassVar
 
 import msgspec
 
-from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.attempt import AttemptFiles
 from jobrunner.commit.manifest import Manifest, commit_of
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.run_report import Commit, RunReport, as_repeat
-from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, StorageFailed
 from jobrunner.support.ids import JobId
@@ -42,27 +41,6 @@ class OutputRequest(msgspec.Struct, frozen=True):
     is_trial: bool = False  # The job has a limit.
     schema: str = ""  # The serialized Arrow schema of the job's rows, if it is known.
     needs_lock: bool = False  # Only the holder of an external lock may publish, so the submitter must not.
-
-
-class AttemptFiles(Protocol):
-    """The output files of one attempt. Leaving the context discards them unless they were sealed."""
-
-    def create(self, file_name: str, output: str = "main") -> OutputWriter:
-        """Create a file in the named output. Raises StageGone if the staging directory is gone."""
-        ...
-
-    def seal(self) -> list[OutputFile]:
-        """Close all files, making them durable but not yet visible. Raises OSError or StageGone.
-
-        The result goes into the masters' log, so many files should be summarized (see `listing.py`).
-        """
-        ...
-
-    def discard(self) -> None: ...
-    def __enter__(self) -> "AttemptFiles": ...
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None: ...
 
 
 class OutputCommitter(ABC):
@@ -264,3 +242,12 @@ def refusals_need_access(committer: OutputCommitter) -> Iterator[None]:
     except (CommitRefused, CorruptData):
         committer.prove_access()
         raise
+
+
+@contextmanager
+def mandatory_step(url: str) -> Iterator[None]:
+    """Raise the failure of a step that must not be skipped as StorageFailed, so that the masters repeat it."""
+    try:
+        yield
+    except (CommitRefused, SpecError, OSError) as error:
+        raise StorageFailed(shown_url(str(error)), url=url) from error

@@ -35,8 +35,8 @@ from jobrunner.consensus.core.interfaces import (
     StateMachine,
     Transport,
 )
-from jobrunner.consensus.core.membership import AddLearner, Change, Membership, Promote, Remove
-from jobrunner.consensus.core.messages import AppendReply, ConsensusMessage, EntryKind, Member, encode_message
+from jobrunner.consensus.core.membership import Change, Membership
+from jobrunner.consensus.core.messages import AppendReply, ConsensusMessage, EntryKind, encode_message
 from jobrunner.consensus.core.ready import OutgoingMessage, ProposalId, Ready, SaveRequest
 from jobrunner.consensus.core.roles import Leader, ReadState
 from jobrunner.consensus.core.snapshot import Snapshot
@@ -359,21 +359,6 @@ class Driver:
             return target
         self._schedule()
         return await self._transfers.wait(target, timeout_s=3 * self._settings.election_ms / 1000)
-
-    async def add_learner(self, member: Member) -> MemberList:
-        """Add a learner. See `change_members`.
-
-        Its directory must have been created by `init_store`, without members and with a fresh UUID.
-        """
-        return await self.change_members(AddLearner(member))
-
-    async def promote(self, member: MemberId) -> MemberList:
-        """Promote a learner to voter. Raises MemberBehind until it has caught up. See `change_members`."""
-        return await self.change_members(Promote(member))
-
-    async def remove(self, member: MemberId) -> MemberList:
-        """Remove a member permanently. A leader that removes itself transfers leadership. See `change_members`."""
-        return await self.change_members(Remove(member))
 
     async def change_members(self, change: Change) -> MemberList:
         """Apply a single-member change and return the new membership once it is committed.

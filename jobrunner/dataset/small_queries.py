@@ -21,7 +21,7 @@ from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.context import IN_TASK
 from jobrunner.protocol.run_options import CollectOptions, parse_urls
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile, PlannedInput
 
@@ -45,7 +45,7 @@ def needs_cluster(root: Node, options: CollectOptions) -> bool:
         format = input_format(node.source.format)
         if is_database(format) or not (is_built_in(format) or type(format) in (Items, ArrowData)):
             return True
-    settings = resolve_settings(options.get("settings"))
+    settings = checked_settings(options.get("settings"))
     has_changes = any(getattr(settings, name) != getattr(Settings(), name) for name in _CLUSTER_SECTIONS)
     return has_changes or bool(settings.output.external_lock)
 

@@ -257,3 +257,16 @@ def heaviest_partitions(lengths: list[int], rows: list[int]) -> tuple[PartitionW
     """Return the non-empty partitions of one map output that are the most work to read."""
     order = sorted((p for p in range(len(rows)) if rows[p]), key=lambda p: -(lengths[p] + ROW_WORK * rows[p]))
     return tuple(PartitionWeight(p, lengths[p], rows[p]) for p in order[:PARTITIONS_MAX])
+
+
+class LogChunk(Value, frozen=True):
+    """A chunk of an attempt's log that starts at byte `offset`. `total` is the log's current size."""
+
+    data: bytes
+    offset: int
+    total: int
+    origin: str = "worker"  # Or "store", or "tail" for the final bytes of a failed attempt, which the masters keep.
+
+    def http_headers(self) -> dict[str, str]:
+        values = {"from": self.origin, "offset": self.offset, "size": self.total}
+        return {f"jobrunner-log-{name}": str(value) for name, value in values.items()}

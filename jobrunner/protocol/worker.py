@@ -42,7 +42,6 @@ class RegisterWorker(Message, frozen=True):
 class Registration(Message, frozen=True):
     session: SessionId
     epoch: Epoch
-    ttl_ms: int
     heartbeat_ms: int
 
 

@@ -4,6 +4,7 @@ A job id is `j-` followed by 26 characters: a 128-bit number in Crockford's base
 A task id is `JOB/STAGE/17`, and an attempt id is `JOB/STAGE/17/2`.
 """
 
+import re
 from typing import Annotated, NewType
 
 import msgspec
@@ -72,12 +73,11 @@ def new_job_id(now_ms: int, random_bits: int) -> JobId:
 def parse_job_id(text: str) -> JobId:
     """Parse `j-...`, or the same id as a uuid, which is how lineage events show it. Raises ValueError."""
     if text.startswith("j-"):
-        body = text[2:].lower()
-        if len(body) == 26 and all(digit in _DIGITS for digit in body) and body[0] in "01234567":
-            return JobId("j-" + body)
+        if re.fullmatch(JOB_ID_PATTERN, text.lower()):
+            return JobId(text.lower())
         raise ValueError(f"not a job id: {text!r} (expected j- and 26 characters)")
     digits = text.replace("-", "").lower()
-    if len(digits) == 32 and all(digit in "0123456789abcdef" for digit in digits):
+    if re.fullmatch("[0-9a-f]{32}", digits):
         return job_id_from_number(int(digits, 16))
     raise ValueError(f"not a job id: {text!r} (expected j-... or a uuid)")
 

@@ -15,7 +15,7 @@ from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wai
 from jobrunner.protocol.status import ClusterInfo
 from jobrunner.support.errors import Unavailable
 from jobrunner.support.settings.cluster_file import dump_toml
-from jobrunner.support.settings.loader import load_settings_text, resolve_settings
+from jobrunner.support.settings.loader import checked_settings, load_settings_text
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import remove_tree
 from jobrunner.support.system.portability import descendants
@@ -56,7 +56,7 @@ class LocalCluster:
         directory: str | os.PathLike[str] | None = None,
         env: Mapping[str, str] | None = None,
     ) -> None:
-        given = dump_toml(resolve_settings(settings))
+        given = dump_toml(checked_settings(settings))
         self._settings = load_settings_text(given, "settings", [f"cluster.masters={masters}"], environ={})
         self._workers = workers
         self._slots = slots

@@ -18,7 +18,6 @@ import json
 import logging
 import os
 import re
-import socket
 import time
 import uuid
 from collections.abc import Callable, Iterable, Sequence
@@ -230,7 +229,7 @@ def delete_leftovers(directory: Directory) -> None:
 
 
 class AgentConfig(msgspec.Struct, frozen=True):
-    """The configuration of a worker process. It listens on `listening` if set, else on `host` and `port`."""
+    """The configuration of a worker process."""
 
     cluster_id: str
     cluster_token: str
@@ -246,7 +245,6 @@ class AgentConfig(msgspec.Struct, frozen=True):
     port: int = 0
     advertised_host: str = ""  # The host that peers connect to. Defaults to the bound address.
     advertised_port: int = 0  # Defaults to the bound port.
-    listening: socket.socket | None = None
     ignore_interrupt: bool = False  # The parent process handles Ctrl-C and stops this worker.
     # Where to keep finished work, instead of worker-N/finished/. The first is on the file system of `directory`.
     finished: tuple[str, ...] = ()

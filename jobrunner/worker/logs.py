@@ -17,10 +17,11 @@ import threading
 from collections.abc import Container, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO
 
 from jobrunner.data.storage.filesystem import open_filesystem, use_config_dir
 from jobrunner.data.storage.urls import is_local, local_path, refuse_password, scheme_of, shown_url
+from jobrunner.protocol.values import LogChunk
 from jobrunner.protocol.worker import AttemptFailure, CommitTaskResult, Ended
 from jobrunner.support.ids import AttemptId, JobId
 from jobrunner.support.settings.structs import Settings
@@ -117,15 +118,7 @@ def log_directory(cluster_dir: str, attempt: AttemptId) -> str:
     )
 
 
-class LogRead(NamedTuple):
-    """A chunk of a log that starts at `offset`. `total` is the log's current size."""
-
-    data: bytes
-    offset: int
-    total: int
-
-
-def read_log(cluster_dir: str, attempt: AttemptId, *, stream: str, offset: int, bytes_max: int) -> LogRead | None:
+def read_log(cluster_dir: str, attempt: AttemptId, *, stream: str, offset: int, bytes_max: int) -> LogChunk | None:
     """Read up to `bytes_max` bytes of a log from `offset`, which is relative to the end if negative.
 
     Return None if the job's logs are not on this host. Raises OSError.
@@ -136,11 +129,11 @@ def read_log(cluster_dir: str, attempt: AttemptId, *, stream: str, offset: int, 
             total = os.fstat(file.fileno()).st_size
             start = start_of(offset, total)
             file.seek(start)
-            return LogRead(file.read(bytes_max), start, total)
+            return LogChunk(file.read(bytes_max), start, total)
     except FileNotFoundError:  # The attempt wrote nothing, or its job's logs were deleted.
         if not os.path.isdir(os.path.join(cluster_dir, "jobs", attempt.job)):
             return None
-        return LogRead(b"", 0, 0)
+        return LogChunk(b"", 0, 0)
 
 
 def prune_logs(cluster_dir: str, jobs_max: int, running: Container[str] | None = None) -> None:
@@ -318,7 +311,7 @@ class LogArchive:
 
     # --- read --------------------------------------------------------------------------------------------------------
 
-    def read(self, attempt: AttemptId, *, stream: str, offset: int, bytes_max: int) -> LogRead | None:
+    def read(self, attempt: AttemptId, *, stream: str, offset: int, bytes_max: int) -> LogChunk | None:
         """Like `read_log`, but read from the store. Return None if the log is not there. Raises OSError."""
         if not self._url:
             return None
@@ -334,7 +327,7 @@ class LogArchive:
         except FileNotFoundError:
             return None
         start = start_of(offset, len(data))
-        return LogRead(data[start : start + bytes_max], start, len(data))
+        return LogChunk(data[start : start + bytes_max], start, len(data), "store")
 
     def close(self) -> None:
         """Cancel pending uploads. Uploads in progress continue."""

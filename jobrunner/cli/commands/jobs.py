@@ -1,7 +1,6 @@
 """The `jobs`, `status`, `kill`, `priority` and `history` commands."""
 
 import sys
-import time
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Annotated
 
@@ -22,6 +21,7 @@ from jobrunner.protocol.operations import by_operation
 from jobrunner.protocol.status import JobList
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, TaskId
+from jobrunner.support.system.clock import wall_ms
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
@@ -75,7 +75,7 @@ def jobs(
     if as_json:
         print(to_json(JobList(listed)))
     else:
-        print(jobs_text(listed, long=long, now_ms=time.time_ns() // 1_000_000))
+        print(jobs_text(listed, long=long, now_ms=wall_ms()))
 
 
 def _parse_states(texts: list[str]) -> list[JobState]:
@@ -141,7 +141,7 @@ def status(
         job_status = client.job(client.find_job(job, stale=stale)).status(stale=stale)
     if not (stages or as_json):
         job_status = by_operation(job_status)
-    print(to_json(job_status) if as_json else status_text(job_status, time.time_ns() // 1_000_000))
+    print(to_json(job_status) if as_json else status_text(job_status, wall_ms()))
 
 
 @takes_cluster

@@ -17,12 +17,12 @@ from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.status import WorkerState
 from jobrunner.support.error_text import first_few
 from jobrunner.support.ids import AttemptId, TaskId
+from jobrunner.worker.logs import STREAMS
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
     from jobrunner.client.remote.worker_files import WorkerFiles
 
-STREAMS = ("stdout", "stderr", "traceback")
 _FOLLOW_S = 0.5
 _NAMED_MAX = 10  # Maximum number of attempts listed per traceback.
 

@@ -13,7 +13,7 @@ from jobrunner.cli.output.formatting import masters_text, to_json
 from jobrunner.client.remote.cluster_connection import HOME
 from jobrunner.cluster.directory import locked, write_private
 from jobrunner.support.errors import SpecError
-from jobrunner.support.system.clock import rfc3339
+from jobrunner.support.system.clock import rfc3339, wall_ms
 
 if TYPE_CHECKING:
     from jobrunner.cluster.recovery import Recovery, SurvivingMaster
@@ -72,6 +72,7 @@ def transfer(
 FileArg = Annotated[Path, typer.Argument(metavar="FILE", help="Backup file.", show_default=False)]
 
 
+@masters.command("backup")
 @takes_cluster
 def backup(
     where: ClusterOptions,
@@ -112,6 +113,7 @@ def backup(
         print(_backup_text(file, saved, len(data)))
 
 
+@masters.command("restore")
 def restore(
     file: FileArg,
     directory: Annotated[
@@ -151,7 +153,7 @@ def restore(
       jobrunner masters restore state.backup --dir new --address a:7100 --address b:7100 --address c:7100
     """
     from jobrunner.client.remote.client import parse_addresses
-    from jobrunner.cluster.recovery import restore_cluster, restored_settings, wall_ms
+    from jobrunner.cluster.recovery import restore_cluster, restored_settings
     from jobrunner.master.group.backup import decode_backup
 
     saved = decode_backup(_read(file), str(file))
@@ -183,6 +185,7 @@ def restore(
         print(cluster.cluster_id)
 
 
+@masters.command("recover")
 def recover(
     directory: DirOpt = None,
     yes: Annotated[bool, typer.Option("--yes", help="Proceed, accepting possible data loss.")] = False,
@@ -207,7 +210,7 @@ def recover(
       jobrunner masters recover --yes
       jobrunner cluster up
     """
-    from jobrunner.cluster.recovery import Recovery, wall_ms
+    from jobrunner.cluster.recovery import Recovery
 
     home = existing_directory(directory).absolute()
     with locked(home):
@@ -314,6 +317,7 @@ def _master_object(master: "SurvivingMaster") -> dict[str, object]:
 # --- add and remove --------------------------------------------------------------------------------------------------
 
 
+@masters.command("add")
 def add(
     master_id: Annotated[
         int | None,
@@ -350,6 +354,7 @@ def add(
     _show(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout), as_json=as_json)
 
 
+@masters.command("remove")
 def remove(
     id_or_member: Annotated[
         str,
@@ -391,10 +396,3 @@ def _show(where: ClusterOptions, *, as_json: bool, stale: bool = False) -> None:
     with open_client(where) as client:
         info = client.cluster(stale=stale)
     print(to_json({"masters": info.masters}) if as_json else masters_text(info))
-
-
-masters.command("add")(add)
-masters.command("remove")(remove)
-masters.command("backup")(backup)
-masters.command("restore")(restore)
-masters.command("recover")(recover)

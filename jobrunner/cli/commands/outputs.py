@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import msgspec
 import typer
 from msgspec.structs import replace
 
@@ -218,16 +219,8 @@ def verify(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as_
     _load_store_options(output, config, sets)
     report = maintenance.verify(output)
     if as_json:
-        result = {
-            "output": report.path,
-            "ok": report.ok,
-            "job": report.job,
-            "parts": report.parts,
-            "records": report.records,
-            "bytes": report.bytes,
-            "problems": report.problems,
-        }
-        print(to_json(result))
+        fields = msgspec.structs.asdict(report)
+        print(to_json({"output": fields.pop("path"), "ok": report.ok, **fields}))
     if not report.ok:
         for problem in report.problems:
             print(problem, file=sys.stderr)

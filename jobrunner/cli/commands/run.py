@@ -265,7 +265,7 @@ def _report_outcome(outcome: Outcome, *, as_json: bool, prints: bool = False, sh
     try:
         result_of(status)
     except JobrunnerError as error:
-        _add_failure_notes(error, outcome)
+        _explain_failure(error, outcome)
         raise
     bad_input = bad_input_lines(status, output_stays=not prints)
     for line in (*bad_input, *job_warnings(status)):
@@ -285,18 +285,14 @@ def _report_outcome(outcome: Outcome, *, as_json: bool, prints: bool = False, sh
         print(f"jobrunner: this was a trial, {note} (--limit)", file=sys.stderr)
 
 
-def _add_failure_notes(error: JobrunnerError, outcome: Outcome) -> None:
+def _explain_failure(error: JobrunnerError, outcome: Outcome) -> None:
     """Add notes to a job's error that say where the job failed, and how to replay and resume it."""
-    from jobrunner.client.remote.handle import add_resume_note, failure_notes, ran_user_code
+    from jobrunner.client.remote.handle import add_failure_notes, add_resume_note
 
     status = outcome.status
     if status.error and status.error.input:
         error.add_note(f"it read {status.error.input}")
-    for note in failure_notes(status):
-        error.add_note(note)
-    if status.error and ran_user_code(status, status.error.attempt or ""):
-        command = f"jobrunner replay {status.error.attempt} {outcome.cluster_options}"
-        error.add_note(f"to replay it locally: {command.strip()}")
+    add_failure_notes(error, status, outcome.cluster_options)
     if outcome.is_resumable:
         add_resume_note(error, status.command)
     if outcome.kept:

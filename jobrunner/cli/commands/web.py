@@ -17,12 +17,13 @@ import typer
 from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, find_path, locate, open_client
 from jobrunner.cli.options import takes_cluster
 from jobrunner.protocol.host import is_loopback
+from jobrunner.protocol.rpc.address import split_address
 from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, check_user, generation_key
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.ids import AttemptId, JobId, TaskId
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.event_loop import new_event_loop
+from jobrunner.support.system.event_loop import run_loop
 
 if TYPE_CHECKING:
     from jobrunner.cluster.web.access.login import TicketBody
@@ -93,19 +94,15 @@ def ui(
     def show(address: str, ticket: str) -> None:
         _show(f"http://{address}/{query}#t={ticket}", address, opens=opens)
 
-    is_direct = client_certificates(settings.cluster) is None and all(map(_is_loopback, addresses))
+    is_local = all(is_loopback(split_address(address)[0]) for address in addresses)
+    is_direct = client_certificates(settings.cluster) is None and is_local
     if port is None and is_direct and client.grant is None:  # Masters issue tickets only for the cluster token.
         show(*_request_ticket(addresses, located.token, body, timeout_s=settings.probe_timeout_s))
         return
     try:
-        with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.run(_serve(located, settings, body, port or 0, show))
+        run_loop(_serve(located, settings, body, port or 0, show))
     except KeyboardInterrupt:
         print("web UI stopped", file=sys.stderr)
-
-
-def _is_loopback(address: str) -> bool:
-    return is_loopback(address.rpartition(":")[0])
 
 
 def _query_of(path: JobId | TaskId | AttemptId) -> str:

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable
 from itertools import groupby
 from pathlib import Path
-from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from jobrunner.cli.output.stdio import redirect_to_devnull, unescaped_stderr
@@ -86,10 +85,8 @@ class LiveDisplay:
         self._redirected.__enter__()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._redirected.__exit__(kind, error, trace)
+    def __exit__(self, *exception: object) -> None:
+        self._redirected.__exit__(None, None, None)
         self._progress.stop()
 
 

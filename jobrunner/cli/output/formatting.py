@@ -3,7 +3,7 @@
 import base64
 import json
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
@@ -328,7 +328,7 @@ def _workers_text(info: ClusterInfo) -> str:
         else:
             state = worker.state
         workers.append((str(worker.id), state, worker.address, str(worker.pid), worker.host, running))
-    return table(workers)
+    return "\n".join(_table_lines(workers))
 
 
 def cluster_text(info: ClusterInfo, ray: "RayStatus | None" = None) -> str:
@@ -391,7 +391,7 @@ def masters_text(info: ClusterInfo) -> str:
         pid = "-" if master.pid is None else str(master.pid)
         counts = (str(master.epoch), str(master.commit_index), str(master.applied_index))
         rows.append((str(master.id), master.role, master.address, pid, *counts, master.member))
-    lines = [table(rows)]
+    lines = _table_lines(rows)
     for master in info.masters:
         if master.missing_blobs:
             files = counted(master.missing_blobs, "file")
@@ -399,13 +399,8 @@ def masters_text(info: ClusterInfo) -> str:
     return "\n".join(lines)
 
 
-def table(rows: Iterable[Sequence[str]]) -> str:
+def _table_lines(rows: Sequence[Sequence[str]]) -> list[str]:
     """Format rows as aligned columns."""
-    return "\n".join(_table_lines(rows))
-
-
-def _table_lines(rows: Iterable[Sequence[str]]) -> list[str]:
-    rows = list(rows)
     widths = [max(len(cell) for cell in column) for column in zip(*rows, strict=True)]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 

@@ -8,7 +8,6 @@ There are no masters and no retries. The input, the shuffle and the commit are t
 
 import bdb
 import logging
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -50,7 +49,7 @@ from jobrunner.support.ids import AttemptId, StageName
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import OutputTarget
 from jobrunner.support.spelling import option
-from jobrunner.support.system.clock import rfc3339
+from jobrunner.support.system.clock import rfc3339, wall_ms
 
 logger = logging.getLogger(__name__)
 
@@ -275,7 +274,7 @@ def _status(built: BuiltJob, local: LocalJob, outcome: RunReport | JobError) -> 
     status = msgspec.structs.replace(
         status,
         advice=advise(status),
-        finished_at=rfc3339(time.time_ns() // 1_000_000),
+        finished_at=rfc3339(wall_ms()),
         cleaned_up=True,
     )
     if isinstance(outcome, JobError):

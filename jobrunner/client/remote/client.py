@@ -14,7 +14,6 @@ import msgspec
 from jobrunner.client.remote.cluster_connection import (
     TOKEN_FILE,
     ClusterConnection,
-    MasterCalls,
     default_token,
     with_ca_beside,
 )
@@ -68,6 +67,7 @@ from jobrunner.support.system.clock import parse_rfc3339
 
 if TYPE_CHECKING:
     from jobrunner.engine.resume.submitter.resumption import KeptWork
+    from jobrunner.protocol.rpc.client import MasterClient
 
 
 _BACKUP_BYTES_MAX = 1 << 32
@@ -233,12 +233,7 @@ class Client:
             request = msgspec.structs.replace(request, since_ms=round(since.timestamp() * 1000))
         if until is not None:
             request = msgspec.structs.replace(request, until_ms=round(until.timestamp() * 1000))
-        page = self._connection.call(request, JobList)
-        jobs = [*page.jobs]
-        while page.next is not None:
-            page = self._connection.call(msgspec.structs.replace(request, after=page.next), JobList)
-            jobs += page.jobs
-        return jobs
+        return [job for page in self._connection.pages(request, JobList) for job in page.jobs]
 
     def cluster(self, *, stale: bool = False) -> ClusterInfo:
         """Return the status of the masters and workers, and job counts by state. See `jobs` for `stale`."""
@@ -264,12 +259,8 @@ class Client:
 
     def cluster_history(self) -> ClusterHistory:
         """Return the cluster event log: the retained worker and master events, oldest first."""
-        page = self._connection.call(GetClusterEvents(), ClusterHistory)
-        events = [*page.events]
-        while page.next is not None:
-            page = self._connection.call(GetClusterEvents(page.next), ClusterHistory)
-            events += page.events
-        return ClusterHistory(events, page.dropped)
+        pages = list(self._connection.pages(GetClusterEvents(), ClusterHistory))
+        return ClusterHistory([event for page in pages for event in page.events], pages[-1].dropped)
 
     def drain_worker(self, number: int, *, on: bool = True, reason: str = "") -> DrainStatus:
         """Stop scheduling new attempts on a worker, and return the work that remains on it.
@@ -378,12 +369,8 @@ class Client:
 
         The result also lists the locks that operators recently force-released.
         """
-        page = self._connection.call(ListLocks(prefix), LockList)
-        locks = [*page.locks]
-        while page.next is not None:
-            page = self._connection.call(ListLocks(prefix, after=page.next), LockList)
-            locks += page.locks
-        return LockList(locks, page.forced)
+        pages = list(self._connection.pages(ListLocks(prefix), LockList))
+        return LockList([lock for page in pages for lock in page.locks], pages[-1].forced)
 
     def release_lock(self, name: str, *, reason: str) -> "list[LockOwner]":
         """Force-release a lock and return its former holders, which find out at their next keepalive.
@@ -410,7 +397,7 @@ class Client:
         """The cluster's key-value store: `client.kv.put("config/rate", "5")`."""
         return Kv(self._sessions, self.settings.locks.ttl_ms)
 
-    def _connect(self) -> MasterCalls:
+    def _connect(self) -> "MasterClient":
         from jobrunner.protocol.discovery import connect_masters  # Imports aiohttp, which is slow.
 
         return connect_masters(

@@ -10,9 +10,9 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, Generic, TypeVar
 
 import msgspec
 
@@ -22,11 +22,16 @@ from jobrunner.support.settings.structs import LimitsSection, Settings
 from jobrunner.support.system.event_loop import new_event_loop
 
 if TYPE_CHECKING:
+    from jobrunner.protocol.client import AttemptList
+    from jobrunner.protocol.locks import LockList
+    from jobrunner.protocol.rpc.client import MasterClient
     from jobrunner.protocol.rpc.transfer import BlobId
+    from jobrunner.protocol.status import ClusterHistory, JobHistory, JobList
 
 logger = logging.getLogger(__name__)
 
 Reply = TypeVar("Reply", bound=msgspec.Struct)
+Page = TypeVar("Page", bound="AttemptList | ClusterHistory | JobHistory | JobList | LockList")
 T = TypeVar("T")
 
 _CLOSE_S = 2.0
@@ -34,19 +39,10 @@ _WARN_AFTER_S = 5.0  # Log a warning if no master has responded after this long.
 _SIGNAL_S = 0.2  # Polling interval, since a signal delivered just before a wait does not interrupt it.
 
 
-class MasterCalls(Protocol):
-    """The methods of rpc.client.MasterClient that a ClusterConnection uses."""
-
-    async def call(self, message: msgspec.Struct, *, deadline_s: float, timeout_s: float) -> object: ...
-    async def fetch(self, path: str, *, bytes_max: int, timeout_s: float) -> bytes: ...
-    async def upload_blob(self, blob: "BlobId", file: BinaryIO, size: int) -> None: ...
-    async def close(self) -> None: ...
-
-
 class ClusterConnection:
     """A thread-safe, blocking connection to the masters."""
 
-    def __init__(self, connect: Callable[[], MasterCalls], limits: LimitsSection, options: str = "") -> None:
+    def __init__(self, connect: Callable[[], "MasterClient"], limits: LimitsSection, options: str = "") -> None:
         """Create a connection. `options` holds the equivalent CLI options for hints, such as "--dir .jobrunner"."""
         self.options = options
         self._connect = connect
@@ -54,23 +50,26 @@ class ClusterConnection:
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        self._calls: MasterCalls | None = None
+        self._calls: MasterClient | None = None
         self._has_responded = False
         self._closed = False
 
-    def call(
-        self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
-    ) -> Reply:
+    def call(self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0) -> Reply:
         """Send `message` and return the response, which the masters may delay by up to `long_poll_ms`.
 
-        Raises the error returned by the masters, or Unavailable or Unknown if none was reached within `deadline_s`
-        (default: `limits.connect_timeout_ms`).
+        Raises the error returned by the masters, or Unavailable or Unknown if none was reached within
+        `limits.connect_timeout_ms`.
         """
-        return self.run(self.request(message, reply, long_poll_ms=long_poll_ms, deadline_s=deadline_s))
+        return self.run(self.request(message, reply, long_poll_ms=long_poll_ms))
 
-    def start(self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0) -> "BackgroundTask[Reply]":
-        """Send `message` without waiting for the response."""
-        return self.spawn(self.request(message, reply, long_poll_ms=long_poll_ms))
+    def pages(self, request: msgspec.Struct, reply: type[Page]) -> Iterator[Page]:
+        """Yield all pages of a listing, passing the `next` of each page as the `after` of the following request."""
+        while True:
+            page = self.call(request, reply)
+            yield page
+            if page.next in (None, ""):
+                return
+            request = msgspec.structs.replace(request, after=page.next)
 
     def fetch(self, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
         """Return the file that a master serves at `path`. Raises Unavailable, Refused or Denied."""
@@ -149,7 +148,7 @@ class ClusterConnection:
     async def request(
         self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
     ) -> Reply:
-        """Send a request as `call` does, from the loop's thread."""
+        """Send a request as `call` does, from the loop's thread. `deadline_s` replaces its time limit."""
         calls = self._connected()
         if deadline_s is None:
             deadline_s = self._limits.connect_timeout_ms / 1000
@@ -175,7 +174,7 @@ class ClusterConnection:
     async def _fetch(self, path: str, bytes_max: int, timeout_s: float) -> bytes:
         return await self._connected().fetch(path, bytes_max=bytes_max, timeout_s=timeout_s)
 
-    def _connected(self) -> MasterCalls:
+    def _connected(self) -> "MasterClient":
         """Return the client of the masters. Only the loop's thread may call this."""
         if self._calls is None:
             self._calls = self._connect()

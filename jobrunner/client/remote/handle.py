@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from jobrunner.client.remote.notebook import notebook_progress, output_html
 from jobrunner.commit.open_output import open_output
 from jobrunner.data.storage.filesystem import open_input
@@ -174,7 +176,8 @@ class JobHandle:
         """
         deadline = _deadline(timeout)
         request = WaitJob(self.id, _NO_VERSION, _WAIT_MS)
-        long_poll = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
+        poll = partial(self._connection.request, request, JobStatus, long_poll_ms=_WAIT_MS)
+        long_poll = self._connection.spawn(poll())
         seen: object = None
         try:
             while True:
@@ -189,7 +192,7 @@ class JobHandle:
                 if time.monotonic() >= deadline:
                     raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
                 if is_answered:
-                    long_poll = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
+                    long_poll = self._connection.spawn(poll())
                 left_s = max(0.0, deadline - time.monotonic())
                 long_poll.wait(min(_POLL_S, left_s))
         finally:
@@ -232,11 +235,8 @@ class JobHandle:
 
         `task` restricts the list to one task, and `failed_only` to unsuccessful attempts.
         """
-        page = self._connection.call(GetAttempts(self.id, task, failed_only), AttemptList)
-        attempts = {info.attempt: info for info in page.attempts}  # An attempt may appear on two pages.
-        while page.next:
-            page = self._connection.call(GetAttempts(self.id, task, failed_only, page.next), AttemptList)
-            attempts |= {info.attempt: info for info in page.attempts}
+        pages = self._connection.pages(GetAttempts(self.id, task, failed_only), AttemptList)
+        attempts = {info.attempt: info for page in pages for info in page.attempts}  # Two pages may share an attempt.
         return sorted(attempts.values(), key=lambda info: info.token)
 
     def history(self, task: TaskId | None = None) -> JobHistory:
@@ -244,12 +244,8 @@ class JobHandle:
 
         Raises UnknownJob if the cluster has no record of the job.
         """
-        page = self._connection.call(GetHistory(self.id, task), JobHistory)
-        events = [*page.events]
-        while page.next is not None:
-            page = self._connection.call(GetHistory(self.id, task, page.next), JobHistory)
-            events += page.events
-        return JobHistory(of=page.of, now=page.now, events=events, dropped=page.dropped)
+        pages = list(self._connection.pages(GetHistory(self.id, task), JobHistory))
+        return replace(pages[-1], events=[event for page in pages for event in page.events])
 
 
 def _deadline(timeout_s: float | None) -> float:
@@ -403,10 +399,7 @@ def _explain(error: JobrunnerError, status: JobStatus, cluster: str, *, is_resum
         return
     if reason.input is not None:
         error.add_note(f"it read {_record_at(reason.input)}{reason.input}")
-    for note in failure_notes(status):
-        error.add_note(note)
-    if reason.attempt is not None and ran_user_code(status, reason.attempt):
-        error.add_note(f"to replay it locally: jobrunner replay {reason.attempt} {cluster}")
+    add_failure_notes(error, status, cluster)
     if is_resumable:
         add_resume_note(error)
     if reason.traceback:
@@ -417,24 +410,20 @@ def _explain(error: JobrunnerError, status: JobStatus, cluster: str, *, is_resum
         error.__dict__["_render_traceback_"] = partial(list, lines)
 
 
-def failure_notes(status: JobStatus) -> list[str]:
-    """Return lines that show the failing record, and where the stage is defined if no traceback shows a user's line."""
-    error = status.error
-    if error is None:
-        return []
-    if error.record:
-        notes = [f"the record was {escape_controls(error.record)}"]
-    else:
-        notes = []
-    if error.message.startswith("bdb.BdbQuit"):
-        notes.append("a worker has no terminal: for breakpoint(), run the job with --inline, or inline=True")
-    stages = (stage for stage in status.stages if stage.label and f"/{stage.name}/" in (error.task or ""))
-    return notes + [f"stage {stage.name} runs {stage.label}" for stage in stages if not error.traceback]
-
-
-def ran_user_code(status: JobStatus, attempt: str) -> bool:
-    """Return True for a map or reduce attempt, and False for one that only set up or published the output."""
-    return any(f"/{stage.name}/" in attempt for stage in status.stages)
+def add_failure_notes(error: JobrunnerError, status: JobStatus, cluster: str) -> None:
+    """Note the failing record, where its stage is defined if there is no traceback, and how to replay the attempt."""
+    reason = status.error
+    if reason is None:
+        return
+    if reason.record:
+        error.add_note(f"the record was {escape_controls(reason.record)}")
+    if reason.message.startswith("bdb.BdbQuit"):
+        error.add_note("a worker has no terminal: for breakpoint(), run the job with --inline, or inline=True")
+    for stage in status.stages:  # These exclude the commit tasks, which run no user code.
+        if stage.label and f"/{stage.name}/" in (reason.task or "") and not reason.traceback:
+            error.add_note(f"stage {stage.name} runs {stage.label}")
+        if f"/{stage.name}/" in (reason.attempt or ""):
+            error.add_note(f"to replay it locally: jobrunner replay {reason.attempt} {cluster}".strip())
 
 
 def _record_at(position: RecordPosition) -> str:

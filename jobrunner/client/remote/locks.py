@@ -15,6 +15,7 @@ import logging
 import signal
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType, TracebackType
 from typing import Self
 
@@ -407,10 +408,8 @@ class AsyncLock(_LockBase):
 
     def _on_change(self) -> None:
         assert self._loop is not None
-        try:
+        with suppress(RuntimeError):  # The loop is closed, so the body is not running.
             self._loop.call_soon_threadsafe(self._cancel_body)
-        except RuntimeError:
-            pass  # The loop is closed, so the body is not running.
 
     def _cancel_body(self) -> None:
         if self._body is None or self._lock_error is not None:

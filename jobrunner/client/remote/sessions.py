@@ -179,12 +179,8 @@ class LockSession:
         was_lost = self.state is LeaseState.LOST
         self._stop()
         if not was_lost:
-            try:
-                await self._connection.request(
-                    CloseClient(self.client), Ack, deadline_s=min(_CLOSE_S, self._lease.ttl_s)
-                )
-            except (Unavailable, Refused):
-                pass
+            with contextlib.suppress(Unavailable, Refused):
+                await self._connection.request(CloseClient(self.client), Ack, deadline_s=min(_CLOSE_S, self.ttl_s))
 
     # --- background tasks --------------------------------------------------------------------------------------------
 

@@ -94,15 +94,12 @@ def _find_running(cluster: Destination, request: JobRequest) -> JobHandle | None
     if request.key is None:
         return None
     query = ListJobs(states=tuple(state for state in JobState if state not in ENDED), repeated_by=request.key)
-    while True:
-        page = cluster._connection.call(query, JobList)
+    for page in cluster._connection.pages(query, JobList):
         for status in page.jobs:
             if status.output == locate_output(request, cluster.settings):
                 logger.warning("job_id %r is already running as job %s", request.key.text, status.id)
                 return JobHandle(cluster._connection, status.id)
-        if page.next is None:
-            return None
-        query = msgspec.structs.replace(query, after=page.next)
+    return None
 
 
 def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
@@ -112,7 +109,8 @@ def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
     indeterminate.
     """
     failpoint("client.submit.before")
-    message = SubmitWithBlobs(built.submit, _small_blobs(built))
+    small = {name: built.blobs[name] for name in built.submit.blobs if len(built.blobs[name]) <= _SMALL_BLOB_BYTES}
+    message = SubmitWithBlobs(built.submit, small)
     _upload_large(cluster, built)
     _upload_missing(cluster, built, message)
     try:
@@ -129,10 +127,6 @@ def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
 
 
 # --- upload -----------------------------------------------------------------------------------------------------------
-
-
-def _small_blobs(built: "BuiltJob") -> dict[Hash, bytes]:
-    return {name: built.blobs[name] for name in built.submit.blobs if len(built.blobs[name]) <= _SMALL_BLOB_BYTES}
 
 
 def _upload_large(cluster: Destination, built: "BuiltJob") -> None:

@@ -40,6 +40,7 @@ from jobrunner.data.storage.partition_columns import partition_types
 from jobrunner.data.storage.urls import is_http, is_local, shown_url
 from jobrunner.protocol.values import OUTPUT_NAME
 from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError
 from jobrunner.support.ids import JOB_ID_PATTERN
 from jobrunner.support.spec.plan_values import (
@@ -371,13 +372,9 @@ class _Checker:
                 f"{name} is not listed" for name in below if name.partition("/")[0] in nested and name not in files
             )
         if mismatches:
-            more = ""
-            if len(mismatches) > 1:
-                more = f", and {len(mismatches) - 1} more"
             yield _Finding(
-                f"{shown} disagrees with its manifest {SUCCESS} ({mismatches[0]}{more}): restore the output, or run "
-                "its "
-                f"job again; delete {SUCCESS} if the change is intended"
+                f"{shown} disagrees with its manifest {SUCCESS} ({first_few(mismatches, 1)}): restore the output, or "
+                f"run its job again; delete {SUCCESS} if the change is intended"
             )
 
     def _skip_named_outputs(self, directory: InputDirectory, manifest: Manifest) -> set[str]:

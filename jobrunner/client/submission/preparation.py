@@ -17,7 +17,6 @@ import os
 import re
 import secrets
 import sys
-import time
 from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import chain
@@ -63,6 +62,7 @@ from jobrunner.support.spec.plan_values import (
     PlannedInput,
 )
 from jobrunner.support.spelling import option
+from jobrunner.support.system.clock import wall_ms
 from jobrunner.support.system.portability import machine_bytes
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
     request = JobRequest(
         graph=graph,
         options=options,
-        job=new_job_id(_now_ms(), secrets.randbits(80)),
+        job=new_job_id(wall_ms(), secrets.randbits(80)),
         name=_job_name(graph, options["name"] or _dataset_name(graph, output)),
         input=tuple(_urls_of(source) for source in graph.sources),
         output=output,
@@ -183,7 +183,7 @@ def prepare(
 
         plan = with_stored_listing(plan, spools)
     sources = _shown_sources(request)
-    built = build_job(request, settings, plan, code, shown_sources=sources, submitted_ms=_now_ms())
+    built = build_job(request, settings, plan, code, shown_sources=sources, submitted_ms=wall_ms())
     submit = msgspec.structs.replace(built.submit, traffic=traffic.of_planning())
     built = msgspec.structs.replace(built, submit=submit)
     refuse_read_outside(request.params)  # Planning has called the methods of custom formats.
@@ -203,10 +203,6 @@ def this_user() -> str:
         return getpass.getuser()
     except (OSError, KeyError, ImportError):  # A container's user may have no name.
         return ""
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 # --- the request ------------------------------------------------------------------------------------------------------

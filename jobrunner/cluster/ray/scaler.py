@@ -17,6 +17,7 @@ import ray
 from ray.exceptions import ActorUnschedulableError, RayActorError, RayError
 
 from jobrunner.cluster.directory import ClusterDir
+from jobrunner.cluster.local import masters_of
 from jobrunner.cluster.ray.daemon import ClusterFiles, WorkerActor, WorkerSpec, temporary_home
 from jobrunner.cluster.ray.head import ray_nodes
 from jobrunner.cluster.ray.placement import (
@@ -32,7 +33,6 @@ from jobrunner.cluster.ray.pool import PoolLimits, PoolWorker, RayNode, Resource
 from jobrunner.cluster.ray.reservation import ReservationActor
 from jobrunner.protocol.client import KillJob, ListJobs
 from jobrunner.protocol.cluster import DrainWorker, ForgetWorker, ScaleWorkers, Shortage, SlotDemand
-from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.status import JobList
 from jobrunner.protocol.values import ReservedSlot, ResourceRequest
@@ -140,10 +140,7 @@ class Scaler:
 
     async def run(self, stopping: threading.Event) -> None:
         """Scale until `stopping` is set. After an error, it can be called again."""
-        cluster = self._cluster
-        masters = connect_masters(
-            cluster.addresses, cluster_id=cluster.cluster_id, cluster_token=cluster.token, settings=self._settings
-        )
+        masters = masters_of(self._cluster)
         for worker in self._pool.workers:  # They cannot have joined while the masters were down.
             worker.seen_at = time.monotonic()
         shortages: list[Shortage] = []

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
-from jobrunner.commit.committer import OutputCommitter, OutputRequest, already_appended, trial_refusal
+from jobrunner.commit.committer import OutputCommitter, OutputRequest, already_appended, mandatory_step, trial_refusal
 from jobrunner.commit.database.maintenance import DatabaseLocation
 from jobrunner.commit.database.merging import key_terms
 from jobrunner.commit.database.protocol import DatabaseJob, commit_of_key, is_created, opened, resolve_table
 from jobrunner.commit.database.session import OWN_PREFIX
-from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
+from jobrunner.commit.directory.attempt import AttemptFiles, OutputWriter
 from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.recovery import OutputLocation
@@ -130,7 +130,7 @@ class DatabaseCommitter(OutputCommitter):
                 raise OSError(errno.EACCES, os.strerror(errno.EACCES), path)
 
     def set_up(self) -> None:
-        with self._mandatory_step():
+        with mandatory_step(self._plan.output.url):
             self._job.retrying("open", lambda wait_s: self._job.prove_access())
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> "DatabaseAttempt":
@@ -152,29 +152,21 @@ class DatabaseCommitter(OutputCommitter):
 
     def retract(self) -> CommitOutcome:
         self.set_up()  # Raises unless this host sees the job's database.
-        with self._mandatory_step():
+        with mandatory_step(self._plan.output.url):
             if self._job.abort_unless_committed():
                 return CommitOutcome.PUBLISHED
         return CommitOutcome.WITHDRAWN
 
     def stored_commit(self) -> Commit | None:
-        with self._mandatory_step():
+        with mandatory_step(self._plan.output.url):
             return self._job.stored_commit(text_of(self._plan.output.key))
 
     def clean_up(self) -> bool:
-        with self._mandatory_step():
+        with mandatory_step(self._plan.output.url):
             return self._job.clean_up()
 
-    @contextlib.contextmanager
-    def _mandatory_step(self) -> Iterator[None]:
-        """Report the failure of a mandatory step so that the masters repeat it."""
-        try:
-            yield
-        except (SpecError, OSError) as error:
-            raise StorageFailed(str(error), url=self._plan.output.url) from error
 
-
-class DatabaseAttempt(AttemptWriters):
+class DatabaseAttempt(AttemptFiles):
     """The output of an attempt, which is always a single part."""
 
     def __init__(self, job: DatabaseJob, token: int, sink: WritableFile) -> None:

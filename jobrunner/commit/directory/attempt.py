@@ -146,12 +146,23 @@ def finishing_in_background() -> Iterator[Callable[[OutputWriter], None]]:
             future.result()
 
 
-class AttemptWriters(ABC):
-    """Base class of the built-in `AttemptFiles`. Leaving the context discards the files unless they were sealed."""
+class AttemptFiles(ABC):
+    """The output files of one attempt. Leaving the context discards them unless they were sealed."""
 
     def __init__(self) -> None:
         self._writers: dict[str, tuple[str, OutputWriter]] = {}  # Each with the name of its output, by file name.
         self._is_sealed = False
+
+    @abstractmethod
+    def create(self, file_name: str, output: str = "main") -> OutputWriter:
+        """Create a file in the named output. Raises StageGone if the staging directory is gone."""
+
+    @abstractmethod
+    def seal(self) -> list[OutputFile]:
+        """Close all files, making them durable but not yet visible. Raises OSError or StageGone.
+
+        The result goes into the masters' log, so many files should be summarized (see `listing.py`).
+        """
 
     def _finish_files(self, url: str = "/") -> list[OutputFile]:
         """Close all files and make their content durable, concurrently if `url` is remote. Raises OSError."""
@@ -180,7 +191,7 @@ class AttemptWriters(ABC):
                 self.discard()
 
 
-class DirectoryAttempt(AttemptWriters):
+class DirectoryAttempt(AttemptFiles):
     """The output files of one attempt, in its private directory."""
 
     def __init__(self, paths: StagingPaths, path: str, disk: Disk) -> None:
@@ -190,7 +201,6 @@ class DirectoryAttempt(AttemptWriters):
         self._disk = disk
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
-        """Create a file in the named output. Raises StageGone if the staging directory is gone."""
         assert not self._is_sealed and is_part_name(file_name), file_name
         path = os.path.join(self.path, hidden_name(file_name))
         try:

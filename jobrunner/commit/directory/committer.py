@@ -5,6 +5,7 @@ import os
 import time
 import uuid
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from jobrunner.commit.committer import (
@@ -127,9 +128,7 @@ class DirectoryCommitter(OutputCommitter):
             disk.remove_tree(probe)
 
     def set_up(self) -> None:
-        def action() -> None:
-            staging.set_up(self.paths, self._disk, self._tested)
-
+        action = partial(staging.set_up, self.paths, self._disk, self._tested)
         self.prove_access()
         with refusals_need_access(self):
             self._retry.run(action, step="set up", url=self.paths.output)

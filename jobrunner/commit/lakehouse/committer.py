@@ -12,10 +12,11 @@ from jobrunner.commit.committer import (
     OutputCommitter,
     OutputRequest,
     already_appended,
+    mandatory_step,
     refusals_need_access,
     trial_refusal,
 )
-from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
+from jobrunner.commit.directory.attempt import AttemptFiles, OutputWriter
 from jobrunner.commit.directory.checks import check_placement
 from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.lakehouse.maintenance import TableLocation, find_table, location_of, verify_table
@@ -51,7 +52,7 @@ from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, RESERVED_OUTPUTS, OutputFile
 from jobrunner.protocol.worker import CommitOutcome, Winners
-from jobrunner.support.errors import CommitRefused, Refused, SpecError, StageGone, StorageFailed
+from jobrunner.support.errors import CommitRefused, Refused, SpecError, StageGone
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
@@ -234,7 +235,7 @@ class LakehouseCommitter(OutputCommitter):
 
     def stored_commit(self) -> Commit | None:
         key = self._plan.output.key
-        with self._mandatory_step():
+        with mandatory_step(self._plan.output.url):
             commit = self._job.stored_commit()
             if commit is not None or key is None:
                 return commit
@@ -244,7 +245,7 @@ class LakehouseCommitter(OutputCommitter):
             return None
 
     def retract(self) -> CommitOutcome:
-        with self._mandatory_step():
+        with mandatory_step(self._plan.output.url):
             self.prove_access()
             outcome = self._job.abort_unless_committed(accepts_rejection=True)
             if outcome == JobOutcome.COMMITTED:
@@ -252,19 +253,11 @@ class LakehouseCommitter(OutputCommitter):
             return CommitOutcome.WITHDRAWN
 
     def clean_up(self) -> bool:
-        with self._mandatory_step():
+        with mandatory_step(self._plan.output.url):
             return self._job.clean_up()
 
-    @contextlib.contextmanager
-    def _mandatory_step(self) -> Iterator[None]:
-        """Report the failure of a mandatory step so that the masters repeat it."""
-        try:
-            yield
-        except (CommitRefused, SpecError, OSError) as error:
-            raise StorageFailed(shown_url(str(error)), url=self._directory.url) from error
 
-
-class LakehouseAttempt(AttemptWriters):
+class LakehouseAttempt(AttemptFiles):
     """The files of one attempt, at their final paths."""
 
     def __init__(self, job: TableJob, token: int) -> None:

@@ -9,7 +9,6 @@ commit could be applied again (findings/delta_compaction_ignores_options.sh).
 import logging
 import os
 import secrets
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from typing import BinaryIO, cast, get_args
@@ -49,6 +48,7 @@ from jobrunner.data.storage.urls import refuse_password, shown_url
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import new_job_id
 from jobrunner.support.settings.structs import OutputSection
+from jobrunner.support.system.clock import wall_ms
 
 logger = logging.getLogger(__name__)
 
@@ -119,7 +119,7 @@ class _Compaction:
         self._snapshot = load_snapshot(address)
         self._schema = self._snapshot.compacted_schema()
         self._directory = open_directory(self._snapshot.location)
-        id = new_job_id(time.time_ns() // 1_000_000, secrets.randbits(80))
+        id = new_job_id(wall_ms(), secrets.randbits(80))
         self._job = TableJob(self._directory, address, id, OutputSection())
         self._written: list[tuple[DataFile, list[ScanFile]]] = []  # Each new file, with those that it replaces.
         self._sent: set[str] = set()  # The files of all attempted commits, since one that fails may still apply.

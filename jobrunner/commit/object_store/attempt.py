@@ -12,7 +12,7 @@ from functools import partial
 
 import msgspec
 
-from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
+from jobrunner.commit.directory.attempt import AttemptFiles, OutputWriter
 from jobrunner.commit.directory.paths import hidden_name, is_inside, is_part_name
 from jobrunner.commit.listing import LISTING, summarize
 from jobrunner.commit.object_store.paths import StorePaths
@@ -34,7 +34,7 @@ _begun = msgspec.json.Decoder(list[StagedObject])
 _sealed = msgspec.json.Decoder(dict[str, StagedObject])
 
 
-class StoreAttempt(AttemptWriters):
+class StoreAttempt(AttemptFiles):
     """The output files of one attempt, staged in the store."""
 
     def __init__(self, paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int) -> None:

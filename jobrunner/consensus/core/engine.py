@@ -449,8 +449,6 @@ def _followers_of(engine: Engine) -> tuple[FollowerStatus, ...]:
     return tuple(
         FollowerStatus(
             member=member,
-            match=progress.match,
-            state=progress.state,
             responded_ms=now_ms - progress.heard_ms if progress.heard_ms >= 0 else None,
             caught_up=progress.is_caught_up(engine.log.last_index, now_ms, within_ms=within_ms),
         )

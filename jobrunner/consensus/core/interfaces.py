@@ -6,7 +6,6 @@ from typing import Protocol
 import msgspec
 
 from jobrunner.consensus.core.messages import Member
-from jobrunner.consensus.core.progress import ProgressState
 from jobrunner.support.ids import Epoch, MemberId
 from jobrunner.support.system.clock import DurationCounts
 
@@ -78,8 +77,6 @@ class FollowerStatus(msgspec.Struct, frozen=True):
     """The leader's view of a follower."""
 
     member: MemberId
-    match: int  # Highest index known to be durable on the follower.
-    state: ProgressState
     responded_ms: int | None  # Time since its last response, or None if there was none.
     caught_up: bool  # If true, a learner can be promoted.
 

@@ -27,7 +27,7 @@ from jobrunner.dataset.scans.interface import Scan, UnreadableSourceError, local
 from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.gc_pause import gc_paused
 
@@ -54,7 +54,7 @@ def open_scan(
         from jobrunner.dataset.scans import files, splits  # They import pyarrow.
 
     urls = parse_urls("input", source.urls)
-    resolved = resolve_settings(settings)
+    resolved = checked_settings(settings)
     use_config_dir(resolved.storage.config_dir)
     expected = expected or ExpectedColumns()
     if source.incremental and isinstance(format, ColumnOptions):
@@ -97,7 +97,7 @@ def begin_listing(source: Input, settings: Settings | Mapping[str, object] | Non
 
     format = input_format(source.format)
     urls = parse_urls("input", source.urls)
-    resolved = resolve_settings(settings)
+    resolved = checked_settings(settings)
     if any(is_local(url) or is_file_server(url) for url in urls):
         return BackgroundCall(list_files, is_deferred=True)
     use_config_dir(resolved.storage.config_dir)

@@ -19,8 +19,7 @@ from typing import Any, BinaryIO, TypeAlias, cast
 import msgspec
 import pyarrow as pa
 
-from jobrunner.commit.committer import AttemptFiles
-from jobrunner.commit.directory.attempt import OutputWriter, finishing_in_background
+from jobrunner.commit.directory.attempt import AttemptFiles, OutputWriter, finishing_in_background
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.columns.object_reuse import MIXED_RESULTS, is_pair, is_row

@@ -227,18 +227,13 @@ def _drop_blobs(state: MasterState, command: commands.DropBlobs) -> Result:
     return None
 
 
-def _put_and_submit(state: MasterState, command: commands.PutAndSubmit) -> Result:
-    if command.job.job not in state.jobs:
-        for hash, data in command.blobs.items():
-            state.blobs.put(hash, 0, len(data), data)
-    return _submit(state, command)
-
-
 def _submit(state: MasterState, command: commands.Submit) -> Result:
     """Add a job to the state. Return whether it already existed."""
     submit = command.job
     if submit.job in state.jobs:
         return True
+    for hash, data in command.blobs.items():
+        state.blobs.put(hash, 0, len(data), data)
     if submit.report is not None:
         state.add_idle_run(submit)
         return False
@@ -432,7 +427,7 @@ def _lose_output(state: MasterState, command: commands.LoseOutput) -> Result:
 
 
 def _begin_client(state: MasterState, command: commands.BeginClient) -> Result:
-    return state.service.open(command.key, command.owner, command.ttl_ms, state.at_ms)
+    return state.service.open(command.key, command.owner, command.ttl_ms)
 
 
 def _run_operation(state: MasterState, command: commands.RunOperation) -> Result:
@@ -495,7 +490,6 @@ _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     commands.PutChunk: _put_chunk,
     commands.DropBlobs: _drop_blobs,
     commands.Submit: _submit,
-    commands.PutAndSubmit: _put_and_submit,
     commands.Kill: _kill,
     commands.Prioritize: _prioritize,
     commands.Assign: _assign,

@@ -14,7 +14,6 @@ import time
 import uuid
 from collections.abc import Mapping
 from pathlib import Path
-from socket import socket
 
 import msgspec
 
@@ -115,7 +114,7 @@ class PeerStatusHandler:
         return msgspec.json.encode(status)
 
 
-async def wait_admission(config: MasterConfig, sock: socket | None, host: str, port: int) -> Admission:
+async def wait_admission(config: MasterConfig, host: str, port: int) -> Admission:
     """Wait until a new directory may participate in a group. Return WAIT if the process is terminated first.
 
     The master does not vote in the meantime. If the result is BOOTSTRAP, founding.json lists the other new directories.
@@ -158,7 +157,7 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
         admit=lambda _: wait_message(),
     )
     server.values[PATH] = read_status
-    await server.start(sock, host, port)
+    await server.start(host, port)
     http = ClusterSession(config.cluster_token, certificates_of(config.settings.cluster))
     try:
         timeout_s = config.settings.probe_timeout_s

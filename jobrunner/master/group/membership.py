@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from jobrunner.consensus.core.interfaces import ConsensusStatus, FollowerStatus
+from jobrunner.consensus.core.membership import AddLearner, Promote, Remove
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.quorums import quorums_of, voters_needed_for_change
 from jobrunner.consensus.driver import Driver
@@ -114,14 +115,14 @@ class GroupMembership:
             if other.master_id == request.id and other in members.learners:
                 # The old learner was lost before promotion, and the new one listens at its address.
                 if other.address == request.address:
-                    await self._driver.remove(other.id)
+                    await self._driver.change_members(Remove(other.id))
                     continue
                 raise Refused(f"master {request.id} has a learner, member {other.id}: remove it first", member=other.id)
             if other.address == request.address and other.master_id != request.id:
                 raise Refused(f"{request.address} is the address of master {other.master_id}", member=other.id)
         logger.info("adding master %d (member %s at %s)", request.id, request.member, request.address)
         learner = Member(MemberId(request.member), request.id, request.address)
-        return master_list(await self._driver.add_learner(learner))
+        return master_list(await self._driver.change_members(AddLearner(learner)))
 
     async def promote(self, member: MemberId) -> MasterList:
         """Promote a learner to voter. Raises Unavailable until it has the log and the large blobs."""
@@ -134,7 +135,7 @@ class GroupMembership:
             await self._check_backlog(member)
         await self._check_quorum(lambda voters: voters | {member}, member)
         try:
-            return master_list(await self._driver.promote(member))
+            return master_list(await self._driver.change_members(Promote(member)))
         except MemberBehind as error:
             raise Unavailable(str(error)) from None
         except MemberRefused:
@@ -151,7 +152,7 @@ class GroupMembership:
         if not self._is_member(member):  # A concurrent request removed it.
             return await self.masters()
         logger.info("removing member %s", member)
-        return master_list(await self._driver.remove(member))
+        return master_list(await self._driver.change_members(Remove(member)))
 
     async def _check_backlog(self, learner: MemberId) -> None:
         """Raise Unavailable unless a learner has the large blobs of the jobs that were active when it joined."""

@@ -75,6 +75,7 @@ class Roster:
             return
         is_member = self._config.member in self.peers
         if self._belonged and not is_member:
+            logger.warning("this master was removed from the group: stopping")
             self._on_removed()
         self._belonged |= is_member
         masters = master_list(members)

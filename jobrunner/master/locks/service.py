@@ -24,14 +24,14 @@ class LockService:
         self.names = NamedLocks(next_token)
         self.keys = KvStore()
 
-    def open(self, key: str, owner: str, ttl_ms: int, at_ms: int) -> ClientId:
+    def open(self, key: str, owner: str, ttl_ms: int) -> ClientId:
         """Return the session for `key`, opening it if necessary. Raises Refused."""
         existing = self.clients.by_key.get(key)
         if existing is not None:
             return existing
         self.clients.check_open(key, owner, ttl_ms, self.limits)
         id = ClientId(self._next_token())
-        self.clients.open(ClientSession(id=id, key=key, owner=owner, ttl_ms=ttl_ms, opened_ms=at_ms))
+        self.clients.open(ClientSession(id=id, key=key, owner=owner, ttl_ms=ttl_ms))
         return id
 
     def run(self, client: ClientId, sequence: int, lowest: int, operation: AnyOperation, at_ms: int) -> AnyOutcome:

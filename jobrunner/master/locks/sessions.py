@@ -147,7 +147,6 @@ class ClientSession(msgspec.Struct):
     key: str
     owner: str
     ttl_ms: int
-    opened_ms: int  # For display.
     lowest: int = 1
     responses: dict[int, AnyOutcome] = msgspec.field(default_factory=dict)
 

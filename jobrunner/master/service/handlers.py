@@ -168,7 +168,7 @@ class RequestDispatcher:
         controller.leases.renew(session, self._master.now())
         times = self._master.settings.session
         heartbeat_ms = heartbeat_ms_of(times, len(self._master.state.sessions.live))
-        return worker_protocol.Registration(session, controller.epoch, times.ttl_ms, heartbeat_ms)
+        return worker_protocol.Registration(session, controller.epoch, heartbeat_ms)
 
     async def _heartbeat(self, message: worker_protocol.WorkerHeartbeat) -> worker_protocol.WorkerHeartbeatAck:
         controller = self._master.leading()
@@ -325,8 +325,7 @@ class RequestDispatcher:
 
             check_external_lock(lock_service, message.output)
             message = msgspec.structs.replace(message, lock_service=lock_service)
-        command = commands.PutAndSubmit(message, blobs) if blobs else commands.Submit(message)
-        existing: bool = await self._master.propose(command)
+        existing: bool = await self._master.propose(commands.Submit(message, blobs))
         return client_protocol.SubmitResponse(message.job, existing)
 
     def _check_new(self, message: client_protocol.SubmitJob) -> None:

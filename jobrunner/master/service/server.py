@@ -11,7 +11,6 @@ import random
 import signal
 from collections.abc import Coroutine
 from functools import partial
-from socket import socket
 from typing import Any
 
 import msgspec
@@ -78,7 +77,7 @@ from jobrunner.support.errors import CorruptData, JobrunnerError, NotLeader, Spe
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import Epoch, Hash, MemberId, SessionId
 from jobrunner.support.settings.cluster_file import dump_toml
-from jobrunner.support.system.clock import SystemClock
+from jobrunner.support.system.clock import SystemClock, wall_ms
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.portability import process_alive
 
@@ -187,7 +186,7 @@ class MasterServer:
         self._large_blobs = LargeBlobs(config, self._http, state=self._current_state, voters=self._voters)
         self._server.streams[LARGE_BLOBS_PATH] = self._large_blobs.serve
         self._server.submit_streams[LARGE_BLOBS_PATH] = partial(self._large_blobs.serve, only_uploads=True)
-        self._roster = Roster(config, self._links, self._http, on_change=self._broadcast, on_removed=self._removed)
+        self._roster = Roster(config, self._links, self._http, on_change=self._broadcast, on_removed=self.request_stop)
         self._corruption = CorruptionMonitor(
             config.member,
             check_s=self.settings.raft.check_ms / 1000,
@@ -202,7 +201,7 @@ class MasterServer:
             config,
             self._driver,
             leading=self.leading,
-            on_fatal=self._fatal,
+            on_fatal=self.request_stop,
             addresses=self._roster.other_addresses,
             info_of=lambda member: self._roster.info_of(member, self.own_info()),
         )
@@ -245,7 +244,7 @@ class MasterServer:
             settings=consensus_settings(self.settings),
             clock=self._clock,
             rng=random.Random(),
-            on_fatal=self._fatal,
+            on_fatal=self.request_stop,
             on_members=self._roster.on_members,
             on_completed=self._server.outbox.flush,
         )
@@ -263,9 +262,9 @@ class MasterServer:
             on_up=lambda member: self._driver.peer_connected(member),  # noqa: PLW0108
         )
 
-    async def start(self, sock: socket | None, host: str, port: int) -> str:
+    async def start(self, host: str, port: int) -> str:
         try:
-            address = await self._server.start(sock, host, port)
+            address = await self._server.start(host, port)
         except SpecError:  # The port is taken. Nothing else has been started yet.
             await self._links.close()
             await self._http.close()
@@ -310,10 +309,6 @@ class MasterServer:
     async def _fetch(self, address: str, path: str, bytes_max: int) -> bytes:
         return await fetch(self._http, address, path, bytes_max=bytes_max, timeout_s=self.settings.probe_timeout_s)
 
-    def _removed(self) -> None:
-        logger.warning("this master was removed from the group: stopping")
-        self.request_stop()
-
     async def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
@@ -340,12 +335,8 @@ class MasterServer:
             except JobrunnerError as error:
                 logger.info("stopping without transferring leadership: %s", error)
 
-    def request_stop(self) -> None:
-        """Request a graceful shutdown, after which `serve_master` returns 0."""
-        if not self.stopped.done():
-            self.stopped.set_result(None)
-
-    def _fatal(self, error: BaseException) -> None:
+    def request_stop(self, error: BaseException | None = None) -> None:
+        """Make `serve_master` return: at once with a fatal `error`, and otherwise after a graceful shutdown."""
         if not self.stopped.done():
             self.stopped.set_result(error)
 
@@ -451,7 +442,7 @@ class MasterServer:
         return self._clock.now()
 
     def wall_ms(self) -> int:
-        return int(self._clock.wall() * 1000)
+        return wall_ms()
 
     def leading(self) -> Controller:
         if self._controller is None:
@@ -741,13 +732,7 @@ class MasterServer:
 
 
 async def serve_master(
-    config: MasterConfig,
-    sock: socket | None,
-    host: str,
-    port: int,
-    *,
-    load_web: WebLoader[MasterParts],
-    handle_sigint: bool,
+    config: MasterConfig, host: str, port: int, *, load_web: WebLoader[MasterParts], handle_sigint: bool
 ) -> int:
     """Run a master until SIGTERM or a fatal error. Return the exit status.
 
@@ -765,7 +750,7 @@ async def serve_master(
     loop.add_signal_handler(signal.SIGTERM, server.request_stop)
     if handle_sigint:
         loop.add_signal_handler(signal.SIGINT, server.request_stop)
-    address = await server.start(sock, host, port)
+    address = await server.start(host, port)
     logger.info("master %d (member %s) listens on %s, pid %d", config.master_id, config.member, address, os.getpid())
     error = await server.stopped
     if error is None:

@@ -64,13 +64,10 @@ class DropBlobs(Command, frozen=True):
 
 
 class Submit(Command, frozen=True):
+    """Submit a job. Its small `blobs` are stored atomically with it, so that they cannot be collected as unused."""
+
     job: SubmitJob
-
-
-class PutAndSubmit(Submit, frozen=True):
-    """Atomically store small blobs and submit the job that uses them, so that they cannot be collected in between."""
-
-    blobs: dict[Hash, bytes]
+    blobs: dict[Hash, bytes] = {}
 
 
 class Kill(Command, frozen=True):
@@ -298,7 +295,6 @@ AnyCommand = (
     | PutChunk
     | DropBlobs
     | Submit
-    | PutAndSubmit
     | Kill
     | Prioritize
     | Assign

@@ -22,7 +22,7 @@ from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.locks.named_locks import LockRequest, NamedLock, NamedLocks, Ticket
 from jobrunner.master.locks.service import LockService
 from jobrunner.master.locks.sessions import ClientSession, WorkerSession
-from jobrunner.master.locks.table import LockTable, PackedWinners
+from jobrunner.master.locks.table import PackedWinners
 from jobrunner.master.notifications.outbox import NotificationOutbox
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.job_lifecycle import JobPhase
@@ -304,7 +304,9 @@ def _restore(saved: _StateImage) -> MasterState:
     state.sessions.by_directory = saved.by_directory
     state.sessions.lost = saved.lost
     state.sessions.draining = saved.draining
-    _restore_locks(state.locks, saved)
+    state.locks.last_token = saved.last_token
+    state.locks.winners = {(job, stage): PackedWinners.unpack(winners) for job, stage, winners in saved.winners}
+    state.locks.paths = saved.paths
     _restore_service(state.service, saved.service)
     state.blobs.restore(saved.blobs, saved.partial)
     index_attempts(state, saved.attempts)
@@ -352,12 +354,6 @@ def _restore_stage(saved: _StageImage) -> StageRecord:
             raise ValueError(f"column {name} of {saved.spec.name} has {len(column)} rows, not {len(saved.state)}")
     stage.index_outputs()
     return stage
-
-
-def _restore_locks(locks: LockTable, saved: _StateImage) -> None:
-    locks.last_token = saved.last_token
-    locks.winners = {(job, stage): PackedWinners.unpack(winners) for job, stage, winners in saved.winners}
-    locks.paths = saved.paths
 
 
 def _restore_service(service: LockService, saved: _LockServiceImage) -> None:

@@ -106,13 +106,12 @@ class RpcServer:
         self._http: asyncio.Task[web.AppRunner] | None = None  # Started by the first HTTP request.
         self._listener: Listener | None = None
 
-    async def start(self, sock: sockets.socket | None = None, host: str = "127.0.0.1", port: int = 0) -> str:
-        """Listen on a bound socket, or on (host, port). Port 0 lets the system choose. Return "host:port".
+    async def start(self, host: str = "127.0.0.1", port: int = 0) -> str:
+        """Listen on (host, port). Port 0 lets the system choose. Return "host:port".
 
         Raises SpecError if the address is in use or does not belong to this machine.
         """
-        if sock is None:
-            sock = bind(host, port)
+        sock = bind(host, port)
         certificates = certificates_of(self._settings.cluster)
         context = None
         if certificates:

@@ -4,11 +4,11 @@ Its first line has a checksum of the rest. If the checksum matches, nobody has e
 validated, so a reader needs no validator and starts faster.
 """
 
-import json
 import tomllib
 import zlib
 
 import msgspec
+import tomli_w
 
 import jobrunner
 from jobrunner.support.settings.structs import Settings
@@ -21,14 +21,8 @@ def dump_toml(settings: Settings) -> str:
 
     The values must be valid, because readers of the unedited text trust them.
     """
-    lines = [_INTRO]
-    for section, table in msgspec.to_builtins(settings).items():
-        if isinstance(getattr(settings, section), dict):  # Tables that the user has named.
-            for name, values in table.items():
-                lines += _table_lines(f"{section}.{name}", values)
-        else:
-            lines += _table_lines(section, table)
-    body = "\n".join(lines) + "\n"
+    tables = {name: table for name, table in msgspec.to_builtins(settings).items() if table}
+    body = f"{_INTRO}\n\n{tomli_w.dumps(tables)}"
     return f"{_checksum_line(body)}\n{body}"
 
 
@@ -41,16 +35,6 @@ def unedited_settings(text: str) -> Settings | None:
         return msgspec.convert(tomllib.loads(body), Settings)
     except (tomllib.TOMLDecodeError, msgspec.ValidationError):
         return None
-
-
-def toml_line(name: str, value: object) -> str:
-    # JSON's strings, numbers and lists are valid TOML, except that TOML requires DEL to be escaped.
-    text = json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-    return f"{name} = {text}"
-
-
-def _table_lines(table: str, values: dict[str, object]) -> list[str]:
-    return ["", f"[{table}]", *(toml_line(name, value) for name, value in values.items())]
 
 
 def _checksum_line(body: str) -> str:

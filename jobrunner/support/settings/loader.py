@@ -52,19 +52,13 @@ def load_settings_text(
     return msgspec.convert(validate([*overrides, from_toml(text, source)]), Settings)
 
 
-def resolve_settings(settings: Settings | Mapping[str, object] | None, file: Path | None = None) -> Settings:
-    """Resolve `settings`. A dict {"section.key": value} overrides the environment and `file`. Raises SpecError."""
-    if isinstance(settings, Settings):
-        return settings
-    if settings is None:
-        return load_settings(file)
-    return load_settings(file, [f"{key}={value}" for key, value in settings.items()])
-
-
 def checked_settings(settings: Settings | Mapping[str, object] | None, file: Path | None = None) -> Settings:
-    """Like `resolve_settings`, but also validate a Settings object, because daemons will trust it."""
+    """Return validated settings. A dict {"section.key": value} overrides the environment and `file`.
+
+    A Settings object is validated too, because daemons will trust it. Raises SpecError.
+    """
     if not isinstance(settings, Settings):
-        return resolve_settings(settings, file)
+        return load_settings(file, [f"{key}={value}" for key, value in (settings or {}).items()])
     from jobrunner.support.settings.validator import validate
 
     return msgspec.convert(validate([SettingsSource("settings", msgspec.to_builtins(settings))]), Settings)

@@ -1,6 +1,6 @@
 """A replaceable clock interface, and helpers for durations and timestamps.
 
-Use `now()` for waits and deadlines, and `wall()` only for display.
+Use `now()` for waits and deadlines, and `wall_ms()` only for display.
 """
 
 import time
@@ -16,15 +16,11 @@ class Clock(Protocol):
     def now(self) -> float:
         """Return monotonic seconds."""
 
-    def wall(self) -> float:
-        """Return Unix seconds, for display only. The value may jump."""
-
 
 class SystemClock:
-    """The system clock. The methods are direct aliases, because event loops call them very frequently."""
+    """The system clock. The method is a direct alias, because event loops call it very frequently."""
 
     now = staticmethod(time.monotonic)
-    wall = staticmethod(time.time)
 
 
 class DurationCounts:
@@ -51,6 +47,11 @@ class DurationCounts:
             if remaining <= 0 and self.total_s:
                 return 1000 * bound_s
         return None
+
+
+def wall_ms() -> int:
+    """Return Unix milliseconds. The value may jump."""
+    return time.time_ns() // 1_000_000
 
 
 def rfc3339(unix_ms: int) -> str:

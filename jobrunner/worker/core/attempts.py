@@ -16,7 +16,7 @@ from heapq import heappop, heappush
 
 from jobrunner.protocol import worker as worker_protocol
 from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
-from jobrunner.support.ids import AttemptId, Epoch, JobId, SessionId, Token
+from jobrunner.support.ids import Epoch, JobId, SessionId, Token
 from jobrunner.worker.core.actions import (
     Action,
     CancelPreparation,
@@ -349,9 +349,6 @@ class AttemptTable:
     def _waiting_stages(self) -> set[JobStage]:
         return {slot.waits_in for slot in self._slots.values() if slot.waits_in is not None and not slot.is_dying}
 
-    def knows(self, token: Token) -> bool:
-        return token in self._attempts
-
     def jobs(self) -> set[JobId]:
         """Return the jobs that have an attempt on this worker."""
         return {attempt.start.attempt.job for attempt in self._attempts.values()}
@@ -368,9 +365,6 @@ class AttemptTable:
         """Return the jobs with unfinished attempts that run user code."""
         unfinished = (attempt for attempt in self._attempts.values() if attempt.phase is not AttemptPhase.ENDED)
         return {attempt.start.attempt.job for attempt in unfinished if attempt.start.kind in USER_KINDS}
-
-    def phase(self, attempt: AttemptId) -> AttemptPhase | None:
-        return next((held.phase for held in self._attempts.values() if held.start.attempt == attempt), None)
 
     # --- attempts ----------------------------------------------------------------------------------------------------
 

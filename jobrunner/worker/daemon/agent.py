@@ -63,7 +63,7 @@ from jobrunner.support.errors import (
 )
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId, Token
-from jobrunner.support.system.event_loop import new_event_loop
+from jobrunner.support.system.event_loop import run_loop
 from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import USER_KINDS, AttemptTable
 from jobrunner.worker.daemon.artifact_cache import ArtifactCache
@@ -149,7 +149,7 @@ class Agent:
         """Run until `stop` is called or a fatal error occurs. Return the exit status."""
         config = self.config
         delete_leftovers(self._directory)
-        bound = await self._server.start(config.listening, config.host, config.port)
+        bound = await self._server.start(config.host, config.port)
         host, port = split_address(bound)
         self.address = join_address(config.advertised_host or host, config.advertised_port or port)
         self._masters = MasterClient(
@@ -712,12 +712,11 @@ def run_worker_process(config: AgentConfig, fork_server: ForkServerHandle, load_
     `fork_server` comes from `start_fork_server`, called in this process or in the process that forked it.
     """
     gc.freeze()
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        try:
-            return runner.run(_run(config, fork_server, load_web))
-        except JobrunnerError as error:
-            logger.error("%s", error)
-            return error.exit_status
+    try:
+        return run_loop(_run(config, fork_server, load_web))
+    except JobrunnerError as error:
+        logger.error("%s", error)
+        return error.exit_status
 
 
 async def _run(config: AgentConfig, fork_server: ForkServerHandle, load_web: WebLoader[WorkerParts]) -> int:

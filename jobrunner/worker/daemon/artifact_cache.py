@@ -156,11 +156,11 @@ class ArtifactCache:
             encoded.append(await self._get_or_fetch(self._outputs, request, partial(self._fetch_outputs, request)))
         return tuple(encoded)
 
-    async def map_outputs(self, job: JobId, stage: StageName, version: int = 0) -> MapOutputs:
+    async def map_outputs(self, job: JobId, stage: StageName) -> MapOutputs:
         """Return the leader's current locations of a stage's outputs. Only what has changed is transferred."""
         table = self._table_of(job, stage)
         async with table.lock:
-            return await self._update(table.reader, version)
+            return await self._update(table.reader, version=0)
 
     def known_map_outputs(self, job: JobId, stage: StageName) -> MapOutputs | None:
         """Return the locations that the leader sent last, if any."""

@@ -20,10 +20,11 @@ from jobrunner.engine.shuffle.files.blocks import PATH
 from jobrunner.engine.shuffle.map_side.block_server import blocks_handler
 from jobrunner.protocol.rpc.http import GRANT, open_to
 from jobrunner.protocol.rpc.tokens import AccessRole
+from jobrunner.protocol.values import LogChunk
 from jobrunner.support.ids import STAGE_PATTERN, AttemptId, JobId, parse_job_id, parse_path
 from jobrunner.worker.daemon.finished_work_server import finished_routes
 from jobrunner.worker.directory import AgentConfig
-from jobrunner.worker.logs import STREAMS, LogArchive, LogRead, is_replay_file, read_log, replay_file
+from jobrunner.worker.logs import STREAMS, LogArchive, is_replay_file, read_log, replay_file
 
 logger = logging.getLogger(__name__)
 
@@ -66,28 +67,21 @@ async def _serve_log(request: web.Request, cluster_dir: str, store: LogArchive) 
     if stream not in STREAMS or not _OFFSET.fullmatch(offset) or not _STAGE.fullmatch(path["stage"]):
         return web.Response(status=400, text=f"stream must be one of {', '.join(STREAMS)}, and offset an integer\n")
     assert isinstance(attempt, AttemptId)
-    chunk, origin = await asyncio.to_thread(_read_log, cluster_dir, store, attempt, stream, int(offset))
+    chunk = await asyncio.to_thread(_read_log, cluster_dir, store, attempt, stream, int(offset))
     if chunk is None:
         return web.Response(status=404)
-    headers = {"offset": str(chunk.offset), "size": str(chunk.total), "from": origin}
-    headers = {f"jobrunner-log-{name}": value for name, value in headers.items()}
-    return web.Response(body=chunk.data, content_type="application/octet-stream", headers=headers)
+    return web.Response(body=chunk.data, content_type="application/octet-stream", headers=chunk.http_headers())
 
 
-def _read_log(
-    cluster_dir: str, store: LogArchive, attempt: AttemptId, stream: str, offset: int
-) -> tuple[LogRead | None, str]:
-    """Read a log from local disk, falling back to the log store. Return the data and its origin."""
+def _read_log(cluster_dir: str, store: LogArchive, attempt: AttemptId, stream: str, offset: int) -> LogChunk | None:
+    """Read a log from local disk, falling back to the log store."""
     chunk = read_log(cluster_dir, attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX)
     if chunk is None or not chunk.total:  # The attempt may have run on another host.
         try:
-            stored = store.read(attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX)
+            return store.read(attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX) or chunk
         except Exception as error:  # Each storage library raises its own exception types.
             logger.warning("%s: cannot read its log from the store: %s", attempt, error)
-            stored = None
-        if stored is not None:
-            return stored, "store"
-    return chunk, "worker"
+    return chunk
 
 
 async def _serve_replay_file(request: web.Request, cluster_dir: str, owner_of: OwnerOf) -> web.StreamResponse:

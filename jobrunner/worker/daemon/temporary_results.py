@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 
 from jobrunner.data.storage.filesystem import use_config_dir
 from jobrunner.data.storage.temporary import delete_temporary, list_temporary_urls, temporary_name
@@ -12,7 +11,7 @@ from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.rpc.dialer import jittered
 from jobrunner.protocol.status import JobList
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.clock import parse_rfc3339
+from jobrunner.support.system.clock import parse_rfc3339, wall_ms
 
 logger = logging.getLogger(__name__)
 
@@ -22,7 +21,7 @@ async def sweep_results(masters: MasterClient, cluster_id: str, settings: Settin
     section = settings.output
     while section.temporary_url:
         await asyncio.sleep(jittered(section.temporary_ttl_ms / 1000))
-        before_ms = time.time_ns() // 1_000_000 - section.temporary_ttl_ms
+        before_ms = wall_ms() - section.temporary_ttl_ms
         try:
             use_config_dir(settings.storage.config_dir)
             urls = await asyncio.to_thread(list_temporary_urls, section.temporary_url, cluster_id, before_ms=before_ms)

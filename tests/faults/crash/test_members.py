@@ -19,7 +19,7 @@ from jobrunner.protocol.client import JobState
 from jobrunner.protocol.cluster import AddMaster, MasterList
 from jobrunner.protocol.status import MasterInfo
 from jobrunner.support.errors import MemberRefused
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import (
     SETTINGS,
@@ -272,7 +272,7 @@ def test_cluster_up_suggests_recovery_without_an_election_quorum(
 ) -> None:
     """Replacing a master needs a leader."""
     cluster = create_cluster_dir(
-        tmp_path, resolve_settings({**settings, "cluster.masters": masters}), workers=0, slots=1
+        tmp_path, checked_settings({**settings, "cluster.masters": masters}), workers=0, slots=1
     )
     for master_id in range(masters):
         cluster.init_master(master_id)

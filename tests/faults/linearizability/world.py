@@ -17,7 +17,7 @@ import msgspec
 
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir, locked
 from jobrunner.protocol.status import MasterInfo
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.system.portability import process_started
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.faults.linearizability.checker import Operation, check
@@ -199,7 +199,7 @@ def world(
     """
     directory, history = path / "cluster", path / "history"
     history.mkdir(parents=True)
-    resolved = resolve_settings({**SETTINGS, **(settings or {}), "cluster.masters": masters})
+    resolved = checked_settings({**SETTINGS, **(settings or {}), "cluster.masters": masters})
     made = create_cluster_dir(directory, resolved, workers=workers, slots=2)
     network = Network({daemon.member: daemon.id for daemon in made.file.masters})
     for daemon in made.file.masters:

@@ -11,9 +11,10 @@ import pytest
 
 from jobrunner.client.remote.client import Client
 from jobrunner.cluster.directory import ClusterDir
-from jobrunner.cluster.recovery import Recovery, restore_cluster, wall_ms
+from jobrunner.cluster.recovery import Recovery, restore_cluster
 from jobrunner.protocol.status import ClusterInfo, MasterInfo
 from jobrunner.support.errors import CorruptData, SpecError, Unavailable
+from jobrunner.support.system.clock import wall_ms
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.service_units import daemon, exec_start, machines, start_pod
 

@@ -28,7 +28,7 @@ from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer, generation_key
 from jobrunner.support.errors import Denied, Refused
 from jobrunner.support.ids import job_id_from_number
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.testing.local import LocalCluster
 from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
 
@@ -49,7 +49,7 @@ class Team:
         self.home = home
         self.master = cluster.masters[0].address
         self.worker = cluster.status().workers[0].address
-        self.settings = resolve_settings({"cluster.tls_ca": home / "tls/ca.pem"})
+        self.settings = checked_settings({"cluster.tls_ca": home / "tls/ca.pem"})
 
     def token(self, user: str, role: AccessRole = AccessRole.SUBMIT) -> str:
         return Signer(self.cluster.cluster.token).sign(Grant(GrantKind.TOKEN, role, user, 0, int(time.time()) + 3600))

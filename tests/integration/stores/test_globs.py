@@ -12,7 +12,7 @@ import polars as pl
 import pytest
 
 from jobrunner import Client, Job, open_output
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.stores.servers import KEY, SECRET, StoreServer
@@ -79,7 +79,7 @@ def test_globs_find_no_unfinished_or_replaced_part(
     read = reader_of(lake, seaweed_server)
     job = Job(map=lambda line: [(line, 1)], output_format="parquet")
 
-    settings = resolve_settings({"output.commit": kind} if kind == "manifest" else {})
+    settings = checked_settings({"output.commit": kind} if kind == "manifest" else {})
     with fsspec.open(f"{lake}/day=1/a.parquet", "wb", skip_instance_cache=True) as file:
         pl.DataFrame({"key": ["monday"], "value": [1]}).write_parquet(file)
     for key in ("old", "new"):

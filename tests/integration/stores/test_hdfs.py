@@ -30,7 +30,7 @@ from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import JobStatus
 from jobrunner.support.errors import CommitRefused, Refused, SpecError, StageGone
 from jobrunner.support.ids import job_id_from_number
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.spec.plan_values import FileMode, OutputTarget
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES
@@ -244,7 +244,7 @@ def test_input_has_version_and_block_locations(
     extents = [(extent.start, extent.end, len(extent.hosts)) for extent in locate_files([file])[0]]
     assert extents == [(0, BLOCK_BYTES, 2), (BLOCK_BYTES, 2 * BLOCK_BYTES, 2), (2 * BLOCK_BYTES, len(data), 2)]
     job = Job(map=str.split, reduce=Count())
-    built = prepare_job(make_request(job, input=url, output=tmp_path / "o"), resolve_settings({}), slots=lambda: 4)
+    built = prepare_job(make_request(job, input=url, output=tmp_path / "o"), checked_settings({}), slots=lambda: 4)
     assert not built.submit.stages[0].locations  # A tiny job may run anywhere.
 
 
@@ -281,7 +281,7 @@ class HdfsTestbed(Testbed):
 
     def submit_to(self, scheme: str, path: str, *, replace: bool = False) -> JobHandle:
         root = self.hdfs.urls[scheme]
-        settings = resolve_settings(SETTINGS | ({"output.publish_attempts_max": 300} if scheme == "webhdfs" else {}))
+        settings = checked_settings(SETTINGS | ({"output.publish_attempts_max": 300} if scheme == "webhdfs" else {}))
         options: Any = {"output": f"{root}{path}", "reducers": 3, "mode": "overwrite" if replace else "error"}
         request = make_request(wordcount, input=f"{root}/words", **options)
         return send(self.cluster.client, prepare_job(request, settings, slots=lambda: 2))

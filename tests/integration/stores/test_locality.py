@@ -14,7 +14,7 @@ from jobrunner import Job, SpecError, Sum, from_items
 from jobrunner.client.remote.upload import send
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.data.storage import mounts
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.stores.hdfs_server import BLOCK_BYTES, webhdfs
 
@@ -53,7 +53,7 @@ def cluster_on(hosts: list[str]) -> Iterator[LocalCluster]:
 def run(cluster: LocalCluster, input: str, output: Path) -> tuple[set[str], int]:
     """Return which host read which block, and the number of data-local maps."""
     job = Job(map=lambda line: [(f"{line} on {socket.gethostname()}", 1)], reduce=Sum())
-    settings = resolve_settings({"input.split_bytes": BLOCK_BYTES})
+    settings = checked_settings({"input.split_bytes": BLOCK_BYTES})
     # The client would otherwise treat a loopback cluster as a single host.
     built = prepare(make_request(job, input=input, output=output, reducers=1), settings, slots=lambda: 4)
     handle = send(cluster.client, built)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.cluster.recovery import restore_cluster, wall_ms
+from jobrunner.cluster.recovery import restore_cluster
 from jobrunner.master.group.backup import Backup, BackupInfo
 from jobrunner.master.state.commands import Kill
 from jobrunner.master.state.job_lifecycle import JobEvent
@@ -12,7 +12,8 @@ from jobrunner.master.state.snapshot import encode_state
 from jobrunner.protocol.client import AttemptList, GetAttempts
 from jobrunner.support.ids import MemberId, TaskId
 from jobrunner.support.settings.cluster_file import dump_toml
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
+from jobrunner.support.system.clock import wall_ms
 from jobrunner.testing.local import LocalCluster
 from tests.support.masters.large_jobs import LARGE_JOB, MAPS, apply, large_state
 
@@ -26,7 +27,7 @@ def test_large_job_queries_do_not_trigger_election(tmp_path: Path) -> None:
     state = large_state(TASKS)
     apply(state, Kill(LARGE_JOB, "it is large enough"))
     state.move_job(state.jobs[LARGE_JOB], JobEvent.CLEANED_UP)
-    settings = resolve_settings({})
+    settings = checked_settings({})
     about = BackupInfo("c", MemberId("m"), 100, 1, wall_ms(), True, 3, 1, dump_toml(settings))
     restore_cluster(Backup(about, encode_state(state)), "file", tmp_path / "c", settings, workers=0, now_ms=wall_ms())
     with LocalCluster(workers=0, directory=tmp_path / "c") as cluster:

@@ -23,7 +23,6 @@ from jobrunner.master.state.commands import (
     BeginClient,
     EndClient,
     EndSession,
-    PutAndSubmit,
     RegisterSession,
     StopMaster,
     Submit,
@@ -110,7 +109,7 @@ class MasterStub:
         return self._master.world.wall_ms(self._master.name)
 
     async def propose(self, command: AnyCommand) -> Any:
-        if isinstance(command, PutAndSubmit) and command.job.job in self._master.world.control.newest:
+        if isinstance(command, Submit) and command.job.job in self._master.world.control.newest:
             # Resubmitting an evicted job runs it again (see limits.jobs_kept_max), but the history cannot check two
             # runs of one id. Without blobs, such a request is refused: see the client's _put_again.
             command = Submit(command.job)

@@ -426,7 +426,7 @@ class SimWorker(Actor):
     def _prepare(self, start: Start) -> None:
         """Fetch the attempt's prerequisites, retrying until they arrive or the attempt is withdrawn."""
         question = next((one for one in requests_of(start) if one not in self._answers), None)
-        if not self.core.knows(start.token):
+        if start.token not in self.core._attempts:
             return
         if question is None:
             self.perform(self.core.prepared(start.token, self.world.attempt_timeout_s))
@@ -487,7 +487,7 @@ class SimWorker(Actor):
             self.perform(self.core.slot_exited(number, cause, f"slot ended: {cause}", has_begun=not slot.has_unread))
 
     def wait_for_input(self, start: Start, wanted: InputWanted) -> None:
-        if not self.core.knows(start.token):
+        if start.token not in self.core._attempts:
             return
         if wanted.lost and all(reader != start.attempt for reader, _, _ in self._lost):
             self.world.mark(f"lost input: {wanted.kind}")

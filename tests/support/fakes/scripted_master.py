@@ -11,6 +11,7 @@ from array import array
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 
@@ -26,7 +27,7 @@ from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.map_outputs import EncodedRows, cut_part, pack_column, pack_sizes
 from jobrunner.protocol.messages import Ack, message_decoder
 from jobrunner.protocol.rpc.connection import Connection
-from jobrunner.protocol.rpc.server import RpcServer
+from jobrunner.protocol.rpc.server import RpcServer, bind
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import OutputFile, TaskKind
 from jobrunner.protocol.worker import (
@@ -197,7 +198,8 @@ class FakeMaster:
         self.server.values["/blobs/"] = self._blob
 
     async def start(self, sock: socket.socket | None = None) -> str:
-        return await self.server.start(sock)
+        with mock.patch("jobrunner.protocol.rpc.server.bind", return_value=sock or bind("127.0.0.1", 0)):
+            return await self.server.start()
 
     def add(self, job: FakeJob) -> FakeJob:
         for data in (job.code, job.encoded):
@@ -248,7 +250,7 @@ class FakeMaster:
         if isinstance(message, RegisterWorker):
             self.registered.append(message)
             self.session_over, self.session = False, self.session + 1
-            return Registration(SessionId(self.session), Epoch(self.epoch), 1000, self.heartbeat_ms)
+            return Registration(SessionId(self.session), Epoch(self.epoch), self.heartbeat_ms)
         if self.session_over:
             raise SessionEnded("over")
         if isinstance(message, WorkerHeartbeat):

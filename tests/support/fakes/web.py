@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from jobrunner.cluster.web.access.authorization import Authorizer
-from jobrunner.cluster.web.api.source import LogChunk
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer
+from jobrunner.protocol.values import LogChunk
 from jobrunner.support.settings.structs import Settings
 from tests.support.fakes.cli import FakeMasters
 

@@ -32,7 +32,7 @@ from jobrunner.engine.shipping.packing.pickling import snapshot_of
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.worker import MapResult, OutputResult, Winner, Winners
 from jobrunner.support.ids import AttemptId
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.spec import params
 from jobrunner.support.spec.column_types import merge_schemas
 
@@ -115,7 +115,7 @@ class Project:
         )
         request, resolved = (
             make_request(job, **given),
-            resolve_settings({"input.split_files_max": 1} | (settings or {})),
+            checked_settings({"input.split_files_max": 1} | (settings or {})),
         )
         built = prepare(request, resolved, slots=lambda: slots, kept=lambda *_: KeptWork([self.store]))
         self._spools = built.spools  # Tasks read piped input from them.

@@ -27,7 +27,7 @@ class LockHarness:
         assert not broken, broken
 
     def client(self, name: str = "a", ttl_ms: int = 1000) -> ClientId:
-        client = self.service.open(f"key-{name}", name, ttl_ms, 0)
+        client = self.service.open(f"key-{name}", name, ttl_ms)
         self.numbers.setdefault(client, 0)
         self.check()
         return client

@@ -14,7 +14,7 @@ from jobrunner.consensus.core.interfaces import ConsensusSettings, GroupRules
 from jobrunner.consensus.core.messages import Configuration, config_entry
 from jobrunner.consensus.core.ready import HardState, SaveRequest
 from jobrunner.consensus.storage.store import LogStore, read_identity
-from jobrunner.support.settings.loader import parse_settings, resolve_settings
+from jobrunner.support.settings.loader import checked_settings, parse_settings
 from tests.support.clusters.protocols import FLEXIBLE, PAXOS, RAFT
 from tests.support.masters.logs import write_log
 
@@ -32,7 +32,7 @@ def sets(settings: dict[str, object]) -> list[str]:
 
 
 def five_masters(path: Path, settings: dict[str, object]) -> ClusterDir:
-    cluster = create_cluster_dir(path, resolve_settings({**settings, "cluster.masters": 5}), workers=0, slots=1)
+    cluster = create_cluster_dir(path, checked_settings({**settings, "cluster.masters": 5}), workers=0, slots=1)
     for master_id in range(5):
         cluster.init_master(master_id)
         write_log(cluster, master_id, keys=1)

@@ -76,7 +76,7 @@ def test_root_of_several_outputs_as_input_is_the_main_output(tmp_path: Path) -> 
     assert read("/a") == [FILES[1]]
     assert read("", "/a") == read("", f"/{FILES[1]}") == [FILES[1], FILES[0]]
     (root / FILES[0]).rename(root / "main" / "stray")
-    with pytest.raises(SpecError, match=f"{FILES[0]} is missing, and 1 more"):
+    with pytest.raises(SpecError, match=f"{FILES[0]} is missing and 1 more"):
         read("")
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings, MemberList, RoleName
+from jobrunner.consensus.core.membership import AddLearner, Promote, Remove
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import init_store
@@ -25,7 +26,7 @@ async def join(group: Group, leader: Driver, member: Member = NEWCOMER) -> Drive
         str(group.directory / member.id), cluster_id="c", member=member.id, master_id=member.master_id, members=()
     )
     driver = await group.start(member.id)
-    await leader.add_learner(member)
+    await leader.change_members(AddLearner(member))
     return driver
 
 
@@ -54,8 +55,8 @@ def test_dead_member_is_replaced_by_new_one(protocol: type[Engine], tmp_path: Pa
         learner = await join(group, leader)
         await until(lambda: group.machines[NEW].total == 1 or None)
         assert learner.status().role is RoleName.LEARNER
-        assert ids((await insist(leader.promote, NEW)).voters) == {M1, M2, M3, NEW}
-        assert ids((await insist(leader.remove, dead)).voters) == {M1, M2, M3, NEW} - {dead}
+        assert ids((await insist(leader.change_members, Promote(NEW))).voters) == {M1, M2, M3, NEW}
+        assert ids((await insist(leader.change_members, Remove(dead))).voters) == {M1, M2, M3, NEW} - {dead}
         assert await leader.propose(add(1)) == 2
         await until(lambda: learner.status().role is RoleName.FOLLOWER or None)
         await group.kill(leader.member)
@@ -79,7 +80,7 @@ def test_new_learner_receives_snapshot_from_idle_leader(protocol: type[Engine], 
             await until(lambda: leader._engine.log.first_index > 20 or None)
             await join(group, leader)
             await until(lambda: group.machines[NEW].total == 50 or None)
-            await insist(leader.promote, NEW)
+            await insist(leader.change_members, Promote(NEW))
             await group.kill(NEW)
             await group.start(NEW)
             await until(lambda: group.machines[NEW].total == 50 or None)
@@ -98,7 +99,7 @@ def test_leader_removing_itself_hands_over_immediately(protocol: type[Engine], t
     async def body(group: Group) -> None:
         leader = await group.leader()
         await leader.propose(add(1))
-        after = await insist(leader.remove, leader.member)
+        after = await insist(leader.change_members, Remove(leader.member))
         assert leader.member not in ids(after.voters)
         successor = await group.leader()
         assert successor is not leader
@@ -121,14 +122,14 @@ def test_invalid_membership_changes_are_rejected(protocol: type[Engine], tmp_pat
         with pytest.raises(NotLeader):
             await follower.remove(M1)
         with pytest.raises(MemberRefused, match="already a member"):
-            await leader.add_learner(group.members[0])
+            await leader.change_members(AddLearner(group.members[0]))
         with pytest.raises(MemberRefused, match="not a member"):
-            await leader.remove(NEW)
+            await leader.change_members(Remove(NEW))
         with pytest.raises(MemberRefused, match="already a voter"):
-            await leader.promote(M1)
-        await leader.add_learner(NEWCOMER)
+            await leader.change_members(Promote(M1))
+        await leader.change_members(AddLearner(NEWCOMER))
         with pytest.raises(MemberBehind) as refusal:
-            await leader.promote(NEW)
+            await leader.change_members(Promote(NEW))
         assert refusal.value.fields["index"] == 0
         with pytest.raises(Refused, match="voting"):
             await leader.transfer(NEW)
@@ -136,7 +137,7 @@ def test_invalid_membership_changes_are_rejected(protocol: type[Engine], tmp_pat
         group.cut.add(others[0])
         await until(lambda: _silent(leader, others[0]) or None)
         with pytest.raises(QuorumAtRisk):
-            await leader.remove(others[1])
+            await leader.change_members(Remove(others[1]))
 
     play(protocol, tmp_path, 3, body)
 

@@ -25,7 +25,7 @@ from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.engine.runtime import ipc, user_code
 from jobrunner.engine.runtime import ipc as wire
 from jobrunner.engine.shuffle.map_side.buffer import take_chunk
-from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.values import EndCause, LogChunk
 from jobrunner.support.errors import BadInput, CorruptData, Fatal, SpecError, StorageFailed
 from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName
 from jobrunner.support.system.files import write_atomically
@@ -66,9 +66,9 @@ def test_log_is_read_in_chunks(tmp_path: Path) -> None:
     """Following a log resumes from the last offset."""
     log = AttemptLog(str(tmp_path), log_directory(str(tmp_path), ATTEMPT), bytes_max=100, tail_bytes_max=8)
     log.stdout.write(b"abcdef")
-    assert read_log(str(tmp_path), ATTEMPT, stream="stdout", offset=2, bytes_max=3) == (b"cde", 2, 6)
-    assert read_log(str(tmp_path), ATTEMPT, stream="stdout", offset=-2, bytes_max=3) == (b"ef", 4, 6)
-    assert read_log(str(tmp_path), ATTEMPT, stream="stderr", offset=0, bytes_max=3) == (b"", 0, 0)
+    assert read_log(str(tmp_path), ATTEMPT, stream="stdout", offset=2, bytes_max=3) == LogChunk(b"cde", 2, 6)
+    assert read_log(str(tmp_path), ATTEMPT, stream="stdout", offset=-2, bytes_max=3) == LogChunk(b"ef", 4, 6)
+    assert read_log(str(tmp_path), ATTEMPT, stream="stderr", offset=0, bytes_max=3) == LogChunk(b"", 0, 0)
     log.close()
 
 

@@ -4,7 +4,7 @@
 change is visible.
 """
 
-import re
+import inspect
 from typing import Any
 
 import msgspec
@@ -82,7 +82,7 @@ def _problem(text: str) -> dict[str, Any]:
 
 
 def _operation(route: Route, inputs: dict[str, Any]) -> dict[str, Any]:
-    title, _, details = _text(route.handler.__doc__).partition("\n")
+    title, _, details = inspect.cleandoc(route.handler.__doc__ or "").partition("\n")
     operation: dict[str, Any] = {
         "operationId": route.handler.__name__,
         "summary": title.rstrip("."),
@@ -119,8 +119,3 @@ def _parameter(location: str, name: str, schema: dict[str, Any], *, required: bo
     if description:
         return {**parameter, "description": description}
     return parameter
-
-
-def _text(docstring: str | None) -> str:
-    """Return a docstring with its indentation removed."""
-    return re.sub(r"\n +", "\n", docstring or "").strip()

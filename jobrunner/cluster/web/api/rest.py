@@ -283,8 +283,7 @@ async def get_log(source: ApiBackend, params: LogQuery, caller: Caller) -> TextR
     id = AttemptId(params.id, StageName(params.stage), params.partition, params.attempt)
     info = await _attempt(source, id, fresh=params.fresh)
     chunk = await source.log(info, params.stream, params.offset)
-    headers = {"from": chunk.origin, "offset": str(chunk.offset), "size": str(chunk.total)}
-    return TextResponse(chunk.data, {f"jobrunner-log-{name}": value for name, value in headers.items()})
+    return TextResponse(chunk.data, chunk.http_headers())
 
 
 async def _attempt(source: ApiBackend, id: AttemptId, *, fresh: bool) -> AttemptInfo:

@@ -4,30 +4,18 @@ import asyncio
 import contextlib
 from collections.abc import Iterable
 from itertools import islice
-from typing import Literal, Protocol
+from typing import Protocol
 from urllib.parse import urlencode
 
 import aiohttp
-import msgspec
 from msgspec.structs import replace
 
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.rpc.dialer import ClusterSession
-from jobrunner.protocol.values import Message
+from jobrunner.protocol.values import LogChunk, Message
 from jobrunner.support.errors import Unavailable
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import start_of
-
-LogOrigin = Literal["worker", "store", "tail"]  # "tail": the final bytes of a failed attempt, kept by the masters.
-
-
-class LogChunk(msgspec.Struct, frozen=True):
-    """A chunk of an attempt's log starting at `offset`. `total` is the size of the whole log. Both are in bytes."""
-
-    data: bytes
-    offset: int
-    total: int
-    origin: LogOrigin
 
 
 class ApiBackend(Protocol):
@@ -85,7 +73,7 @@ async def log_of_worker(source: ApiBackend, info: AttemptInfo, stream: str, offs
             if response.status != 200:
                 raise Unavailable(f"{info.worker} has no log of {info.attempt}")
             began, total = (int(response.headers[f"jobrunner-log-{name}"]) for name in ("offset", "size"))
-            origin: LogOrigin = "store" if response.headers.get("jobrunner-log-from") == "store" else "worker"
+            origin = "store" if response.headers.get("jobrunner-log-from") == "store" else "worker"
             return LogChunk(await response.read(), began, total, origin)
     except (TimeoutError, aiohttp.ClientError, OSError) as error:
         raise Unavailable(f"{info.worker}: {error}") from error

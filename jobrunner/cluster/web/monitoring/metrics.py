@@ -5,12 +5,11 @@ Metrics are computed only when scraped: values are collected on the event loop a
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import cache
 from itertools import accumulate
 from typing import Any
 
 from aiohttp import web
-from prometheus_client import ProcessCollector
+from prometheus_client import PROCESS_COLLECTOR
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
@@ -72,12 +71,7 @@ class _StaticCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield from self._metrics
-        yield from _process().collect()
-
-
-@cache
-def _process() -> ProcessCollector:
-    return ProcessCollector(registry=None)
+        yield from PROCESS_COLLECTOR.collect()
 
 
 async def metrics_response(request: web.Request, metrics: Iterable[Metric]) -> web.Response:

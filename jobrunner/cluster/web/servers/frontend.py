@@ -105,9 +105,9 @@ class HttpFrontEnd:
         try:
             caller = await authorizer.caller(request.headers, request.cookies)
         except Denied as error:
-            return refuse(401, error)
+            return problem_of(error, 401)
         if caller.role is AccessRole.NONE:
-            return refuse(401, Denied("sign in, or send a token: see `jobrunner ui` and `jobrunner token create`"))
+            return problem_of(Denied("sign in, or send a token: see `jobrunner ui` and `jobrunner token create`"), 401)
         request[AUTHORIZER] = authorizer
         for on_authenticated in self.on_authenticated:
             on_authenticated(request)
@@ -135,18 +135,14 @@ def problem(status: int, kind: str, detail: str) -> web.Response:
     return web.Response(status=status, body=msgspec.json.encode(body), content_type="application/problem+json")
 
 
-def problem_of(error: JobrunnerError) -> web.Response:
-    status = next(status for kind, status in _STATUSES.items() if isinstance(error, kind))
-    result = problem(status, type(error).__name__, str(error))
-    if status == 503:
-        result.headers["Retry-After"] = "1"
-    return result
-
-
-def refuse(status: int, error: Denied | SpecError) -> web.Response:
+def problem_of(error: JobrunnerError, status: int = 0) -> web.Response:
+    """Return the response for an error. By default, its class determines the status."""
+    status = status or next(code for kind, code in _STATUSES.items() if isinstance(error, kind))
     response = problem(status, type(error).__name__, str(error))
     if status == 401:
         response.headers["WWW-Authenticate"] = "Bearer"
+    if status == 503:
+        response.headers["Retry-After"] = "1"
     return response
 
 

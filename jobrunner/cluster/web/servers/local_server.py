@@ -5,12 +5,12 @@ from collections.abc import Sequence
 
 from jobrunner.cluster.web.access.authorization import Authorizer, Caller
 from jobrunner.cluster.web.api.app import App
-from jobrunner.cluster.web.api.source import LogChunk, read_log
+from jobrunner.cluster.web.api.source import read_log
 from jobrunner.cluster.web.servers.frontend import HealthCheck, HttpFrontEnd, UiServer
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.status import WorkerState, whole_cluster
-from jobrunner.protocol.values import Message
+from jobrunner.protocol.values import LogChunk, Message
 from jobrunner.support.settings.structs import Settings
 
 
@@ -28,14 +28,11 @@ class ClientBackend:
         return response
 
     async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
-        return await read_log(self, info, stream, offset, await self._readers_of_store())
-
-    async def _readers_of_store(self) -> list[str]:
-        """Return the workers that can read worker.logs_url."""
-        if not self.settings.worker.logs_url:
-            return []
-        cluster = await whole_cluster(self.call, stale=True)
-        return [worker.address for worker in cluster.workers if worker.state != WorkerState.LOST]
+        addresses = []
+        if self.settings.worker.logs_url:
+            cluster = await whole_cluster(self.call, stale=True)
+            addresses = [worker.address for worker in cluster.workers if worker.state != WorkerState.LOST]
+        return await read_log(self, info, stream, offset, addresses)
 
     def index(self) -> int:
         return 0

@@ -5,7 +5,7 @@ from aiohttp import web
 from jobrunner.cluster.web.access.authorization import READS, Authorizer, Caller
 from jobrunner.cluster.web.access.run_link import RUN_USER, run_ticket
 from jobrunner.cluster.web.api.app import App
-from jobrunner.cluster.web.api.source import LogChunk, read_log
+from jobrunner.cluster.web.api.source import read_log
 from jobrunner.cluster.web.monitoring.master_metrics import master_metrics
 from jobrunner.cluster.web.monitoring.metrics import METRICS, metrics_response
 from jobrunner.cluster.web.servers.frontend import HealthCheck, HttpFrontEnd, SharedUiServer
@@ -14,7 +14,7 @@ from jobrunner.protocol.client import AttemptInfo, GetCluster
 from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.rpc.tokens import AccessRole
-from jobrunner.protocol.values import Message
+from jobrunner.protocol.values import LogChunk, Message
 from jobrunner.support.errors import NotLeader, Unavailable
 
 _BEHIND_MAX = 10_000  # Maximum number of unapplied entries for a master to be ready.

@@ -9,7 +9,7 @@ from prometheus_client.core import Metric
 
 from jobrunner.cluster.web.access.authorization import READS, Authorizer, Caller
 from jobrunner.cluster.web.monitoring.metrics import METRICS, build_info, counter, gauge, metrics_response
-from jobrunner.cluster.web.servers.frontend import HealthCheck, HttpFrontEnd, refuse
+from jobrunner.cluster.web.servers.frontend import HealthCheck, HttpFrontEnd, problem_of
 from jobrunner.protocol.worker import LossKind
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.worker.daemon.master_session import measure_load
@@ -74,7 +74,7 @@ class WorkerWebHandler:
     async def _handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         if request.path == METRICS and request.method in READS:
             return await metrics_response(request, await worker_metrics(self._parts))
-        return refuse(404, SpecError(f"a worker has no {request.path}: ask a master"))
+        return problem_of(SpecError(f"a worker has no {request.path}: ask a master"), 404)
 
     def _health(self) -> list[HealthCheck]:
         return [

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from jobrunner import JobHandle
-from jobrunner.client.remote.cluster_connection import ClusterConnection, MasterCalls
+from jobrunner.client.remote.cluster_connection import ClusterConnection
 from jobrunner.protocol.client import GetCluster, JobState, WaitJob
 from jobrunner.protocol.status import ClusterInfo
 from jobrunner.support.errors import Refused, Unavailable
@@ -25,7 +25,7 @@ from tests.support.fakes.cli import JOB, FakeMasters, status_of
 
 @pytest.fixture
 def remote() -> Iterator[ClusterConnection]:
-    def connect() -> MasterCalls:
+    def connect() -> Any:
         raise Unavailable("there is no cluster here")
 
     made = ClusterConnection(connect, LimitsSection())
@@ -127,7 +127,7 @@ def test_waiting_for_unreachable_masters_logs_warning(
                 await asyncio.sleep(0.001)
             return await super().call(message, deadline_s=deadline_s, timeout_s=timeout_s)
 
-    def connect() -> MasterCalls:
+    def connect() -> Any:
         return Slow()
 
     monkeypatch.setattr("jobrunner.client.remote.cluster_connection._WARN_AFTER_S", 0.01)
@@ -191,7 +191,7 @@ def test_job_can_be_killed_after_an_interrupt_anywhere_in_watch(monkeypatch: pyt
             await asyncio.sleep(0)
             return status_of(JobState.RUNNING, version=next(versions))
 
-    def connect() -> MasterCalls:
+    def connect() -> Any:
         return Running()
 
     monkeypatch.setattr("jobrunner.client.remote.handle._POLL_S", 0.0001)

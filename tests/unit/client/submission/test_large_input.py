@@ -10,7 +10,7 @@ import pytest
 from jobrunner import InputFormat, InputSplit, Job, ReadContext, Sum
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.engine.planner.counts import default_reducers, split_bytes_for
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 
 MIB = 1 << 20
 GIB = 1 << 30
@@ -37,7 +37,7 @@ def tasks_of(
     request = make_request(
         job or Job(map=words, reduce=Sum()), input=directory / "in", output=directory / "out", **options
     )
-    built = prepare(request, resolve_settings({}), slots=lambda: slots, one_host=True)
+    built = prepare(request, checked_settings({}), slots=lambda: slots, one_host=True)
     return [stage.tasks for stage in built.submit.stages]
 
 
@@ -107,5 +107,5 @@ class LargeTable(InputFormat):
 
 def test_source_without_files_is_sized_by_what_its_splits_state(tmp_path: Path) -> None:
     job = Job(map=words, reduce=Sum(), input_format=LargeTable())
-    built = prepare(make_request(job, input="table", output=tmp_path / "out"), resolve_settings(None), slots=lambda: 0)
+    built = prepare(make_request(job, input="table", output=tmp_path / "out"), checked_settings(None), slots=lambda: 0)
     assert [stage.tasks for stage in built.submit.stages] == [4_096, 256]

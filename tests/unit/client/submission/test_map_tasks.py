@@ -35,7 +35,7 @@ from jobrunner.data.formats.inputs import open_file_range
 from jobrunner.data.storage.filesystem import InputChanged, stat_input
 from jobrunner.engine.planner.splits import _even_splits
 from jobrunner.support.errors import StorageFailed
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import InputSection
 from jobrunner.support.spec.plan_values import InputFile
 from tests.support.formats.format_io import record_batches, record_lists
@@ -66,7 +66,7 @@ class Model:
 
 def tasks_of(job: Job, *, batches: bool = False, sets: Any = None, **options: Any) -> list[list[Any]]:
     """Plan a job for 8 slots, and return the records of each map task."""
-    built = prepare(make_request(job, output="out", **options), resolve_settings(sets), slots=lambda: 8)
+    built = prepare(make_request(job, output="out", **options), checked_settings(sets), slots=lambda: 8)
     plan, found = built.plan, []
     for number, ranges in enumerate(plan.splits):
         arguments = plan.sources[plan.split(number).source], plan.inputs, ranges, {}
@@ -142,7 +142,7 @@ def test_only_a_class_with_setup_slot_gets_small_tasks() -> None:
     assert len(tasks_of(from_items(ROWS).map(Model).to_job("jsonl"))) == 80
     assert len(tasks_of(from_items(ROWS).map(Model).limit(5).to_job("jsonl"))) == 8
     request = make_request(Job(map=Model), items=range(5_000), output="out")
-    assert len(prepare(request, resolve_settings(None), slots=lambda: 300).plan.splits) == 900
+    assert len(prepare(request, checked_settings(None), slots=lambda: 300).plan.splits) == 900
 
 
 @pytest.mark.parametrize("format", ["parquet", "orc", "arrow"])
@@ -157,7 +157,7 @@ def test_position_in_a_columnar_file_is_a_row(format: str) -> None:
         with pa.ipc.new_file("in", table.schema) as writer:
             writer.write_table(table, max_chunksize=700)
     request = make_request(Job(map=plain, input_format=format), input="in", output="out", mappers=3)
-    plan = prepare(request, resolve_settings(None), slots=lambda: 1).plan
+    plan = prepare(request, checked_settings(None), slots=lambda: 1).plan
     found = []
     for (file_range,) in plan.splits:
         reader = open_file_range(plan.input, plan.inputs, file_range, {}, None)
@@ -177,7 +177,7 @@ def test_larger_file_and_whole_split_function_are_cut_by_bytes() -> None:
 def test_divided_file_reports_each_bad_record_once() -> None:
     Path("in").write_text("1\n{\n2\n3\n}\n4\n")
     job = Job(map=plain, input_format="jsonl")
-    settings = resolve_settings({"input.bad_records": "skip"})
+    settings = checked_settings({"input.bad_records": "skip"})
     plan = prepare(make_request(job, input="in", output="out", mappers=4), settings, slots=lambda: 1).plan
     skipped, found = [], []
     for (file_range,) in plan.splits:

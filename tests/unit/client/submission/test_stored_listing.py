@@ -11,7 +11,7 @@ from jobrunner.data.storage.record_files import pack_records, read_record_part, 
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.engine.planner.plan import decode_plan, with_own_split, with_whole_listing
 from jobrunner.support.errors import CorruptData
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 
 
 def lengths(line: str) -> list[tuple[str, int]]:
@@ -22,7 +22,7 @@ def planned(directory: Path, *, files: int) -> BuiltJob:
     directory.mkdir()
     for number in range(files):
         (directory / f"{number:03}.txt").write_text("a line\n" * (number % 5))
-    settings = resolve_settings({"limits.plan_entries_max": 10, "input.split_bytes": 20})
+    settings = checked_settings({"limits.plan_entries_max": 10, "input.split_bytes": 20})
     request = make_request(Job(map=lengths), input=directory, output=directory.parent / "out")
     return prepare(request, settings, slots=lambda: 1)
 

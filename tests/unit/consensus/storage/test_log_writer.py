@@ -43,9 +43,6 @@ class Rig:
     def now(self) -> float:
         return self.time
 
-    def wall(self) -> float:
-        return self.time
-
     def sync(self) -> None:
         if self.broken:
             raise StorageFailed("the disk is gone")

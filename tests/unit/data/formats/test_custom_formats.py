@@ -26,7 +26,7 @@ from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.engine.shipping.packing.pickling import _custom_formats
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.errors import BadInput, SpecError
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.spec.plan_values import FileRange, FormatEntry, InputPlan, OutputPlan
 from jobrunner.testing import run_inline
 from tests.support.formats.format_io import record_batches, record_lists
@@ -71,7 +71,7 @@ def read(format: Any, path: Path, *, batches: bool = False) -> list[Any]:
 
 def plan(tmp_path: Path, format: Any, url: Any) -> Any:
     job = jr.Job(map=str.split, input_format=format)
-    settings = resolve_settings({"input.split_bytes": 65_536})
+    settings = checked_settings({"input.split_bytes": 65_536})
     return prepare(make_request(job, input=url, output=tmp_path / "out"), settings, slots=lambda: 1).plan
 
 
@@ -155,7 +155,7 @@ def registered(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("registered")
 def test_named_format_ships_with_state_from_splits(tmp_path: Path) -> None:
     job = jr.Job(map=str.split, input_format="stateful")
-    prepare(make_request(job, input="db", output=tmp_path / "out"), resolve_settings({}), slots=lambda: 1)
+    prepare(make_request(job, input="db", output=tmp_path / "out"), checked_settings({}), slots=lambda: 1)
     assert _custom_formats(job._graph)[0].rows == 3
 
 

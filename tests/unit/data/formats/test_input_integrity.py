@@ -24,7 +24,7 @@ from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import open_filesystem, open_input, read_range
 from jobrunner.engine.planner.plan import JobPlan, decode_plan, encode_plan
 from jobrunner.support.errors import BadInput
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from tests.support.formats.format_io import record_batches, record_lists
 
 LINES = [f"line {number}" for number in range(100)]
@@ -39,7 +39,7 @@ def _in_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 def plan_of(url: str, shape: Any = "text", **settings: object) -> JobPlan:
     job = Job(map=str.split, input_format=shape)
-    resolved = resolve_settings({f"input.{key}": value for key, value in settings.items()})
+    resolved = checked_settings({f"input.{key}": value for key, value in settings.items()})
     built = prepare(make_request(job, input=url, output="out"), resolved, slots=lambda: 1, one_host=True)
     return decode_plan(encode_plan(built.plan)).with_formats(lambda _, format: load_format(format))
 

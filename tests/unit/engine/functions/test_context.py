@@ -22,7 +22,7 @@ from jobrunner.engine.runtime.inputs import SplitInput
 from jobrunner.engine.runtime.map_task import MapRunner
 from jobrunner.engine.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.support.ids import AttemptId, StageName, job_id_from_number
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.testing import run_inline
 
 ATTEMPT = AttemptId(job_id_from_number(0), StageName("map"), 0, 0)
@@ -183,7 +183,7 @@ def planned(directory: Path, job: Job, settings: dict[str, object]) -> Any:
     for name in LINES_BY_FILE:
         (directory / name).write_text("one\ntwo\n")
     request = make_request(job, input=directory / "*.txt", output=directory / "out", reducers=3)
-    return prepare(request, resolve_settings(settings), slots=lambda: 1).plan
+    return prepare(request, checked_settings(settings), slots=lambda: 1).plan
 
 
 def lines_by_file(directory: Path, function: Any, settings: dict[str, object]) -> dict[str, int]:

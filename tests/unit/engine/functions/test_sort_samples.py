@@ -15,7 +15,7 @@ from jobrunner.dataset.tables.keys import SortKey
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.engine.functions.total_order import StrideSampler, cut_points
 from jobrunner.engine.shuffle import repartition
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 
 REDUCERS = 2_000
 
@@ -51,7 +51,7 @@ def test_submitter_samples_enough_of_sorted_input(tmp_path: Path) -> None:
     (tmp_path / "in").write_text("".join(f"{key:<100}\n" for key in keys.tolist()))
     job = Job(map=first_digits, reduce=Each(), partition=TotalOrder())
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=500)
-    cuts = prepare(request, resolve_settings(None), slots=lambda: 2).plan.stages[0].shuffle.cuts
+    cuts = prepare(request, checked_settings(None), slots=lambda: 2).plan.stages[0].shuffle.cuts
     assert cuts is not None
     assert largest_part(keys, np.array([int(cut[1:]) for cut in cuts])) < 1.2
 

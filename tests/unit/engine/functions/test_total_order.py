@@ -29,7 +29,7 @@ from jobrunner.engine.functions.keys import encode_key, encode_keys
 from jobrunner.engine.functions.total_order import cut_points
 from jobrunner.engine.shuffle.kernels.columns import compose
 from jobrunner.engine.shuffle.kernels.sorting import cut_order, sort_order
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.testing import run_inline
 
 keys = st.lists(st.binary(max_size=3), max_size=30)
@@ -73,7 +73,7 @@ def test_cut_points_are_deterministic() -> None:
         plans = []
         for _ in range(2):
             request = make_request(job, input=name, output=f"{name}-out", reducers=4)
-            plans.append(prepare(request, resolve_settings(None), slots=lambda: 2).plan)
+            plans.append(prepare(request, checked_settings(None), slots=lambda: 2).plan)
         cuts = plans[0].stages[0].shuffle.cuts
         assert cuts is not None and cuts == plans[1].stages[0].shuffle.cuts
         assert [int(cut[1:]) // 1_000 for cut in cuts] == pytest.approx([12, 25, 37], abs=1)
@@ -107,7 +107,7 @@ def test_sampling_accepts_every_valid_map_function(tmp_path: Path, job: Job) -> 
     lines = [f"{i:03}" for i in range(300)]
     (tmp_path / "in").write_text("".join(f"{line}\n" for line in lines))
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=3)
-    cuts = prepare(request, resolve_settings(None), slots=lambda: 2).plan.stages[0].shuffle.cuts
+    cuts = prepare(request, checked_settings(None), slots=lambda: 2).plan.stages[0].shuffle.cuts
     assert cuts == [encode_key("100"), encode_key("200")]
     assert run_inline(job, lines, reducers=3) == [(line, 1) for line in lines]
 
@@ -118,7 +118,7 @@ def test_sampling_error_names_map_function(tmp_path: Path) -> None:
     job = Job(map=lambda line: 1 // 0, reduce=Each(), partition=TotalOrder())
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=2)
     with pytest.raises(SpecError, match=r"partition: map .* failed on a sample .* ZeroDivisionError"):
-        prepare(request, resolve_settings(None), slots=lambda: 2)
+        prepare(request, checked_settings(None), slots=lambda: 2)
 
 
 def test_sample_positions_cover_all_files() -> None:

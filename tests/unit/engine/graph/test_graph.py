@@ -14,7 +14,7 @@ from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.engine.planner.locations import with_locations
 from jobrunner.protocol.locations import decode_locations
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.spec.plan_values import DataHost, Extent
 from jobrunner.testing import run_inline
 from tests.support.jobs.graph_jobs import sales_job
@@ -35,7 +35,7 @@ def collect(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, list[Any]]]:
 
 def planned(job: Job, directory: Path, **options: Any) -> BuiltJob:
     request = make_request(job, output=directory / "out", **options)
-    return prepare(request, resolve_settings({"input.split_files_max": 1}), slots=lambda: 2, one_host=True)
+    return prepare(request, checked_settings({"input.split_files_max": 1}), slots=lambda: 2, one_host=True)
 
 
 def test_join_orders_values_by_parent_then_by_task() -> None:

@@ -9,7 +9,7 @@ import pytest
 from jobrunner import Each, Job, SpecError, Sum, TotalOrder, batch, whole_split
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.engine.runtime.user_code import UserCodeError
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.testing import run_inline
 from tests.support.inline.map_fakes import mapped
 
@@ -77,7 +77,7 @@ def test_total_order_samples_whole_split_function(tmp_path: Path) -> None:
 
     job = Job(map=lines_of, reduce=Each(), partition=TotalOrder())
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=3)
-    cuts = prepare(request, resolve_settings(None), slots=lambda: 2).plan.stages[0].shuffle.cuts
+    cuts = prepare(request, checked_settings(None), slots=lambda: 2).plan.stages[0].shuffle.cuts
     assert cuts is not None and [cut[1:] for cut in cuts] == [b"100", b"200"]
 
 

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from jobrunner.consensus.core.interfaces import FollowerStatus, MemberList
+from jobrunner.consensus.core.membership import AddLearner, Change, Promote
 from jobrunner.consensus.core.messages import Member
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.group.membership import GroupMembership, replaceable, when_replaced
@@ -50,25 +51,28 @@ class FakeDriver:
     def status(self) -> Any:
         others = [one.id for one in (*self.members.voters, *self.members.learners) if one.id != A]
         follows = tuple(
-            FollowerStatus(id, 1, "replicate", 5_000 if id in self.silent else 0, id not in self.silent | self.behind)
-            for id in others
+            FollowerStatus(id, 5_000 if id in self.silent else 0, id not in self.silent | self.behind) for id in others
         )
         return SimpleNamespace(members=self.members, followers=follows, leader=A)
 
     async def read_barrier(self) -> None:
         pass
 
-    async def add_learner(self, wanted: Member) -> MemberList:
-        return self._become(learners=(*self.members.learners, wanted))
+    async def change_members(self, change: Change) -> MemberList:
+        if isinstance(change, AddLearner):
+            return self._become(learners=(*self.members.learners, change.member))
+        if isinstance(change, Promote):
+            return self._promote(change.member)
+        return self._remove(change.member)
 
-    async def promote(self, id: MemberId) -> MemberList:
+    def _promote(self, id: MemberId) -> MemberList:
         if id in self.behind:
             raise MemberBehind("behind", member=id)
         found = next(one for one in self.members.learners if one.id == id)
         rest = tuple(one for one in self.members.learners if one.id != id)
         return self._become(voters=(*self.members.voters, found), learners=rest)
 
-    async def remove(self, id: MemberId) -> MemberList:
+    def _remove(self, id: MemberId) -> MemberList:
         voters = tuple(one for one in self.members.voters if one.id != id)
         return self._become(voters=voters, learners=tuple(one for one in self.members.learners if one.id != id))
 

@@ -229,7 +229,7 @@ def test_exceeding_limit_is_rejected_without_side_effects(bench: LockHarness) ->
         assert isinstance(bench.lock(clients[0], name, delay=delay)[1], OperationRefusal)
     for ttl_ms in (1, 10**9):
         with pytest.raises(Refused, match="ttl"):
-            bench.service.open("k", "o", ttl_ms, 0)
+            bench.service.open("k", "o", ttl_ms)
 
 
 def test_request_beyond_unacknowledged_limit_is_not_applied(bench: LockHarness) -> None:

@@ -32,7 +32,7 @@ def test_client_operations_use_no_task_and_respond_when_applied(tmp_path: Path) 
     async def main() -> None:
         server = MasterServer(config, LogStore.open(str(directory), consensus_settings(settings)), load_master_web)
         asked, left = _watched(server)
-        address = await server.start(None, "127.0.0.1", 0)
+        address = await server.start("127.0.0.1", 0)
         try:
             await until(lambda: server._controller is not None)
             connection = await dial(

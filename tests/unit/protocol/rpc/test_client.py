@@ -11,7 +11,7 @@ import pytest
 
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.rpc.connection import Connection
-from jobrunner.protocol.rpc.server import RpcServer, bind
+from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.support.errors import Denied, NotLeader, Refused, SpecError, Unavailable, Unknown
 from tests.support.fakes.rpc import (
     CLUSTER,
@@ -74,7 +74,7 @@ class FakeMaster(Recorder):
             return f"of {self.number}".encode()
 
         self.server.values["/blobs/"] = blob
-        self.address = await self.server.start(bind("127.0.0.1", port))
+        self.address = await self.server.start(port=port)
 
     async def stop(self) -> None:
         """Stop abruptly, like kill -9."""

@@ -237,9 +237,6 @@ def test_queue_stalled_for_session_ttl_aborts_connection() -> None:
         def now(self) -> float:
             return time.monotonic() + self.offset
 
-        def wall(self) -> float:
-            return 0.0
-
     async def main() -> None:
         handler, clock = Recorder(), Jumping()
         async with serving(handler, clock=clock) as server:

@@ -372,21 +372,6 @@ def test_address_round_trip() -> None:
     assert split_address("[::1]") == ("::1", 0) and split_address("h:x") == ("h", 0) and split_address("") == ("", 0)
 
 
-def test_server_listens_on_prebound_socket() -> None:
-    """Ports are chosen before the processes start, and binding again would be a race."""
-
-    async def main() -> None:
-        sock = bind("127.0.0.1", 0)
-        server = RpcServer(cluster_id=CLUSTER, cluster_token=TOKEN, settings=SETTINGS, handler=Recorder())
-        address = await server.start(sock)
-        assert address == f"127.0.0.1:{sock.getsockname()[1]}"
-        connection = await dial(address)
-        await server.stop()
-        await connection.closed.wait()
-
-    run(main)
-
-
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 def test_caller_that_stops_reading_a_value_is_disconnected(monkeypatch: pytest.MonkeyPatch, loop: str) -> None:
     """Otherwise a suspended `jobrunner backup` would hold a copy of the state in the leader's memory."""

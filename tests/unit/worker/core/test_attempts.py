@@ -23,7 +23,7 @@ def test_attempt_is_prepared_run_and_reported() -> None:
     """The full lifecycle of a successful attempt."""
     worker, item = Worker(), start(1)
     assert worker.instruct(item) == [todo.PrepareAttempt(item)]
-    assert worker.core.phase(item.attempt) is AttemptPhase.PREPARING
+    assert worker.core._attempts[item.token].phase is AttemptPhase.PREPARING
     assert worker.core.prepared(item.token, 10) == [todo.StartSlot(1, JOB), todo.RunAttempt(1, item)]
     assert worker.core.running_on(1) == item
     assert worker.core.ended(map_done(item)) == []
@@ -37,7 +37,7 @@ def test_slot_is_reused_for_successive_attempts() -> None:
     """A process per attempt would cost a fork each."""
     worker, items = Worker(slots=1), [start(1), start(2)]
     assert kinds(worker.run(*items)) == ["StartSlot", "RunAttempt"]
-    assert worker.core.phase(items[1].attempt) is AttemptPhase.READY
+    assert worker.core._attempts[items[1].token].phase is AttemptPhase.READY
     assert worker.core.ended(map_done(items[0])) == [todo.RunAttempt(1, items[1])]
 
 
@@ -392,7 +392,7 @@ def test_every_event_is_safe_in_every_phase(phase: AttemptPhase, event: str) -> 
         worker.core.prepared(item.token, 10)
     if phase is AttemptPhase.ENDED:
         worker.core.ended(map_done(item))
-    assert worker.core.phase(item.attempt) is phase
+    assert worker.core._attempts[item.token].phase is phase
     events = {
         "prepared": lambda: worker.core.prepared(item.token, 10),
         "ended": lambda: worker.core.ended(map_done(item)),

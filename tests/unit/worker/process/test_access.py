@@ -20,7 +20,7 @@ from jobrunner.engine.planner.plan import JobPlan, Splits, group_inputs, path_of
 from jobrunner.protocol.values import INPUT_PATHS_MAX, DenialKind, TaskKind
 from jobrunner.protocol.worker import Denial, Start
 from jobrunner.support.ids import AttemptId, Hash, StageName, Token
-from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.spec.plan_values import InputFile
 from jobrunner.worker.process import commit_task
 from tests.support.inline.splits import sized_splits
@@ -35,7 +35,7 @@ def plan(tmp_path: Path) -> JobPlan:
         (tmp_path / name).write_text("word\n")
     job = Job(map=str.split, reduce=Sum())
     request = make_request(job, input=[tmp_path / "a", tmp_path / "b"], output=tmp_path / "shared/out")
-    plan = prepare(request, resolve_settings({"input.split_files_max": 1}), slots=lambda: 1, one_host=True).plan
+    plan = prepare(request, checked_settings({"input.split_files_max": 1}), slots=lambda: 1, one_host=True).plan
     committer_for(plan).write_sentinel()
     return plan
 
