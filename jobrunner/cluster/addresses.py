@@ -22,9 +22,9 @@ from typing import TypeVar
 
 import msgspec
 
-from jobrunner.cluster.directory import ClusterDir, Daemon, check_hosts, family_of
+from jobrunner.cluster.directory import ClusterDir, Daemon, check_hosts
 from jobrunner.protocol.host import is_loopback
-from jobrunner.protocol.rpc.address import ip_of, parse_host_port, split_address
+from jobrunner.protocol.rpc.address import family_of, ip_of, parse_host_port, split_address
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.signals import signal_handler

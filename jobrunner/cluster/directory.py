@@ -28,7 +28,7 @@ from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.storage.store import BOOTSTRAP_FILE, MEMBER_FILE, init_store, read_identity
 from jobrunner.master.config import check_new_group, check_same_rules
 from jobrunner.protocol.host import default_slots, is_loopback, ui_address
-from jobrunner.protocol.rpc.address import canonical_host, join_address, split_address
+from jobrunner.protocol.rpc.address import canonical_host, family_of, join_address, split_address
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.protocol.values import ReservedSlot
 from jobrunner.support.errors import CorruptData, SpecError
@@ -480,12 +480,6 @@ def free_ports(host: str, count: int) -> list[int]:
     if len(ports) < count:
         raise SpecError(f"cannot find {count} free ports on {host} between {_PORTS.start} and {_PORTS.stop}")
     return ports
-
-
-def family_of(host: str) -> socket.AddressFamily:
-    if ":" in host:
-        return socket.AF_INET6
-    return socket.AF_INET
 
 
 def _reserve_port(host: str, port: int) -> bool:

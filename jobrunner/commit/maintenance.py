@@ -1,19 +1,19 @@
 """`verify`, `recover` and `gc` for every kind of output. Storage errors are raised as SpecError."""
 
 import os
-from collections.abc import Container, Iterator
-from contextlib import contextmanager
+from collections.abc import Container
 
 from jobrunner.commit.reader import VerifyReport
 from jobrunner.commit.recovery import Leftover, RecoveryResult
 from jobrunner.commit.registry import committer_at
-from jobrunner.data.storage.urls import is_local, local_path, shown_url
+from jobrunner.data.storage.filesystem import storage_errors
+from jobrunner.data.storage.urls import is_local, local_path
 from jobrunner.support.errors import SpecError
 
 
 def verify(url: str) -> VerifyReport:
     """Compare the files of an output with its manifest, or those of a table with its metadata."""
-    with _storage_errors(url):
+    with storage_errors(f"cannot access {url}", brief=True):
         committer = committer_at(url)
         if is_local(url) and not os.path.isdir(local_path(url)) and not committer.recognizes(url):
             raise SpecError(f"{url!r} is neither the output directory of a job nor a table")
@@ -22,7 +22,7 @@ def verify(url: str) -> VerifyReport:
 
 def recover(url: str) -> list[RecoveryResult]:
     """Finish the commits that were decided but interrupted, and return a result for each job with files left."""
-    with _storage_errors(url):
+    with storage_errors(f"cannot access {url}", brief=True):
         return committer_at(url).open_location(url).recover()
 
 
@@ -31,7 +31,7 @@ class OutputGarbage:
 
     def __init__(self, url: str) -> None:
         self._url = url
-        with _storage_errors(url):
+        with storage_errors(f"cannot access {url}", brief=True):
             self._location = committer_at(url).open_location(url)
             self.leftovers = self._location.leftovers()
 
@@ -42,13 +42,5 @@ class OutputGarbage:
         return [leftover for leftover in self.leftovers if leftover.job not in needed and (leftover.job or not needed)]
 
     def delete(self, leftover: Leftover) -> None:
-        with _storage_errors(self._url):
+        with storage_errors(f"cannot access {self._url}", brief=True):
             self._location.delete(leftover)
-
-
-@contextmanager
-def _storage_errors(url: str) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise SpecError(f"cannot access {shown_url(url)}: {shown_url(error.strerror or str(error))}") from error

@@ -8,6 +8,7 @@ from jobrunner.commit.bad_records import kept_records
 from jobrunner.commit.reader import NoOutput, Output
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import is_table
+from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT
 from jobrunner.support.errors import SpecError
@@ -75,9 +76,7 @@ def _open_table(url: str, name: str, format: OutputFormat | str | None) -> Outpu
     from jobrunner.commit.lakehouse.maintenance import open_kept_records, open_table_output
 
     sys.audit(_UNOBSERVED, url)
-    try:
+    with storage_errors(f"{url} cannot be read", brief=True):
         if name == BAD_RECORDS_NAME:
             return open_kept_records(url, format)
         return open_table_output(url, format)
-    except OSError as error:
-        raise SpecError(f"{shown_url(url)} cannot be read: {shown_url(error.strerror or str(error))}") from error

@@ -23,7 +23,7 @@ from jobrunner.data.formats.lazy_imports import arrow, conversion, pa, row_value
 from jobrunner.data.formats.outputs import OutputFormat, StoredPart
 from jobrunner.data.formats.registry import BUILT_IN, is_built_in, manifest_entry, output_format, stored_format
 from jobrunner.data.formats.textual.lines import split_lines
-from jobrunner.data.storage.filesystem import open_filesystem, open_input
+from jobrunner.data.storage.filesystem import open_filesystem, open_input, storage_errors
 from jobrunner.data.storage.partition_columns import partition_types, path_columns, typed_values
 from jobrunner.data.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
 from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT
@@ -365,10 +365,8 @@ def _check_kept_files(output: str, manifest: Manifest) -> None:
     from jobrunner.data.storage.capabilities import open_store
 
     store, path = open_store(output)
-    try:
+    with storage_errors(f"{output} cannot be read", brief=True):
         files = store.list_files(f"{path}/{ROOT}/{manifest.job}")
-    except OSError as error:
-        raise SpecError(f"{shown_url(output)} cannot be read: {shown_url(error.strerror or str(error))}") from error
     missing = kept - {file.removeprefix(f"{path}/") for file in files}
     if missing:
         message = f"{shown_url(output)}: {len(missing)} of {len(manifest.files)} files that _SUCCESS lists are missing"
@@ -563,32 +561,21 @@ def part_problems(path: str, part: Part, *, counts_lines: bool) -> Iterator[str]
         if is_local(full) and not stat.S_ISREG(os.lstat(full).st_mode):
             yield f"{part.name} is not a file"
             return
-        measured = _measure(full)
+        size = lines = crc = 0
+        with open_input(full) as file:
+            while data := file.read(_READ_BYTES):
+                size += len(data)
+                lines += data.count(b"\n")
+                crc = crc32(data, crc)
     except (FileNotFoundError, NotADirectoryError):
         yield f"{part.name} is missing"
         return
-    if measured.bytes != part.bytes:
-        yield f"{part.name} has {measured.bytes} bytes, not {part.bytes}"
+    if size != part.bytes:
+        yield f"{part.name} has {size} bytes, not {part.bytes}"
     algorithm, _, digest = part.checksum.partition(":")
     if algorithm != "crc32":
         yield f"{part.name}: checksum {part.checksum!r} uses an unsupported algorithm"
-    elif measured.crc32 != digest:
-        yield f"{part.name} has checksum {measured.crc32}, not {digest}"
-    if counts_lines and not compression_of(part.name) and measured.lines != part.records:
-        yield f"{part.name} has {measured.lines} records, not {part.records}"
-
-
-class _FileMeasurement(msgspec.Struct, frozen=True):
-    bytes: int
-    lines: int
-    crc32: str
-
-
-def _measure(path: str) -> _FileMeasurement:
-    size = lines = crc = 0
-    with open_input(path) as file:
-        while data := file.read(_READ_BYTES):
-            size += len(data)
-            lines += data.count(b"\n")
-            crc = crc32(data, crc)
-    return _FileMeasurement(size, lines, f"{crc:08x}")
+    elif f"{crc:08x}" != digest:
+        yield f"{part.name} has checksum {crc:08x}, not {digest}"
+    if counts_lines and not compression_of(part.name) and lines != part.records:
+        yield f"{part.name} has {lines} records, not {part.records}"

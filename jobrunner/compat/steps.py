@@ -19,8 +19,7 @@ from jobrunner.compat.tasks import CombinerFilter, OutputSink, Pipeline, Shuffle
 from jobrunner.compat.workspace import Filter, TaskSetup
 from jobrunner.data.formats.binary.sequence import CODECS, SequenceFile
 from jobrunner.data.formats.inputs import FileInputFormat
-from jobrunner.data.storage.filesystem import open_input
-from jobrunner.data.storage.urls import shown_url
+from jobrunner.data.storage.filesystem import open_input, storage_errors
 from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.support.errors import SpecError
 
@@ -207,11 +206,8 @@ class SideFiles(contextlib.ExitStack):
         name = name or os.path.basename(os.path.normpath(path))
         if "://" in path:
             path = os.path.join(self.enter_context(tempfile.TemporaryDirectory()), os.path.basename(url))
-            try:
-                with open_input(url) as source, open(path, "wb") as copy:
-                    shutil.copyfileobj(source, copy)
-            except OSError as error:
-                raise SpecError(shown_url(f"{option}: {url} cannot be read: {error}")) from error
+            with storage_errors(f"{option}: {url} cannot be read"), open_input(url) as source, open(path, "wb") as copy:
+                shutil.copyfileobj(source, copy)
         if not os.path.exists(path):
             raise SpecError(f"{option} names the file {url!r}, which does not exist")
         path = os.path.abspath(path)

@@ -20,6 +20,7 @@ ClientId = NewType("ClientId", int)  # A client's session for locks and keys. Dr
 Token = NewType("Token", int)
 Epoch = NewType("Epoch", int)  # One per leadership. Strictly increasing.
 Hash = NewType("Hash", str)  # SHA-256 of a blob, 64 hex digits.
+HASH = re.compile(r"[0-9a-f]{64}")
 Natural = Annotated[int, msgspec.Meta(ge=0)]  # Validated on decoding, because masters use it as an index.
 
 _DIGITS = "0123456789abcdefghjkmnpqrstvwxyz"

@@ -17,7 +17,6 @@ import fcntl
 import json
 import logging
 import os
-import re
 import time
 import uuid
 from collections.abc import Callable, Iterable, Sequence
@@ -35,14 +34,13 @@ from jobrunner.protocol.values import Capacity, TaskKind
 from jobrunner.protocol.worker import Start
 from jobrunner.support.encoding import big_integers
 from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError
-from jobrunner.support.ids import AttemptId, DirectoryId, Hash, JobId
+from jobrunner.support.ids import HASH, AttemptId, DirectoryId, Hash, JobId
 from jobrunner.support.settings.structs import ResumeSection, Settings
 from jobrunner.support.system.directory_watch import check_own_directory
 from jobrunner.support.system.files import empty_directory, make_directories, remove_tree, write_atomically
 from jobrunner.worker.logs import prune_logs
 
 IDENTITY_FILE = "directory.json"
-_HASH = re.compile(r"[0-9a-f]{64}")
 _UNLINK_BYTES_MAX = 16 << 20  # Deleting a larger file could delay heartbeats, so it goes to the trash.
 _JOB_FOLDERS = ("responses", "scratch", "blocks")  # Each has one subdirectory per job.
 
@@ -138,7 +136,7 @@ def adopt_directory(path: str, cluster_id: str) -> None:
 
 def blob_file(directory: Directory, blob: Hash) -> str:
     """Return the path of a blob. Raises CorruptData if `blob` is not a hash, which prevents path traversal."""
-    if not _HASH.fullmatch(blob):
+    if not HASH.fullmatch(blob):
         raise CorruptData(f"invalid blob name: {blob!r}")
     return directory.below("blobs", blob)
 

@@ -11,7 +11,6 @@ directories, and prune the oldest jobs when there are too many or the disk is ne
 import contextlib
 import logging
 import os
-import re
 import shutil
 import threading
 from collections.abc import Container, Sequence
@@ -23,7 +22,7 @@ from jobrunner.data.storage.filesystem import open_filesystem, use_config_dir
 from jobrunner.data.storage.urls import is_local, local_path, refuse_password, scheme_of, shown_url
 from jobrunner.protocol.values import LogChunk
 from jobrunner.protocol.worker import AttemptFailure, CommitTaskResult, Ended
-from jobrunner.support.ids import AttemptId, JobId
+from jobrunner.support.ids import HASH, AttemptId, JobId
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import make_directories, start_of, write_atomically
 
@@ -195,7 +194,7 @@ REPLAY_FILES = ("plan", "code")
 
 
 def is_replay_file(name: str) -> bool:
-    return name in REPLAY_FILES or re.fullmatch(r"[0-9a-f]{64}", name) is not None
+    return name in REPLAY_FILES or HASH.fullmatch(name) is not None
 
 
 def replay_file(cluster_dir: str, job: JobId, name: str) -> str:

@@ -404,11 +404,8 @@ def sentinel(plan: "JobPlan") -> Iterator[None]:
     from jobrunner.commit.registry import committer_for
 
     committer = committer_for(plan)
-    try:
+    with storage_errors(f"output: cannot write to {plan.output.url}", brief=True):
         committer.write_sentinel()
-    except OSError as error:
-        reason = shown_url(error.strerror or str(error))
-        raise SpecError(f"output: cannot write to {shown_url(plan.output.url)}: {reason}") from error
     try:
         yield
     except JobrunnerError as error:

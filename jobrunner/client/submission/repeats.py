@@ -15,7 +15,7 @@ from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.preparation import choose_output
 from jobrunner.data.formats.inputs import FileInputFormat
-from jobrunner.data.storage.filesystem import preload
+from jobrunner.data.storage.filesystem import preload, storage_errors
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.planning_cache import forget_results, sharing_results
 from jobrunner.data.storage.traffic import BackgroundCall, traffic
@@ -77,11 +77,8 @@ def _find_commit(request: JobRequest, settings: Settings) -> Commit | None:
     if request.key is None:
         return None
     committer, output_request = choose_output(request, settings)
-    try:
+    with storage_errors(f"output: cannot look for the job_id at {request.output}", brief=True):
         return committer.find_commit(output_request, request.key.text)
-    except OSError as error:
-        reason = shown_url(error.strerror or str(error))
-        raise SpecError(f"output: cannot look for the job_id at {shown_url(request.output)}: {reason}") from error
 
 
 def _end_if_committed(request: JobRequest, commit: Commit | None) -> None:

@@ -44,6 +44,7 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.tabular.parquet import Compression
 from jobrunner.data.formats.tabular.parquet_footers import Footer
+from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.urls import refuse_password, shown_url
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import new_job_id
@@ -104,10 +105,8 @@ def _table_named(url: str, format: OutputFormat | str | None) -> TableAddress:
         if not isinstance(resolved, LakehouseFormat) or resolved._pinned is not None or resolved.columns:
             raise SpecError("the format to compact must be delta or iceberg, without a version, a snapshot or columns")
         return resolved._address(url)
-    try:
+    with storage_errors(f"{url} cannot be read", brief=True):
         address = find_table(url)
-    except OSError as error:
-        raise SpecError(shown_url(f"{url} cannot be read: {error.strerror or error}")) from error
     if address is None:
         raise SpecError(f"{shown_url(url)!r} is not an existing Delta or Iceberg table")
     return address

@@ -26,7 +26,7 @@ from jobrunner.commit.object_store.publish import describe_lock_holder, find_loc
 from jobrunner.commit.object_store.staging import inspect_store_output
 from jobrunner.data.storage.capabilities import StoreCapabilities, capabilities_of, open_store
 from jobrunner.data.storage.concurrency import concurrently
-from jobrunner.data.storage.filesystem import is_file_server
+from jobrunner.data.storage.filesystem import is_file_server, storage_errors
 from jobrunner.data.storage.hdfs import FileTree, RenameResult, open_tree, probe_renames
 from jobrunner.data.storage.object_store import ObjectStore
 from jobrunner.data.storage.planning_cache import shared_result
@@ -122,11 +122,8 @@ def _checking(url: str, inputs: Iterable[str]) -> Iterator[str]:
     """Validate and yield the canonical URL. Convert storage errors in the body into SpecError."""
     output = canonical_store_output(url)
     _check_inputs(output, inputs)
-    try:
+    with storage_errors(f"output: cannot write to {output}", brief=True):
         yield output
-    except OSError as error:
-        reason = shown_url(error.strerror or str(error))
-        raise SpecError(f"output: cannot write to {shown_url(output)}: {reason}") from error
 
 
 def _try_renames(tree: FileTree, path: str) -> RenameResult:

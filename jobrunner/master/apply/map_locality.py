@@ -29,4 +29,4 @@ def count_locality(state: MasterState, job: JobRecord, stage: StageRecord, parti
     if hosts := state.blobs.locations(stage.spec.locations).of(partition):
         session = state.sessions.live.get(worker)
         is_local = session is not None and any(_is_on(session, host) for host in hosts)
-        add_counts(job.counters, {LOCAL_MAPS: int(is_local), REMOTE_MAPS: int(not is_local)})
+        add_counts(job.tally.counters, {LOCAL_MAPS: int(is_local), REMOTE_MAPS: int(not is_local)})

@@ -100,7 +100,7 @@ def _discard_tasks(state: MasterState, job: JobRecord) -> None:
     job.version += 1
     others = [
         (session, [token for token, running in attempts.items() if running.attempt.job != id])
-        for session, attempts in state.attempts.items()
+        for session, attempts in state.assigned.by_session.items()
     ]
     state.assigned = AssignmentIndex()
     index_attempts(state, others)
@@ -241,7 +241,7 @@ def _submit(state: MasterState, command: commands.Submit) -> Result:
         check_stages(submit.stages)
     except SpecError as error:
         raise Refused(f"job {submit.job}: {error}") from None
-    missing = [hash for hash in submit.blobs if not state.blobs.has(hash)]
+    missing = [hash for hash in submit.blobs if hash not in state.blobs.whole]
     if missing:
         raise Refused(f"job {submit.job}: blob {missing[0][:12]} is missing; upload it first")
     for spec in submit.stages:

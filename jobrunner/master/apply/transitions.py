@@ -267,16 +267,7 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
     running = _finish(state, job, stage, item)
     before = job.written.bytes
     job.add_written(item.files)
-    _note_run(
-        state,
-        job,
-        stage,
-        running,
-        partition,
-        ran_ms=item.ran_ms,
-        read=item.read_bytes,
-        written=job.written.bytes - before,
-    )
+    _note_run(state, job, stage, running, item, read=item.read_bytes, written=job.written.bytes - before)
     _count(state, job, stage, reporter, item, is_rerun=job.is_counted)
     _check_tally(state, job, stage, item)
     return Verdict.WON
@@ -388,7 +379,7 @@ def _record_output(
     is_counted = stage.owner[partition] > 0  # The task has produced output before, even if it was since discarded.
     running = _finish(state, job, stage, item)
     if isinstance(item, MapResult):
-        _note_run(state, job, stage, running, partition, ran_ms=item.ran_ms, read=item.read_bytes, written=item.bytes)
+        _note_run(state, job, stage, running, item, read=item.read_bytes, written=item.bytes)
     stage.record_output(
         partition, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=item.digest, bytes=item.bytes
     )
@@ -429,7 +420,7 @@ def _end_commit_task(
         _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
         return Verdict.GONE
     running = _finish(state, job, stage, item)
-    _note_run(state, job, stage, running, 0, ran_ms=item.ran_ms)
+    _note_run(state, job, stage, running, item)
     owner = SessionId(max(0, reporter))  # The column is unsigned.
     stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=0, bytes=0)
     if item.outcome == CommitOutcome.REFUSED and job.error is None:
@@ -482,17 +473,17 @@ def _note_run(
     job: JobRecord,
     stage: StageRecord,
     running: AssignedAttempt | None,
-    partition: int,
+    item: MapResult | OutputResult | CommitTaskResult,
     *,
-    ran_ms: int,
     read: int = 0,
     written: int = 0,
 ) -> None:
     """Record the statistics of the accepted attempt. `running` is None if the attempt was presumed lost."""
-    began_ms = estimate_start_ms(running, ended_ms=state.at_ms, ran_ms=ran_ms) - job.submitted_ms
+    partition = item.attempt.partition
+    began_ms = estimate_start_ms(running, ended_ms=state.at_ms, ran_ms=item.ran_ms) - job.submitted_ms
     if running is not None and running.token != stage.last_token[partition]:  # A later attempt started elsewhere.
         stage.note_begun(partition, began_ms, state.sessions.live[running.session].name)
-    stage.note_run(partition, began_ms, ran_ms, read, written)
+    stage.note_run(partition, began_ms, item.ran_ms, read, written)
 
 
 def _end_if_running(

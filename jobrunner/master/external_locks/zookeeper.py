@@ -5,6 +5,7 @@
 The two recipes ignore each other's nodes. This implementation waits for both kinds, and for kazoo's read locks.
 """
 
+import contextlib
 import logging
 import re
 import socket
@@ -40,10 +41,8 @@ class _DisconnectingHandler(SequentialThreadingHandler):  # type: ignore[misc]
     def disconnect(self) -> None:
         self._is_disconnected = True
         if self._socket is not None:
-            try:
+            with contextlib.suppress(OSError):  # Already closed.
                 self._socket.shutdown(socket.SHUT_RDWR)
-            except OSError:  # Already closed.
-                pass
 
 
 class ZooKeeperSession:
@@ -106,12 +105,10 @@ class ZooKeeperSession:
         own_node = self._own_node(queue, job)
         if own_node is None:
             node = f"{lock}/{self._node.format(job)}"
-            try:
+            with contextlib.suppress(NodeExistsError):  # Another client created the path concurrently.
                 self._call(
                     "create", node, f"jobrunner job {job}".encode(), ephemeral=True, sequence=True, makepath=True
                 )
-            except NodeExistsError:  # Another client created the path concurrently.
-                pass
             queue = self._queue(lock)
             own_node = self._own_node(queue, job)
         if not queue:
@@ -143,10 +140,8 @@ class ZooKeeperSession:
         """Delete this job's node. The parent path is kept because other clients may be about to use it."""
         own_node = self._own_node(self._queue(lock), job)
         if own_node is not None:
-            try:
+            with contextlib.suppress(NoNodeError):
                 self._call("delete", f"{lock}/{own_node}")
-            except NoNodeError:
-                pass
 
     def end(self) -> None:
         self._client.stop()

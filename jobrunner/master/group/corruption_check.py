@@ -124,7 +124,7 @@ def _cluster_fields(state: MasterState) -> object:
         state.level, state.epoch, locks.last_token, list(state.jobs), list(state.active),
         list(sessions.live.values()), list(sessions.by_directory.items()), list(sessions.lost.items()),
         list(sessions.draining.items()),
-        [(session, list(tokens)) for session, tokens in state.attempts.items()], list(locks.paths.items()),
+        [(session, list(tokens)) for session, tokens in state.assigned.by_session.items()], list(locks.paths.items()),
         list(state.ended_counts.items()), state.blobs.names(), service.limits, list(service.clients.by_key.items()),
         service.clients.version, list(names.delayed.items()), names.forced, keys.revision, keys.bytes,
         keys.history_bytes, keys.compacted, state.outbox, state.totals, state.external_locks,

@@ -393,7 +393,7 @@ class Controller:
             usage=self._usage,
             failures=self._failures,
             locator=self._locator,
-            attempts_ahead=self._prefetch_depth,
+            prefetch_depth=self._prefetch_depth,
             now=now,
             placements_max=self._limits.placements_max,
         )

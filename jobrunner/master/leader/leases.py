@@ -29,49 +29,6 @@ def beacon_ms_of(times: SessionSection, workers: int) -> int:
     return max(times.beacon_ms, workers * 1000 // HEARTBEATS_PER_S_MAX)
 
 
-class Leases:
-    """Worker session deadlines, in seconds on the caller's monotonic clock."""
-
-    def __init__(self, ttl_s: float) -> None:
-        self.ttl_s = ttl_s  # Applies to future grants and renewals.
-        self._deadlines: dict[SessionId, float] = {}
-        self._gone: dict[SessionId, str] = {}
-        self._earliest = -inf  # A lower bound. Renewals do not update it, which costs `lost` one extra scan.
-
-    def follow(self, sessions: Iterable[SessionId], now: float) -> None:
-        """Track exactly these sessions. New ones get a full lease."""
-        self._deadlines = {id: self._deadlines.get(id, now + self.ttl_s) for id in sessions}
-        self._earliest = -inf
-        self._gone = {id: reason for id, reason in self._gone.items() if id in self._deadlines}
-
-    def renew(self, session: SessionId, now: float) -> None:
-        if session in self._deadlines:
-            self._deadlines[session] = now + self.ttl_s
-            self._gone.pop(session, None)
-
-    def give_up(self, session: SessionId, reason: str) -> None:
-        """Mark a session as lost before its lease expires, because its process has exited."""
-        if session in self._deadlines:
-            self._gone[session] = reason
-
-    def add_gap(self, seconds: float) -> None:
-        self._deadlines = {id: deadline + seconds for id, deadline in self._deadlines.items()}
-
-    def lost(self, now: float) -> list[tuple[SessionId, str]]:
-        """Return the sessions to end, each with a human-readable reason."""
-        expired = list(self._gone.items())
-        if now < self._earliest:
-            return expired
-        self._earliest = min(self._deadlines.values(), default=inf)
-        for id, deadline in self._deadlines.items():
-            if deadline <= now and id not in self._gone:
-                expired.append((id, f"no heartbeat for {self.ttl_s:g} s"))
-        return expired
-
-    def remaining(self, session: SessionId, now: float) -> float:
-        return self._deadlines.get(session, now) - now
-
-
 K = TypeVar("K", bound=Hashable)
 
 
@@ -79,27 +36,64 @@ class Deadlines(Generic[K]):
     """Deadlines with per-key durations, in seconds on the caller's monotonic clock."""
 
     def __init__(self) -> None:
-        self._at: dict[K, float] = {}
+        self.at: dict[K, float] = {}
         self._first = inf  # A lower bound that lets most calls of `due` return immediately.
 
-    def follow(self, durations_ms: Mapping[K, int], now: float) -> None:
+    def follow(self, durations_ms: Mapping[K, float], now: float) -> None:
         """Track exactly these keys. New ones get their full duration."""
-        self._at = {key: self._at.get(key, now + duration / 1000) for key, duration in durations_ms.items()}
-        self._first = min(self._at.values(), default=inf)
+        self.at = {key: self.at.get(key, now + duration / 1000) for key, duration in durations_ms.items()}
+        self._first = min(self.at.values(), default=inf)
 
-    def renew(self, key: K, duration_ms: int, now: float) -> None:
-        if key in self._at:
-            self._at[key] = now + duration_ms / 1000
+    def renew(self, key: K, duration_ms: float, now: float) -> None:
+        if key in self.at:
+            self.at[key] = now + duration_ms / 1000
 
     def add_gap(self, seconds: float) -> None:
-        self._at = {key: at + seconds for key, at in self._at.items()}
+        self.at = {key: at + seconds for key, at in self.at.items()}
         self._first += seconds
 
     def due(self, now: float) -> list[K]:
         if now < self._first:
             return []
-        self._first = min(self._at.values(), default=inf)
-        return [key for key, at in self._at.items() if at <= now]
+        self._first = min(self.at.values(), default=inf)
+        return [key for key, at in self.at.items() if at <= now]
+
+
+class Leases:
+    """Worker session deadlines, in seconds on the caller's monotonic clock."""
+
+    def __init__(self, ttl_s: float) -> None:
+        self.ttl_s = ttl_s  # Applies to future grants and renewals.
+        self._deadlines: Deadlines[SessionId] = Deadlines()
+        self._gone: dict[SessionId, str] = {}
+
+    def follow(self, sessions: Iterable[SessionId], now: float) -> None:
+        """Track exactly these sessions. New ones get a full lease."""
+        self._deadlines.follow(dict.fromkeys(sessions, 1000 * self.ttl_s), now)
+        self._gone = {id: reason for id, reason in self._gone.items() if id in self._deadlines.at}
+
+    def renew(self, session: SessionId, now: float) -> None:
+        self._deadlines.renew(session, 1000 * self.ttl_s, now)
+        self._gone.pop(session, None)
+
+    def give_up(self, session: SessionId, reason: str) -> None:
+        """Mark a session as lost before its lease expires, because its process has exited."""
+        if session in self._deadlines.at:
+            self._gone[session] = reason
+
+    def add_gap(self, seconds: float) -> None:
+        self._deadlines.add_gap(seconds)
+
+    def lost(self, now: float) -> list[tuple[SessionId, str]]:
+        """Return the sessions to end, each with a human-readable reason."""
+        expired = list(self._gone.items())
+        for id in self._deadlines.due(now):
+            if id not in self._gone:
+                expired.append((id, f"no heartbeat for {self.ttl_s:g} s"))
+        return expired
+
+    def remaining(self, session: SessionId, now: float) -> float:
+        return self._deadlines.at.get(session, now) - now
 
 
 class LockTimers:

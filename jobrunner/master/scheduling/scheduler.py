@@ -97,7 +97,7 @@ _SKIPPED_MAX = 1_000  # Tasks skipped per job and tick because they cannot run o
 JOBS_AHEAD = 4  # Per-worker limit on jobs that are being set up or awaiting their first task.
 JOBS_BEGUN = 32  # Per-worker limit on started jobs. Each has a process on every worker that runs its tasks.
 _SETUP = StageName(TaskKind.SETUP.value)
-AttemptsAhead = Callable[[JobRecord, StageRecord], int]
+PrefetchDepth = Callable[[JobRecord, StageRecord], int]
 
 
 class OpenTasks:
@@ -139,7 +139,7 @@ class OpenTasks:
 class Placer:
     """Task placement for one tick.
 
-    `attempts_ahead` returns a stage's prefetch depth per slot.
+    `prefetch_depth` returns a stage's prefetch depth per slot.
     """
 
     def __init__(
@@ -150,7 +150,7 @@ class Placer:
         usage: UsageHistory,
         failures: FailureTracker,
         locator: InputLocator,
-        attempts_ahead: AttemptsAhead,
+        prefetch_depth: PrefetchDepth,
         *,
         now: float,
         placements_max: int,
@@ -161,7 +161,7 @@ class Placer:
         self._usage = usage
         self._failures = failures
         self._locator = locator
-        self._prefetch_depth = attempts_ahead
+        self._prefetch_depth = prefetch_depth
         self._now = now
         self._max = placements_max
         self._candidates: dict[int, LeastLoadedWorkers] = {}  # By depth.

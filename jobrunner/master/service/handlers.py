@@ -285,7 +285,8 @@ class RequestDispatcher:
 
     async def _have_blobs(self, message: client_protocol.HaveBlobs) -> client_protocol.MissingBlobs:
         self._master.leading().touch_blobs(message.hashes, self._master.now())
-        return client_protocol.MissingBlobs([hash for hash in message.hashes if not self._master.state.blobs.has(hash)])
+        stored = self._master.state.blobs.whole
+        return client_protocol.MissingBlobs([hash for hash in message.hashes if hash not in stored])
 
     async def _put_blob(self, message: client_protocol.PutBlob) -> Ack:
         self._master.leading()
@@ -318,7 +319,7 @@ class RequestDispatcher:
         for spec in message.stages:
             if not spec.locations:
                 continue
-            for data in filter(None, (blobs.get(spec.locations), self._master.state.blobs.get(spec.locations))):
+            for data in filter(None, (blobs.get(spec.locations), self._master.state.blobs.whole.get(spec.locations))):
                 check_locations(data, splits=spec.tasks)
         if lock_service := message.lock_service or self._master.settings.output.external_lock:
             from jobrunner.master.external_locks.address import check_external_lock  # Lazy: rarely needed.

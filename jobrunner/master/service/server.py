@@ -647,7 +647,7 @@ class MasterServer:
     # --- values and status -------------------------------------------------------------------------------------------
 
     async def _get_blob(self, name: str) -> bytes | None:
-        return self.state.blobs.get(Hash(name))
+        return self.state.blobs.whole.get(Hash(name))
 
     async def _get_member(self, name: str) -> bytes:
         return msgspec.json.encode(self.own_info())

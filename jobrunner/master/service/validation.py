@@ -38,7 +38,7 @@ from jobrunner.protocol.rpc.address import parse_host_port
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.values import INPUT_PATHS_MAX, KEYS_MAX, PARTITIONS_MAX, EndCause, Weights
 from jobrunner.support.errors import SpecError
-from jobrunner.support.ids import JOB_ID_PATTERN
+from jobrunner.support.ids import HASH, JOB_ID_PATTERN
 from jobrunner.support.spec.column_types import is_schema
 from jobrunner.support.spec.job_key import KEY_CHARS_MAX, JobKey
 
@@ -51,7 +51,6 @@ SLOTS_MAX = 65_536
 _ID_CHARS_MAX = 64
 _INT32_MAX = (1 << 31) - 1
 _INT64_MAX = (1 << 63) - 1
-_HASH = re.compile(r"[0-9a-f]{64}")
 _LARGE_BLOBS_MAX = 1_000
 _JOB_ID = re.compile(JOB_ID_PATTERN)
 _MEMBER_ID = re.compile(r"[0-9a-f]{32}")
@@ -114,7 +113,7 @@ def _check_job(job: SubmitJob) -> None:
         _check_amounts("resources", spec.resources)
     _check_range("the number of large blobs", len(job.large_blobs), 0, _LARGE_BLOBS_MAX)
     for large in job.large_blobs:
-        _check_form("blob", large.hash, _HASH, "a SHA-256 hash")
+        _check_form("blob", large.hash, HASH, "a SHA-256 hash")
     for name, label in [*job.labels.items(), *job.operations.items()]:
         _check_lengths(NAME_CHARS_MAX, {"stage": name, "label": label})
     for path in job.rules.inputs:

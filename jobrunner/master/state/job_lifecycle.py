@@ -86,8 +86,8 @@ TRANSITIONS: dict[tuple[JobPhase, JobEvent], JobPhase] = {
     (JobPhase.KILLED, JobEvent.CLEANED_UP): JobPhase.KILLED_CLEAN,
 }
 
-_CLEAN = frozenset({JobPhase.COMMITTED_CLEAN, JobPhase.FAILED_CLEAN, JobPhase.KILLED_CLEAN})
-_ENDED = _CLEAN | {JobPhase.COMMITTED, JobPhase.FAILED, JobPhase.KILLED}
+CLEAN_PHASES = frozenset({JobPhase.COMMITTED_CLEAN, JobPhase.FAILED_CLEAN, JobPhase.KILLED_CLEAN})
+ENDED_PHASES = CLEAN_PHASES | {JobPhase.COMMITTED, JobPhase.FAILED, JobPhase.KILLED}
 _RETRACTED = (JobEvent.WITHDRAWN, JobEvent.WITHDRAWN_AFTER_KILL, JobEvent.PUBLISHED_AFTER_ALL)
 
 
@@ -98,17 +98,17 @@ def _ignored() -> frozenset[tuple[JobPhase, JobEvent]]:
         if phase is not JobPhase.QUEUED:
             pairs |= {(phase, JobEvent.SET_UP), (phase, JobEvent.SET_UP_REFUSED)}
     # CommitJob may be proposed twice, by an old and a new leader, or immediately after a KILL or FAIL.
-    pairs |= {(phase, JobEvent.COMMIT) for phase in _ENDED | {JobPhase.COMMITTING, JobPhase.RETRACTING}}
+    pairs |= {(phase, JobEvent.COMMIT) for phase in ENDED_PHASES | {JobPhase.COMMITTING, JobPhase.RETRACTING}}
     # A duplicate publisher may report late. Once a retraction has started, it alone decides the outcome.
-    for phase in _ENDED | {JobPhase.RETRACTING}:
+    for phase in ENDED_PHASES | {JobPhase.RETRACTING}:
         pairs |= {(phase, JobEvent.PUBLISHED), (phase, JobEvent.PUBLISH_REFUSED)}
     # A duplicate retraction may report late.
-    pairs |= {(phase, event) for phase in _ENDED for event in _RETRACTED}
+    pairs |= {(phase, event) for phase in ENDED_PHASES for event in _RETRACTED}
     # Kills and late failures have no effect on a job that has ended.
-    for phase in _ENDED:
+    for phase in ENDED_PHASES:
         pairs |= {(phase, JobEvent.FAIL), (phase, JobEvent.KILL), (phase, JobEvent.GIVE_UP)}
     # A duplicate cleanup may report late.
-    pairs |= {(phase, JobEvent.CLEANED_UP) for phase in _CLEAN}
+    pairs |= {(phase, JobEvent.CLEANED_UP) for phase in CLEAN_PHASES}
     return frozenset(pairs)
 
 
@@ -118,7 +118,8 @@ REFUSED: frozenset[tuple[JobPhase, JobEvent]] = frozenset(
     (phase, event) for phase in (JobPhase.COMMITTING, JobPhase.RETRACTING) for event in (JobEvent.FAIL, JobEvent.KILL)
 )
 
-_PUBLIC: dict[JobPhase, JobState] = {
+# The state that `status` shows. RETRACTING appears as committing, because the outcome is undecided.
+PUBLIC_STATES: dict[JobPhase, JobState] = {
     JobPhase.QUEUED: JobState.QUEUED,
     JobPhase.RUNNING: JobState.RUNNING,
     JobPhase.COMMITTING: JobState.COMMITTING,
@@ -159,21 +160,6 @@ def next_phase(phase: JobPhase, event: JobEvent) -> JobPhase:
     raise ImpossibleEvent(f"{event} while {phase}")
 
 
-def public_state(phase: JobPhase) -> JobState:
-    """Return the state that `status` shows. RETRACTING appears as committing, because the outcome is undecided."""
-    return _PUBLIC[phase]
-
-
 def commit_task_due(phase: JobPhase) -> TaskKind | None:
     """Return the commit task that is due in this phase, or None if there is none."""
     return _DUE.get(phase)
-
-
-def is_ended(phase: JobPhase) -> bool:
-    """Return whether the job's outcome is final. The job may still hold its output path."""
-    return phase in _ENDED
-
-
-def is_cleaned_up(phase: JobPhase) -> bool:
-    """Return whether the output path is released and the job's record can be dropped."""
-    return phase in _CLEAN

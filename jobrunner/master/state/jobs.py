@@ -7,14 +7,14 @@ import msgspec
 
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.job_lifecycle import (
+    CLEAN_PHASES,
+    ENDED_PHASES,
     NEEDS_LOCK,
+    PUBLIC_STATES,
     JobEvent,
     JobPhase,
     commit_task_due,
-    is_cleaned_up,
-    is_ended,
     next_phase,
-    public_state,
 )
 from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord, TaskState
 from jobrunner.protocol.balancing import PartitionSizes, choose_slices, shares_of, tasks_reading
@@ -256,19 +256,17 @@ class JobRecord(msgspec.Struct):
     @property
     def state(self) -> JobState:
         """The state that `status` shows."""
-        return public_state(self.phase)
-
-    @property
-    def counters(self) -> dict[str, int]:
-        return self.tally.counters
+        return PUBLIC_STATES[self.phase]
 
     @property
     def ended(self) -> bool:
-        return is_ended(self.phase)
+        """Whether the job's outcome is final. The job may still hold its output path."""
+        return self.phase in ENDED_PHASES
 
     @property
     def cleaned_up(self) -> bool:
-        return is_cleaned_up(self.phase)
+        """Whether the output path is released and the job's record can be dropped."""
+        return self.phase in CLEAN_PHASES
 
     @property
     def split_stages(self) -> list[StageRecord]:

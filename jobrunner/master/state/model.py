@@ -323,61 +323,43 @@ class BlobTable:
     """Blobs by SHA-256 hash. A blob becomes available once all its chunks have arrived and the hash is verified."""
 
     def __init__(self) -> None:
-        self._whole: dict[Hash, bytes] = {}
-        self._partial: dict[Hash, bytearray] = {}
+        self.whole: dict[Hash, bytes] = {}
+        self.partial: dict[Hash, bytearray] = {}
         self._locations: dict[Hash, SplitLocations] = {}  # Cache of decoded blobs. Not replicated.
-
-    def get(self, hash: Hash) -> bytes | None:
-        return self._whole.get(hash)
-
-    def has(self, hash: Hash) -> bool:
-        return hash in self._whole
 
     def names(self) -> list[Hash]:
         """Return the hashes of complete and partial blobs, oldest first."""
-        return [*self._whole, *self._partial]
+        return [*self.whole, *self.partial]
 
     def put(self, hash: Hash, offset: int, total: int, data: bytes) -> bool:
         """Add a chunk and return whether the blob is complete. Chunks must arrive in order but may be repeated.
 
         Raise Refused if there is a gap between chunks or the complete blob does not match its hash.
         """
-        if hash in self._whole:
+        if hash in self.whole:
             return True
-        partial = self._partial.setdefault(hash, bytearray())
+        partial = self.partial.setdefault(hash, bytearray())
         if offset > len(partial):
             raise Refused(f"blob {hash[:12]}: chunk at offset {offset}, but only {len(partial)} bytes received")
         if offset + len(data) > len(partial):
             partial[offset:] = data
         if len(partial) < total:
             return False
-        del self._partial[hash]
+        del self.partial[hash]
         if len(partial) != total or hashlib.sha256(partial).hexdigest() != hash:
             raise Refused(f"blob {hash[:12]}: content does not match its hash")
-        self._whole[hash] = bytes(partial)
+        self.whole[hash] = bytes(partial)
         return True
 
     def locations(self, hash: Hash) -> SplitLocations:
         """Decode a complete blob of split locations. Raise Refused if it holds something else."""
         if hash not in self._locations:
-            self._locations[hash] = decode_locations(self._whole[hash])
+            self._locations[hash] = decode_locations(self.whole[hash])
         return self._locations[hash]
 
-    def whole(self) -> dict[Hash, bytes]:
-        return dict(self._whole)
-
-    def partial(self) -> dict[Hash, bytes]:
-        """Return the data received so far for each incomplete blob."""
-        return {hash: bytes(data) for hash, data in self._partial.items()}
-
-    def restore(self, whole: dict[Hash, bytes], partial: dict[Hash, bytes]) -> None:
-        """Replace all blobs."""
-        self._whole = dict(whole)
-        self._partial = {hash: bytearray(data) for hash, data in partial.items()}
-
     def drop(self, hash: Hash) -> None:
-        self._whole.pop(hash, None)
-        self._partial.pop(hash, None)
+        self.whole.pop(hash, None)
+        self.partial.pop(hash, None)
         self._locations.pop(hash, None)
 
 
@@ -414,11 +396,6 @@ class MasterState:
         if id not in self.jobs:
             raise UnknownJob(f"no job {id}", job=id)
         return self.jobs[id]
-
-    @property
-    def attempts(self) -> dict[SessionId, dict[int, AssignedAttempt]]:
-        """Assigned attempts of each live session, by token."""
-        return self.assigned.by_session
 
     def records_of(self, attempt: AttemptId) -> tuple[JobRecord, StageRecord]:
         """Return the job and the stage of an attempt that was assigned."""

@@ -194,9 +194,9 @@ class SnapshotEncoder:
             winners=[(job, stage, winners.pack()) for (job, stage), winners in locks.winners.items()],
             paths=locks.paths,
             service=_service(state.service),
-            blobs=state.blobs.whole(),
-            partial=state.blobs.partial(),
-            attempts=[(session, list(tokens)) for session, tokens in state.attempts.items()],
+            blobs=dict(state.blobs.whole),
+            partial={hash: bytes(data) for hash, data in state.blobs.partial.items()},
+            attempts=[(session, list(tokens)) for session, tokens in state.assigned.by_session.items()],
             ended_counts=state.ended_counts,
             draining=sessions.draining,
             event_log=state.event_log,
@@ -308,7 +308,8 @@ def _restore(saved: _StateImage) -> MasterState:
     state.locks.winners = {(job, stage): PackedWinners.unpack(winners) for job, stage, winners in saved.winners}
     state.locks.paths = saved.paths
     _restore_service(state.service, saved.service)
-    state.blobs.restore(saved.blobs, saved.partial)
+    state.blobs.whole = dict(saved.blobs)
+    state.blobs.partial = {hash: bytearray(data) for hash, data in saved.partial.items()}
     index_attempts(state, saved.attempts)
     state.ended_counts = saved.ended_counts
     state.event_log = saved.event_log

@@ -70,7 +70,7 @@ def _demand_of(state: MasterState, job: JobRecord) -> Counter[ResourceRequest]:
 
 def _usage(state: MasterState, session: WorkerSession, *, has_failure: bool) -> WorkerUsage:
     is_draining = state.sessions.is_draining(session)
-    has_work = bool(state.attempts[session.id] or outputs_needed(state, session.id))
+    has_work = bool(state.assigned.by_session[session.id] or outputs_needed(state, session.id))
     return WorkerUsage(
         session=session.id,
         name=session.name,

@@ -23,7 +23,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any
 from jobrunner.master.state.tasks import AssignedAttempt, StageRecord, TaskState
 from jobrunner.master.views.timeline import timeline_of
-from jobrunner.master.views.wait_reasons import external_lock_status, wait_reason, waiting_for, with_wait_reason
+from jobrunner.master.views.wait_reasons import external_lock_status, wait_reason, with_wait_reason
 from jobrunner.protocol import client as client_protocol
 from jobrunner.protocol.advice import advise
 from jobrunner.protocol.balancing import PartitionSizes, tasks_reading
@@ -178,7 +178,9 @@ def _with_report(status: JobStatus, job: JobRecord) -> JobStatus:
     submit = job.submit
     report = job.report
     if report is None:  # A retraction found that the job had been published, but its output was already replaced.
-        report = make_report(submit.job, submit.key, submit.output, job.counters, rows_written=job.written.records)
+        report = make_report(
+            submit.job, submit.key, submit.output, job.tally.counters, rows_written=job.written.records
+        )
     if report.outcome is not RunOutcome.COMMITTED:  # The job's files were discarded.
         return replace(status, report=report, written=client_protocol.OutputTotals())
     return replace(status, report=report)
@@ -343,9 +345,9 @@ def cluster_events(
 
 
 def _job_activity(state: MasterState, job: JobRecord) -> str:
-    waiting = waiting_for(state, job)
-    if waiting:
-        return f"{job.state}, waiting for {waiting}"
+    reason = wait_reason(state, job)
+    if reason is not None:
+        return f"{job.state}, waiting for {reason.text}"
     return str(job.state)
 
 
@@ -439,7 +441,7 @@ def draining(state: MasterState, sessions: list[SessionId]) -> DrainStatus:
     """Return the remaining work of these workers. A worker whose session has ended counts as drained."""
     live = [state.sessions.live[id] for id in sessions if id in state.sessions.live]
     is_draining = all(state.sessions.is_draining(session) for session in live)
-    running = sum(len(state.attempts[session.id]) for session in live)
+    running = sum(len(state.assigned.by_session[session.id]) for session in live)
     needed = sum(outputs_needed(state, session.id) for session in live)
     is_drained = is_draining and not running and not needed
     return DrainStatus(draining=is_draining, running=running, needed=needed, drained=is_drained)
@@ -454,12 +456,6 @@ def stopping(state: MasterState, session: SessionId) -> DrainStatus:
     if state.sessions.all_drain() and not state.assigned.by_token:
         return replace(left, drained=True)
     return left
-
-
-def _attempts_in_slots(state: MasterState, session: WorkerSession) -> int:
-    """Count the worker's attempts that occupy a slot, excluding queued ones."""
-    waiting = state.assigned.waiting.get(session.id, ())
-    return len(state.attempts[session.id]) - len(waiting)
 
 
 def worker_page(
@@ -515,7 +511,8 @@ def _live_worker(
     if is_suspect:
         condition = WorkerState.SUSPECT
     info = _worker_info(session, condition, reason)
-    return replace(info, running=_attempts_in_slots(state, session), needed=needed, load=load)
+    running = len(state.assigned.by_session[session.id]) - len(state.assigned.waiting.get(session.id, ()))
+    return replace(info, running=running, needed=needed, load=load)
 
 
 def _worker_info(session: WorkerSession, condition: WorkerState, reason: str) -> WorkerInfo:

@@ -28,6 +28,7 @@ from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.status import ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, ResourceRequest, TaskKind
+from jobrunner.support.error_text import counted
 from jobrunner.support.ids import SessionId, StageName
 from jobrunner.support.system.clock import rfc3339
 
@@ -95,14 +96,6 @@ def wait_reason(
             return _blocked_by_jobs(state, resource, since_ms)
         return _blocked_by_jobs(state, _slot_of(job), since_ms, queue=_full_queue(state, job))
     return WaitReason(_progress(job, resource or _slot_of(job), workers or {}))
-
-
-def waiting_for(state: MasterState, job: JobRecord) -> str | None:
-    """Return only the text of `wait_reason`."""
-    reason = wait_reason(state, job)
-    if reason is None:
-        return None
-    return reason.text
 
 
 def with_wait_reason(status: JobStatus, reason: WaitReason) -> JobStatus:
@@ -177,7 +170,7 @@ def _failures(job: JobRecord, stage: StageRecord) -> str:
         return ""
     failed = (info for info in reversed(job.unsuccessful) if info.attempt.stage == stage.spec.name)
     message = next((" ".join(info.message.split())[:_MESSAGE_CHARS_MAX] for info in failed), "")
-    return f", which has failed {count} time{'s' if count > 1 else ''} and is being retried: {message}"
+    return f", which has failed {counted(count, 'time')} and is being retried: {message}"
 
 
 def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> bool:

@@ -2,6 +2,7 @@
 
 import ipaddress
 import re
+import socket
 
 from jobrunner.support.errors import SpecError
 
@@ -58,3 +59,9 @@ def parse_host_port(text: str, option: str) -> tuple[str, int]:
         f"{option} must be a host name or an IP address, optionally with a port, such as node7, 10.0.0.7:7200 or "
         f"[fd00::7]:7200, not {text!r}"
     )
+
+
+def family_of(host: str) -> socket.AddressFamily:
+    if ":" in host:
+        return socket.AF_INET6
+    return socket.AF_INET

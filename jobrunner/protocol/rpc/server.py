@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 import msgspec
 
-from jobrunner.protocol.rpc.address import canonical_host, join_address, split_address
+from jobrunner.protocol.rpc.address import canonical_host, family_of, join_address, split_address
 from jobrunner.protocol.rpc.channel import (
     FRAME_BYTES_MAX,
     OPENING_BYTES_MAX,
@@ -368,13 +368,9 @@ def bind(host: str, port: int, *, shared: bool = False) -> sockets.socket:
 
     With `shared`, other processes of this user may bind the same port, and the kernel distributes the connections.
     """
-    if ":" in host:
-        family = sockets.AF_INET6
-    else:
-        family = sockets.AF_INET
     sock = None
     try:
-        sock = sockets.socket(family, sockets.SOCK_STREAM)
+        sock = sockets.socket(family_of(host), sockets.SOCK_STREAM)
         if host == "::":  # Dual-stack, regardless of the system default.
             sock.setsockopt(sockets.IPPROTO_IPV6, sockets.IPV6_V6ONLY, 0)
         sock.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEADDR, 1)

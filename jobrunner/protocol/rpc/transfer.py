@@ -11,7 +11,6 @@ import contextlib
 import glob
 import hashlib
 import os
-import re
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
@@ -28,7 +27,6 @@ from jobrunner.support.ids import Hash, JobId
 from jobrunner.support.system.files import TEMPORARY, name_in_errors
 from jobrunner.support.system.portability import sync_data
 
-HASH = re.compile(r"[0-9a-f]{64}")
 DIRECTORY = "blobs"  # In a master's directory.
 PATH = "/large-blobs"  # The path of the masters' stream for these transfers.
 STALL_S = 30.0  # Timeout for one chunk.

@@ -135,7 +135,7 @@ class HonestPeers:
     def heartbeat(self, session: SessionId) -> worker.WorkerHeartbeat:
         controller = self._master.controller
         held = [worker.HeldAttempt(Token(token), True, token % 3 == 0, run_ms=self._rng.choice((5, 5, 9_000)))
-                for token in self._master.state.attempts[session]]  # fmt: skip
+                for token in self._master.state.assigned.by_session[session]]  # fmt: skip
         sequence = controller.workers[session].sequence if session in controller.workers else 0
         return worker.WorkerHeartbeat(session, controller.epoch, sequence, held, WorkerLoad(1, 2, 3, 4, 0.5))
 

@@ -8,6 +8,7 @@ import msgspec
 
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.master.apply.state_machine import apply_entry
+from jobrunner.master.config import consensus_info
 from jobrunner.master.group.corruption_check import START, encode_part
 from jobrunner.master.leader.controller import Controller, LeaderLimits, Proposal
 from jobrunner.master.scheduling.fair_share import sharing_rules
@@ -20,12 +21,12 @@ from jobrunner.master.views import jobs
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.messages import message_decoder
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX, Channel
-from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, MasterInfo
+from jobrunner.protocol.status import ClusterInfo, MasterInfo
 from jobrunner.protocol.worker import Instruct
 from jobrunner.support.encoding import big_integers
 from jobrunner.support.errors import JobrunnerError, Refused
 from jobrunner.support.ids import Epoch, SessionId
-from jobrunner.support.settings.structs import LimitsSection, Settings
+from jobrunner.support.settings.structs import ClusterSection, LimitsSection, Settings
 
 SETTINGS = Settings(limits=LimitsSection(tasks_max=1_000, jobs_kept_max=3))
 FRAME_BYTES = FRAME_BYTES_MAX
@@ -156,5 +157,5 @@ class FuzzedMaster:
             [self.own_info()],
             workers,
             {},
-            ConsensusInfo("raft", 1, 1, 1, [], 0, 0, 0),
+            consensus_info(ClusterSection(), voters=1),
         )

@@ -22,7 +22,7 @@ from jobrunner.master.state.commands import (
     EndSession,
     encode_entry,
 )
-from jobrunner.master.state.job_lifecycle import JobPhase, is_cleaned_up
+from jobrunner.master.state.job_lifecycle import CLEAN_PHASES, JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.resources import size_at
@@ -142,7 +142,7 @@ class ControlHistory:
         if newest and isinstance(command, EndAttempts | EndSession):
             self._mark_races(master.state, command)
         if newest and isinstance(command, EndAttempts):
-            running = master.state.attempts.values()
+            running = master.state.assigned.by_session.values()
             self._late = [
                 item
                 for item in command.items
@@ -152,7 +152,7 @@ class ControlHistory:
 
     def _mark_races(self, state: MasterState, command: EndAttempts | EndSession) -> None:
         """Record which of two attempts of a task ends first, and how."""
-        ends = dict.fromkeys(state.attempts.get(command.session, ()), "lost")
+        ends = dict.fromkeys(state.assigned.by_session.get(command.session, ()), "lost")
         if isinstance(command, EndAttempts):
             ends = {item.token: "failed" if isinstance(item, AttemptFailure) else "finished" for item in command.items}
         for token, end in ends.items():
@@ -191,7 +191,7 @@ class ControlHistory:
 
     def leads(self, master: Master) -> None:
         """Check that a new leader knows everything that was ever acknowledged."""
-        known = set(master.state.jobs) | {id for id, state in self.newest.items() if is_cleaned_up(state)}
+        known = set(master.state.jobs) | {id for id, state in self.newest.items() if state in CLEAN_PHASES}
         lost = sorted(self._acknowledged - known)
         if lost:
             raise Broken(f"{master.name} is leader but lacks the acknowledged jobs {lost}")
@@ -235,7 +235,7 @@ class ControlHistory:
                 self._check_step(state, job)
                 self.newest[id] = job.phase
         for id in [id for id in self.newest if id not in state.jobs and id not in self.forgotten]:
-            if not is_cleaned_up(self.newest[id]):
+            if self.newest[id] not in CLEAN_PHASES:
                 raise Broken(f"{id} ({self.newest[id]}) disappeared after {after}")
             self.forgotten.add(id)
             self._world.mark("job forgotten")
@@ -245,7 +245,9 @@ class ControlHistory:
 
     def _check_tokens(self, state: MasterState) -> None:
         """Check that tokens are unique and strictly increasing."""
-        running = sorted((token, each) for attempts in state.attempts.values() for token, each in attempts.items())
+        running = sorted(
+            (token, each) for attempts in state.assigned.by_session.values() for token, each in attempts.items()
+        )
         fresh = [(int(token), each) for token, each in running if token not in self._issued]
         for token, each in running:
             known = self._issued.get(token, (each.attempt, each.session))

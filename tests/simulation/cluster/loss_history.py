@@ -49,7 +49,7 @@ class LossHistory:
         self._locations: dict[tuple[JobId, StageName, int], dict[int, Location]] = {}  # By version, then by task.
 
     def before(self, state: MasterState, command: AnyCommand) -> None:
-        self._if_lost = {id: _loss_of(state, id) for id in state.attempts}
+        self._if_lost = {id: _loss_of(state, id) for id in state.assigned.by_session}
         self._done = {id: _finished_tasks(job) for id, job in state.active.items()}
         self._counted = _counted_losses(state)
         self._drained.update(id for id, session in state.sessions.live.items() if state.sessions.is_draining(session))
@@ -139,7 +139,7 @@ class LossHistory:
 
 def _loss_of(state: MasterState, session: SessionId) -> _Loss:
     """Describe the loss of a worker, as it would be now."""
-    held = state.attempts[session].values()
+    held = state.assigned.by_session[session].values()
     suspects = {one.token for one in held if _is_suspect(state.jobs[one.attempt.job], one.attempt.task)}
     running = suspects.difference(state.assigned.waiting.get(session, ()))
     return _Loss(
@@ -175,7 +175,7 @@ def _location(state: MasterState, stage: StageRecord, partition: int) -> Locatio
 
 def _is_needed(state: MasterState, session: SessionId) -> bool:
     """Return whether a worker has attempts, or the only copy of output that another worker could read."""
-    if state.attempts[session]:
+    if state.assigned.by_session[session]:
         return True
     if state.sessions.all_drain() and not state.assigned.by_token:
         return False

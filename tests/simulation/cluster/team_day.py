@@ -241,7 +241,7 @@ class TeamDay:
             StageSpec(REDUCE, TaskKind.REDUCE, max(1, maps // 10), final=True, edges=shuffle_from(MAP)),
         ]
         job, data = job_id_from_number(number), blob_hash(b"x")
-        if not self.state.blobs.has(data):
+        if data not in self.state.blobs.whole:
             self._apply(PutChunk(data, 0, 1, b"x"))
         submit = SubmitJob(
             job, "day", f"/out{number}", data, data, stages, 4, int(self.now * 1000), f"user{user}", 10,

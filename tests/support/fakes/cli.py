@@ -15,6 +15,7 @@ from jobrunner.cli.commands import clusters, jobs, logs, run
 from jobrunner.cli.discovery import ClusterAddress
 from jobrunner.client.remote.cluster_connection import ClusterConnection, MasterCalls
 from jobrunner.client.remote.sessions import Sessions
+from jobrunner.master.config import consensus_info
 from jobrunner.protocol.client import (
     AttemptInfo,
     AttemptList,
@@ -41,7 +42,6 @@ from jobrunner.protocol.cluster import GetSlots, SlotCount
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.status import (
     ClusterInfo,
-    ConsensusInfo,
     JobHistory,
     JobList,
     JobStatus,
@@ -52,7 +52,7 @@ from jobrunner.protocol.status import (
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.support.errors import UnknownJob
 from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName, Token, job_id_from_number
-from jobrunner.support.settings.structs import Settings
+from jobrunner.support.settings.structs import ClusterSection, Settings
 
 JOB = job_id_from_number(77)
 ENDED = (JobState.COMMITTED, JobState.FAILED, JobState.KILLED)
@@ -197,7 +197,7 @@ def cluster_info(slots: int = 3) -> ClusterInfo:
         cluster_id="c" * 32,
         leader=1,
         epoch=4,
-        consensus=ConsensusInfo("raft", 3, 2, 2, [], 1, 1, 1),
+        consensus=consensus_info(ClusterSection(), voters=3),
         masters=[
             MasterInfo(0, "a" * 32, "127.0.0.1:1", 11, "follower", 4, 9, 9),
             MasterInfo(1, "b" * 32, "127.0.0.1:2", None, "down", 3, 0, 0),

@@ -22,6 +22,7 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.views.map_outputs import MapOutputsCache
+from jobrunner.master.views.wait_reasons import wait_reason
 from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
 from jobrunner.protocol.map_outputs import MapOutputsReader
 from jobrunner.protocol.values import (
@@ -264,3 +265,8 @@ def map_outputs(state: MasterState, job: JobId, stage: StageName) -> MapOutputs:
     while reader.outputs is None:
         reader.add(cache.part(state, reader.request(0)))
     return reader.outputs
+
+
+def waiting_for(state: MasterState, job: JobRecord) -> str | None:
+    reason = wait_reason(state, job)
+    return reason.text if reason else None

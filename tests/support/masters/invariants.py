@@ -56,9 +56,9 @@ def _broken(state: MasterState) -> Iterator[str]:
 
 
 def _sessions(state: MasterState) -> Iterator[str]:
-    if set(state.attempts) != set(state.sessions.live):
+    if set(state.assigned.by_session) != set(state.sessions.live):
         yield "the attempt index does not match the live sessions"
-    listed = {token: running for attempts in state.attempts.values() for token, running in attempts.items()}
+    listed = {token: running for attempts in state.assigned.by_session.values() for token, running in attempts.items()}
     in_tables = {
         running.token: running
         for job in state.jobs.values()
@@ -82,7 +82,7 @@ def _sessions(state: MasterState) -> Iterator[str]:
 def _slots(state: MasterState) -> Iterator[str]:
     """Check that each attempt holds its slots or is waiting for them."""
     submits: list[SubmitJob] = []  # The job of each slot in use.
-    for id, attempts in state.attempts.items():
+    for id, attempts in state.assigned.by_session.items():
         waiting: Mapping[int, SubmitJob] = state.assigned.waiting.get(id, {})
         free = state.sessions.live[id].slots
         for one in attempts.values():

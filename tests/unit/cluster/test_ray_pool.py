@@ -76,7 +76,7 @@ class ElasticCluster:
         state = self.masters.state
         for worker, session in self.sessions.items():
             assert state.sessions.live[session].slots <= len(worker.reservations) <= (self.pool.limits.slots or 3)
-            for attempt in state.attempts[session].values():
+            for attempt in state.assigned.by_session[session].values():
                 if attempt.kind in (TaskKind.MAP, TaskKind.REDUCE):
                     assert worker.reservations and attempt.size.milli_gpus == worker.request.milli_gpus
         nodes = {worker.grant.node for worker in self.pool.workers if worker.reservations and not worker.is_leaving}

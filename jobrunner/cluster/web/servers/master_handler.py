@@ -1,5 +1,7 @@
 """The web UI and REST API on a master. Any master serves requests, forwarding to the leader only when necessary."""
 
+import contextlib
+
 from aiohttp import web
 
 from jobrunner.cluster.web.access.authorization import READS, Authorizer, Caller
@@ -31,10 +33,8 @@ class MasterBackend:
 
     async def call(self, message: Message) -> Message:
         if isinstance(message, GetCluster) and self._is_follower():  # Only the leader knows the workers' health.
-            try:
+            with contextlib.suppress(Unavailable):
                 return await self._call_leader(GetCluster(after=message.after))
-            except Unavailable:
-                pass
         try:
             response = await self._parts.requests.handle(message)
         except NotLeader:

@@ -16,10 +16,11 @@ from jobrunner.cluster.web.api.routes import NoParameters
 from jobrunner.cluster.web.monitoring.master_metrics import master_metrics
 from jobrunner.cluster.web.monitoring.metrics import _StaticCollector
 from jobrunner.consensus.core.interfaces import ConsensusStatus, ConsensusUsage, MemberList, RoleName
+from jobrunner.master.config import consensus_info
 from jobrunner.master.state.model import NAMES_MAX, EndedTotals
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.rpc.tokens import AccessRole
-from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, MasterInfo, WorkerInfo
+from jobrunner.protocol.status import ClusterInfo, MasterInfo, WorkerInfo
 from jobrunner.support.errors import NotLeader
 from jobrunner.support.ids import Epoch, JobId, MemberId
 from jobrunner.support.settings.structs import ClusterSection, Settings
@@ -128,7 +129,7 @@ def test_service_discovery_lists_all_masters_and_live_workers(tls: bool) -> None
     workers = [WorkerInfo(4, "c:1", 1, "c", 2, "live", 0), WorkerInfo(5, "d:1", 1, "d", 2, "lost", 0)]
 
     async def call(message: object) -> ClusterInfo:
-        return ClusterInfo("0123456789ab", 0, 1, masters, workers, {}, ConsensusInfo("raft", 3, 2, 2, [], 1, 1, 1))
+        return ClusterInfo("0123456789ab", 0, 1, masters, workers, {}, consensus_info(ClusterSection(), voters=3))
 
     files = ("ca", "cert", "key") if tls else ("", "", "")
     cluster = ClusterSection(tls_ca=files[0], tls_cert=files[1], tls_key=files[2])

@@ -17,11 +17,11 @@ from hypothesis import strategies as st
 
 from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.master.state.job_lifecycle import (
+    CLEAN_PHASES,
+    ENDED_PHASES,
     JobEvent,
     JobPhase,
     commit_task_due,
-    is_cleaned_up,
-    is_ended,
     next_phase,
 )
 from jobrunner.protocol.values import TaskKind
@@ -98,7 +98,7 @@ class Job:
             event = self._event(kind, actor)
             if event is not None:
                 self.state = next_phase(self.state, event)
-            if kind is TaskKind.SETUP and is_ended(self.state):
+            if kind is TaskKind.SETUP and self.state in ENDED_PHASES:
                 self.commit().clean_up()  # As an agent does on learning that the job is gone.
 
     def _event(self, kind: TaskKind, actor: Actor) -> JobEvent | None:
@@ -164,7 +164,7 @@ class World:
             job.collect()
         if self.job.state is JobPhase.QUEUED:
             self.job.run_attempts()
-        if is_cleaned_up(self.job.state) and len(self.jobs) < 2:
+        if self.job.state in CLEAN_PHASES and len(self.jobs) < 2:
             self.job = Job(self, 3, "overwrite")
             self.jobs.append(self.job)
         self.judge()
@@ -176,7 +176,7 @@ class World:
             return
         if seen is None or seen == {}:
             assert seen is None or self.before == {}
-            stable = not self.is_disturbed and self.job.number == 2 and is_ended(self.job.state)
+            stable = not self.is_disturbed and self.job.number == 2 and self.job.state in ENDED_PHASES
             assert not (stable and self.job.state in (JobPhase.COMMITTED, JobPhase.COMMITTED_CLEAN)), (
                 "the committed output disappeared"
             )
@@ -190,7 +190,7 @@ class World:
         if number == 2:
             assert second.state not in (JobPhase.QUEUED, JobPhase.RUNNING, JobPhase.FAILED, JobPhase.FAILED_CLEAN)
         if number == 3:
-            assert is_cleaned_up(second.state) and self.job.state not in (
+            assert second.state in CLEAN_PHASES and self.job.state not in (
                 JobPhase.QUEUED,
                 JobPhase.FAILED,
                 JobPhase.FAILED_CLEAN,

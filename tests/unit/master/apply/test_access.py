@@ -454,7 +454,7 @@ def kill_workers_of(cluster: Hosts, is_deadly: Callable[[Start], bool], how: Cal
         cluster.step(but=lambda start: start.kind is TaskKind.MAP and len(company) < 20 and is_deadly(start))
         for number, session in list(cluster.sessions.items()):
             if len(company) < 20 and any(is_deadly(one) for _, one in cluster.running("map") if _ == session):
-                company.append(len(cluster.state.attempts[session]))
+                company.append(len(cluster.state.assigned.by_session[session]))
                 how(number)
                 cluster.start(number)
         if cluster.record.cleaned_up:

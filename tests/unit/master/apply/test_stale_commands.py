@@ -213,7 +213,7 @@ def test_queried_blob_is_retained_for_its_job(cluster: FakeCluster) -> None:  # 
     cluster.leader.touch_blobs([code], cluster.now)
     cluster.now += 2
     cluster.tick()
-    assert cluster.state.blobs.has(code)
+    assert code in cluster.state.blobs.whole
     cluster.now += ORPHAN_BLOB_S
     cluster.tick()
     assert not cluster.state.blobs.names()

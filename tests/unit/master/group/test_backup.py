@@ -120,5 +120,5 @@ def test_group_can_be_restored_from_any_point_in_log(seed: int) -> None:
             reset_for_new_group(anew, NOW_MS)
             check_state(anew)
             assert not list(broken_locks(anew.service))
-            assert not any(anew.attempts.values()) and list(anew.jobs) == list(state.jobs)
+            assert not any(anew.assigned.by_session.values()) and list(anew.jobs) == list(state.jobs)
             assert encode_state(decode_state(encode_state(anew))) == encode_state(anew)

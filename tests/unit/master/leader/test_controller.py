@@ -96,7 +96,7 @@ def test_missed_instructions_are_resent_in_bounded_messages(cluster: FakeCluster
     for _, start in cluster.running("map"):
         report(cluster, session, MapResult(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
     cluster.tick()
-    assigned = sorted(cluster.state.attempts[session])
+    assigned = sorted(cluster.state.assigned.by_session[session])
     limits = LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3, instructions_max=4)
     cluster.leader = Controller(Epoch(cluster.epoch), cluster.now, limits)
     cluster.leader.on_heartbeat(
@@ -136,7 +136,10 @@ def test_prefetch_at_large_worker_fits_in_heartbeat(cluster: FakeCluster) -> Non
     report(cluster, session, MapResult(start.attempt, start.token, 0, 0, 0, {}), run_us=100)
     cluster.tick()
     cluster.tick()
-    held = [HeldAttempt(Token(TOKEN_MAX - number), True) for number in range(len(cluster.state.attempts[session]))]
+    held = [
+        HeldAttempt(Token(TOKEN_MAX - number), True)
+        for number in range(len(cluster.state.assigned.by_session[session]))
+    ]
     heartbeat = WorkerHeartbeat(session, Epoch(cluster.epoch), 1, held)
     assert len(held) > 5_000
     assert len(msgspec.msgpack.encode(heartbeat)) < FRAME_BYTES_MAX // 2
@@ -328,7 +331,7 @@ def test_new_job_is_not_queued_behind_other_job_while_worker_is_idle(cluster: Fa
     for session, start in cluster.running("setup"):  # Both reports arrive between two ticks.
         cluster.finish(session, start)
     cluster.tick()
-    assert [len(cluster.state.attempts[session]) for session in sessions] == [1, 1]
+    assert [len(cluster.state.assigned.by_session[session]) for session in sessions] == [1, 1]
 
 
 def test_short_task_is_not_queued_behind_long_ones(cluster: FakeCluster) -> None:  # noqa: F811

@@ -70,7 +70,7 @@ def test_assignment_applied_after_drain_is_skipped() -> None:
     for proposal in proposals:
         cluster.propose(proposal.command)
         cluster.leader.settled(proposal.key)
-    assert not cluster.state.attempts[only]
+    assert not cluster.state.assigned.by_session[only]
     assert waiting_for(cluster.state, cluster.state.jobs[JOB]) == "a worker: all are draining"
     drain(cluster, only, on=False)
     cluster.run()
@@ -87,7 +87,7 @@ def test_drain_persists_across_worker_restart() -> None:
     assert [info.reason for info in worker_page(cluster.state, set())[0]] == ["new kernel", ""]
     cluster.run()
     assert cluster.job == JobState.COMMITTED
-    assert not cluster.state.attempts[again]
+    assert not cluster.state.assigned.by_session[again]
 
 
 def test_own_drain_ends_with_the_session_and_blames_no_task() -> None:

@@ -15,7 +15,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from jobrunner.master.notifications import sender
-from jobrunner.master.notifications.openlineage import LineageDataset, dataset
+from jobrunner.master.notifications.openlineage import dataset
 from jobrunner.master.notifications.outbox import TRIES_MAX, Notification, NotificationOutbox
 from jobrunner.master.notifications.sender import BACKOFF_S, NotificationSender
 from jobrunner.master.notifications.webhook import BYTES_MAX, webhook_body
@@ -239,5 +239,5 @@ def test_webhook_payload_size_is_bounded() -> None:
 
 
 def test_lineage_names_start_with_a_slash_only_on_file_systems() -> None:
-    assert dataset("hdfs://node:8020/a/b") == LineageDataset("hdfs://node:8020", "/a/b")
-    assert dataset("s3://bucket/a/b") == LineageDataset("s3://bucket", "a/b")
+    assert dataset("hdfs://node:8020/a/b") == {"namespace": "hdfs://node:8020", "name": "/a/b"}
+    assert dataset("s3://bucket/a/b") == {"namespace": "s3://bucket", "name": "a/b"}

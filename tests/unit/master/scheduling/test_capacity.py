@@ -147,7 +147,9 @@ def test_no_worker_is_oversubscribed_and_every_job_finishes(
         cluster.tick()
         for id, session in cluster.state.sessions.live.items():
             assert cluster.state.assigned.milli_gpus.get(id, 0) <= 1000 * session.capacity.gpus
-            sized = [one.size.slots for one in cluster.state.attempts[id].values() if one.size != AttemptSize()]
+            sized = [
+                one.size.slots for one in cluster.state.assigned.by_session[id].values() if one.size != AttemptSize()
+            ]
             assert sum(sized) <= session.slots
         for stage in ("setup", "map", "reduce", "publish", "cleanup"):
             for one in cluster.running(stage)[:2]:

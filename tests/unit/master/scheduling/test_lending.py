@@ -4,12 +4,11 @@ import msgspec
 import pytest
 
 from jobrunner.master.state.commands import DrainWorkers, EndSession
-from jobrunner.master.views.wait_reasons import waiting_for
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import Capacity, EndCause, ResourceRequest
 from jobrunner.protocol.worker import Verdict
 from jobrunner.support.ids import AttemptId, SessionId, job_id_from_number
-from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job
+from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job, waiting_for
 
 OTHER = job_id_from_number(8)
 

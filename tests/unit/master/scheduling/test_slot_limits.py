@@ -7,10 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner.master.state.commands import Kill
-from jobrunner.master.views.wait_reasons import waiting_for
 from jobrunner.protocol.values import Capacity, Priority, ResourceRequest
 from jobrunner.support.ids import JobId
-from tests.support.masters.fake_cluster import run_slowly
+from tests.support.masters.fake_cluster import run_slowly, waiting_for
 from tests.support.masters.shared_cluster import ThreeQueueCluster
 
 

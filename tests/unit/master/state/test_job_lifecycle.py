@@ -3,17 +3,17 @@
 import pytest
 
 from jobrunner.master.state.job_lifecycle import (
+    CLEAN_PHASES,
+    ENDED_PHASES,
     IGNORED,
+    PUBLIC_STATES,
     REFUSED,
     TRANSITIONS,
     ImpossibleEvent,
     JobEvent,
     JobPhase,
     commit_task_due,
-    is_cleaned_up,
-    is_ended,
     next_phase,
-    public_state,
 )
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import TaskKind
@@ -46,7 +46,7 @@ def test_impossible_pairs_match_explicit_list() -> None:
     late = {JobEvent.PUBLISHED, JobEvent.PUBLISH_REFUSED, *retracted}
     undecided = {JobPhase.QUEUED, JobPhase.RUNNING}
     expected = {(state, event) for state in undecided for event in late}
-    expected |= {(state, JobEvent.CLEANED_UP) for state in JobPhase if not is_ended(state)}
+    expected |= {(state, JobEvent.CLEANED_UP) for state in JobPhase if state not in ENDED_PHASES}
     expected |= {(JobPhase.COMMITTING, event) for event in retracted}
     expected |= {(JobPhase.QUEUED, JobEvent.COMMIT)}
     assert impossible == expected
@@ -63,13 +63,13 @@ def test_publication_is_reachable_only_through_commit() -> None:
 
 def test_final_state_never_changes() -> None:
     """A late event that turned COMMITTED into FAILED would contradict what clients have seen."""
-    for state in filter(is_ended, JobPhase):
+    for state in ENDED_PHASES:
         for event in JobEvent:
             try:
                 following = next_phase(state, event)
             except ImpossibleEvent:
                 continue
-            assert public_state(following) is public_state(state)
+            assert PUBLIC_STATES[following] is PUBLIC_STATES[state]
 
 
 @pytest.mark.parametrize("state", [JobPhase.COMMITTING, JobPhase.RETRACTING])
@@ -83,12 +83,12 @@ def test_committing_job_cannot_be_killed(state: JobPhase) -> None:
 def test_every_unfinished_phase_is_running_or_has_commit_task_due() -> None:
     """A phase with nothing due would hang, and a clean phase with a task due would be cleaned up forever."""
     for state in JobPhase:
-        if is_cleaned_up(state) or state is JobPhase.RUNNING:
+        if state in CLEAN_PHASES or state is JobPhase.RUNNING:
             assert commit_task_due(state) is None
         else:
             assert commit_task_due(state) is not None
     assert commit_task_due(JobPhase.FAILED) is TaskKind.CLEANUP
-    assert public_state(JobPhase.RETRACTING) is JobState.COMMITTING
+    assert PUBLIC_STATES[JobPhase.RETRACTING] is JobState.COMMITTING
 
 
 def test_every_phase_is_reachable_and_can_reach_clean_phase() -> None:
@@ -97,7 +97,7 @@ def test_every_phase_is_reachable_and_can_reach_clean_phase() -> None:
     while grown := {following for (state, _), following in TRANSITIONS.items() if state in reached} - reached:
         reached |= grown
     assert reached == set(JobPhase)
-    cleaned_up = {state for state in JobPhase if is_cleaned_up(state)}
+    cleaned_up = {state for state in JobPhase if state in CLEAN_PHASES}
     while grown := {state for (state, _), following in TRANSITIONS.items() if following in cleaned_up} - cleaned_up:
         cleaned_up |= grown
     assert cleaned_up == set(JobPhase)

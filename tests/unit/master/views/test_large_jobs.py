@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from jobrunner.master.apply.lost_output import hand_over
+from jobrunner.master.config import consensus_info
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.service.handlers import Master, RequestDispatcher
 from jobrunner.master.state.commands import EndSession
@@ -33,11 +34,11 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.cluster import DrainWorker, GetSlots
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
-from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, whole_cluster
+from jobrunner.protocol.status import ClusterInfo, whole_cluster
 from jobrunner.protocol.worker import GetMapOutputs, GetWinners
 from jobrunner.support.errors import Refused, Unavailable
 from jobrunner.support.ids import Epoch, StageName, TaskId
-from jobrunner.support.settings.structs import Settings
+from jobrunner.support.settings.structs import ClusterSection, Settings
 from tests.support.masters.invariants import check_state
 from tests.support.masters.large_jobs import LARGE_JOB, MAPS, REDUCES, apply, columns_of, large_state
 
@@ -170,7 +171,7 @@ def test_cluster_status_comes_in_pages_that_fit_a_frame() -> None:
     async def call(request: GetCluster) -> ClusterInfo:
         workers, next = jobs.worker_page(state, after=request.after, bytes_max=16_384)
         sizes.append(len(msgspec.msgpack.encode(workers)))
-        return ClusterInfo("c", 0, 1, [], workers, {}, ConsensusInfo("raft", 1, 1, 1, [], 0, 0, 0), next)
+        return ClusterInfo("c", 0, 1, [], workers, {}, consensus_info(ClusterSection(), voters=1), next)
 
     whole = asyncio.run(whole_cluster(call))
     assert [worker.id for worker in whole.workers] == list(range(700)) and whole.next is None
