@@ -66,13 +66,13 @@ class _ConfigureBlock(AbstractContextManager[None]):
 
 @public_call
 def configure(**options: Unpack[DefaultOptions]) -> AbstractContextManager[None]:
-    """Set default options for datasets and `Job.run`: where jobs run, and with what.
+    """Set default options for datasets and `Job.run`: where jobs run, and what their tasks need.
 
     A plain call applies to the rest of the program. In a `with` statement, it applies only to the block, and only to
     the current thread or asyncio task. Later calls take precedence, and so do the arguments of a run or a `Job`.
 
     Args:
-        **options: The options that `RunOptions` lists under "Where" and "With what". None removes a default.
+        **options: The options that `RunOptions` lists under "Where" and "Tasks". None removes a default.
             `cluster`, `ray` and `inline` replace each other. `settings` are merged key by key.
 
     Returns:

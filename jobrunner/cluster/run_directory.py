@@ -118,7 +118,7 @@ def finished_directories(path: Path) -> tuple[str, ...]:
 def save_finished(path: Path, limits: ResumeSection) -> None:
     """Move the finished work of a run that has ended to the user's cache, and apply the cache's limits."""
     move_to_cache(str(path / FINISHED), limits)
-    for leftover in (path / FINISHED, *path.glob("worker-*/blocks/*")):  # These hard links would mislead `prune`.
+    for leftover in (path / FINISHED, *path.glob("worker-*/blocks/*")):  # Delete hard links before pruning.
         remove_tree(str(leftover))
     prune(cache_store().url, limits)
 

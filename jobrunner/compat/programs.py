@@ -25,7 +25,7 @@ from jobrunner.support.errors import TaskError
 from jobrunner.support.system import portability
 
 _READ_BYTES = 1 << 20
-_BYTES_PER_S = 300e6  # A program that is slower than this cannot fill or empty a pipe while `_ProgramRun._pace` sleeps.
+_BYTES_PER_S = 300e6  # `_ProgramRun._pace` sleeps as long as a pipe takes to fill at this speed.
 _POLL_S = 0.1
 _CHILDREN_S = 5.0  # How long children may outlive a program. A shell does not wait for `>(command)`.
 _DRAIN_ROUNDS = 4  # Enough to empty the pipes of a program that has exited.

@@ -682,7 +682,7 @@ class Dataset(Generic[T]):
 
         Args:
             output_format: A name such as "parquet", or a format such as `Delta(mode="append")`.
-            **options: `name` and `outputs` as in `Job`, and from `RunOptions`: `checks`, `min_rows` and "With what".
+            **options: `name` and `outputs` as in `Job`, and from `RunOptions`: `checks`, `min_rows` and "Tasks".
 
         Examples:
             >>> job = jr.from_items([{"n": 1}]).to_job("parquet", name="numbers")

@@ -1,6 +1,6 @@
 """The rules that explain why a job is slow. They are the only source of advice for the terminal, Python and the web UI.
 
-    JobStatus, Timeline ──► each rule ──► the heaviest findings ──► JobStatus.advice
+    JobStatus, Timeline ──► each rule ──► the costliest findings ──► JobStatus.advice
 
 A rule is a pure function. It gives its advice a weight: the estimated share of the job's time that the problem costs.
 """
@@ -38,7 +38,7 @@ class TimelineAttempt(msgspec.Struct, frozen=True, gc=False):
 
 
 class TimelineLoss(msgspec.Struct, frozen=True):
-    """The loss of a worker that had work of the job."""
+    """The loss of a worker that held attempts or output of the job."""
 
     at_ms: int
     worker: str
@@ -76,7 +76,7 @@ def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice,
 
 
 def _installation(status: JobStatus) -> Advice | None:
-    """Return advice about installing requirements, unless a function took longer than that can explain."""
+    """Return advice about installing requirements, unless a function took much longer than the installation."""
     install = status.phases.get(TaskKind.MAP, {}).get(INSTALL_PHASE)
     functions_s = [function.seconds + function.setup_seconds for stage in status.stages for function in stage.functions]
     if install is None or install.seconds + _COMPILE_S < max(functions_s, default=0):

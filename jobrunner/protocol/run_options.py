@@ -180,7 +180,7 @@ def _parse_name(name: str, value: object) -> str:
 
 
 def _parse_key(name: str, value: object) -> str:
-    # An empty key is most likely an unset variable, with which every night would count as a repeat of the first.
+    # An empty key is most likely an unset variable, which would make every later run count as a repeat.
     if not isinstance(value, str) or not 0 < len(value) <= KEY_CHARS_MAX or "\0" in value:
         raise _invalid(name, value, f"text of 1 to {KEY_CHARS_MAX} characters")
     check_utf8(name, [value])
@@ -373,7 +373,7 @@ class RunOptions(SubmitOptions, LaunchOptions):
         - `checkpoint`: Shared storage that keeps finished work, so that it outlives workers and the cluster.
         - `settings`: A dict such as {"input.split_bytes": 1_000_000}. conf/local.toml lists all keys.
 
-    With what:
+    Tasks:
         A `Job` takes these in its constructor, which describes them in full.
 
         - `requirements`: A lock file, a requirements file, or a list of requirements, which workers install.

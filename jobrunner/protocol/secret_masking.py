@@ -39,13 +39,13 @@ _SECRET_FORMS = re.compile(
 )
 _RANDOM = re.compile(r"[A-Za-z0-9+/=_.~-]{20,}\Z")
 _HEXADECIMAL = re.compile(r"(?<![0-9a-f])[0-9a-f]{32,}(?![0-9a-f])", re.IGNORECASE)
-_SURE_NAME = re.compile(
+_CLEARLY_SECRET_NAME = re.compile(
     r"(secrets?|passw(or)?d|passphrase|credentials?|token|signature|authorization|cookie|(?<![a-z])(pwd?|pass|sig)"
     r"|(api|access|private|account|shared|secret)[._-]?key)\d*\Z",
     re.IGNORECASE,
 )
 # An environment variable whose secret word is not the last, as in DB_PASSWORD_PROD but not in TOKEN_URL.
-_SURE_VARIABLE = re.compile(r"(?<![A-Z])(?:SECRET|PASSW(?:OR)?D|PASSPHRASE|TOKEN|API_?KEY)_[A-Z0-9_]++\Z")
+_CLEARLY_SECRET_VARIABLE = re.compile(r"(?<![A-Z])(?:SECRET|PASSW(?:OR)?D|PASSPHRASE|TOKEN|API_?KEY)_[A-Z0-9_]++\Z")
 _HARMLESS_VARIABLE = re.compile(r"_(?:FILE|PATH|DIR|URL|URI|ENDPOINT|NAME|IDS?|TYPE|COUNT|LENGTH|LIMIT|TTL)\Z")
 # In the name of a parameter, these usually refer to data, as in `sort_key` and `max_tokens`.
 _AMBIGUOUS_WORDS = frozenset({"key", "keys", "tokens", "tokenizer"})
@@ -125,7 +125,7 @@ def mask_text(text: str) -> str:
     text = _URL.sub(lambda match: shown_url(f"://{match[0]}").removeprefix("://"), text)
     text = _mask_user_info(text)
     text = _KNOWN_FORMS.sub(HIDDEN, text)
-    return _mask_named(text, _is_sure_name)
+    return _mask_named(text, _is_clearly_secret)
 
 
 def secret_values(params: Mapping[str, object], *variables: Mapping[str, object]) -> list[str]:
@@ -135,7 +135,7 @@ def secret_values(params: Mapping[str, object], *variables: Mapping[str, object]
         values.update(_secrets_of_param(name, str(value)))
     for source in variables:
         # PWD is the shell's working directory.
-        values.update(str(value) for name, value in source.items() if name != "PWD" and _is_sure_name(name))
+        values.update(str(value) for name, value in source.items() if name != "PWD" and _is_clearly_secret(name))
     return sorted(value for value in values if len(value) >= _VALUE_CHARS_MIN)
 
 
@@ -150,7 +150,7 @@ def mask_values(text: str, values: Sequence[str]) -> str:
 def _secrets_of_param(name: str, value: str) -> Iterator[str]:
     """Yield what `mask_value` hides of a parameter, except plain words that are probably the names of fields."""
     is_ordinary = _is_ambiguous_name(name) and _is_plain_words(value)
-    if _is_sure_name(name) or _looks_secret(value) or (_is_secret_name(name) and not is_ordinary):
+    if _is_clearly_secret(name) or _looks_secret(value) or (_is_secret_name(name) and not is_ordinary):
         yield value
     parts = _hidden_parts(value, mask_text(value))
     parts += [part for part in _hidden_parts(value, _mask_word(value)) if not _is_plain_words(part)]
@@ -224,7 +224,7 @@ def _mask_arguments(arguments: Sequence[str]) -> Iterator[str]:
                 yield option
         else:
             yield _mask_option(option, argument)
-            is_option = argument == "-u" or (argument.startswith("-") and _is_sure_name(argument))
+            is_option = argument == "-u" or (argument.startswith("-") and _is_clearly_secret(argument))
             option = argument if is_option else ""
 
 
@@ -247,11 +247,11 @@ def _is_secret_name(name: str) -> bool:
     return bool(_SECRET_PARTS.search(name)) or not _SECRET_WORDS.isdisjoint(words)
 
 
-def _is_sure_name(name: str) -> bool:
+def _is_clearly_secret(name: str) -> bool:
     end = name[-40:]
-    if _SURE_NAME.search(end):
+    if _CLEARLY_SECRET_NAME.search(end):
         return True
-    return bool(_SURE_VARIABLE.search(end)) and not _HARMLESS_VARIABLE.search(end)
+    return bool(_CLEARLY_SECRET_VARIABLE.search(end)) and not _HARMLESS_VARIABLE.search(end)
 
 
 def _looks_secret(value: str) -> bool:
@@ -286,7 +286,7 @@ def _mask_named(text: str, is_secret: Callable[[str], bool]) -> str:
     for match in _NAME.finditer(text):
         # An option without = may be a flag, such as -k or --sort-keys.
         if match["option"]:
-            has_secret = _is_sure_name(match["option"])
+            has_secret = _is_clearly_secret(match["option"])
         else:
             has_secret = is_secret(match["name"])
         if match.start() >= shown and has_secret and (end := _end_of_value(text, match)) > match.end():

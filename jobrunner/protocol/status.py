@@ -152,7 +152,7 @@ class StageStatus(Value, frozen=True):
 
 
 def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, done: int) -> StageStatus:
-    """Return the status of a stage without what only the masters know, which is everything about attempts."""
+    """Return the status of a stage without the fields about attempts, which only the masters know."""
     totals = tally.of_stage(spec.name)
     slowest_first = sorted(totals.functions.values(), key=lambda time: -(time.us + time.setup_us))
     functions = tuple(

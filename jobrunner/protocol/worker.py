@@ -160,7 +160,7 @@ class AttemptFailure(Value, tag=True, frozen=True, omit_defaults=True):
     ran_ms: Natural = 0
     denials: tuple[Denial, ...] = ()
     traffic: StoreTraffic | None = None
-    is_crash: bool = False  # Its process has ended by itself, or its functions could not be isolated.
+    is_crash: bool = False  # Its process crashed or exited, or its functions could not be isolated.
 
 
 Ended = MapResult | OutputResult | CommitTaskResult | AttemptFailure
@@ -428,7 +428,7 @@ class Instruct(Message, frozen=True):
     session: SessionId
     sequence: int
     items: list[Instruction]
-    void: int = 0  # Instructions up to this sequence number are void if they have not arrived yet.
+    void: int = 0  # The worker must ignore instructions up to this sequence number that arrive later.
     wants_heartbeat: bool = False  # Send a heartbeat at once, because the leader needs the list of held attempts.
 
 

@@ -163,7 +163,7 @@ def _is_resumable(cluster: "EmbeddedCluster", built: "BuiltJob") -> bool:
 
 
 def follow_to_clean_up(handle: JobHandle, on_status: OnStatus | None, waits: Callable[[JobStatus], bool]) -> JobStatus:
-    """Wait for the job to finish, and for its cleanup if `waits(status)`, since that needs a worker."""
+    """Wait for the job to finish. If `waits(status)` is true, also wait for its cleanup, which needs a live worker."""
     try:
         status = wait_for_end(handle, on_status)
         if not waits(status):

@@ -32,5 +32,5 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 OnStatus = Callable[["JobStatus"], None]
-# The tasks run inside the context. Its value receives each new status, or is None to spare the masters the polling.
+# The tasks run inside the context. It yields a callback for each new status, or None if no polling is needed.
 Progress = Callable[[RunStart], AbstractContextManager[OnStatus | None]]

@@ -62,12 +62,12 @@ atexit.register(skip_last_collection)  # Garbage collection at exit would take a
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
     """A job to run, and the place to run it."""
 
-    options: LaunchOptions  # Only the given options. The next two fields replace `settings` and `cluster`.
+    options: LaunchOptions  # Only those given. `load_settings` replaces `settings`, and `connect` replaces `cluster`.
     load_settings: Callable[[], Settings]
     connect: "Callable[[], AbstractContextManager[Client]] | None"  # Set to use a running cluster and its settings.
     load_job: "Callable[[], JobRequest]"
     forks_tasks: Callable[[], bool]  # Whether the tasks of an embedded cluster are forks of this process.
-    handles_signals: bool = False  # SIGTERM and SIGHUP act like Ctrl-C, unless the job can go on without this process.
+    handles_signals: bool = False  # SIGTERM and SIGHUP act like Ctrl-C, unless the job's cluster outlives this process.
     keeps_cluster: bool = False  # An embedded cluster may serve later runs of this process.
 
 

@@ -158,7 +158,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     if graph.logical_plan is not None:
         graph = graph.logical_plan.with_wanted_files(graph, settings)
     recorded = [source for source in graph.sources if source.incremental and not source.is_for_checks]
-    if not recorded:  # Checks never affect the record.
+    if not recorded:  # Files that only checks read are not recorded as loaded.
         return replace(request, graph=graph)
     new = [file for source in recorded if source.incremental for file in source.incremental.files]
     increments = [table for source in recorded if source.incremental for table in source.incremental.tables]
@@ -172,7 +172,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
                 _record_versions(job, new_files)
         raise _nothing_new(request, snapshot)
     if snapshot is None and format.row_schema() is None and not any(map(_has_data, recorded)):
-        raise _nothing_new(request, snapshot)  # A new table needs columns, so these files wait for the first rows.
+        raise _nothing_new(request, snapshot)  # Creating a table needs rows, so leave these files for a later run.
     return replace(request, graph=graph, new_files=new_files)
 
 

@@ -83,7 +83,7 @@ def sample_cuts(
 
 
 def _thinned(keys: Iterator[bytes], reducers: int) -> list[bytes]:
-    """Return evenly spaced keys that fit in memory. A map function may emit any number of them, even without end."""
+    """Return evenly spaced keys that fit in memory. `keys` comes from a map function, and may be infinite."""
     keys_max = max(_KEYS_MAX, _PART_KEYS * reducers)
     read_max = _KEYS_MAX * max(1, math.ceil(reducers / SAMPLES))
     sample: list[bytes] = []

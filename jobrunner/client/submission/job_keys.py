@@ -36,8 +36,8 @@ def _code_digest(graph: JobGraph) -> str:
     functions = list(graph.user_functions())
     snapshot = JobSnapshot(functions, graph.module)
     parts = {snapshot.fingerprint(part).hex() for part in (*snapshot.codes, *snapshot.values())}
-    # Functions of installed packages are identified by name. A dataset is identified by its recipe, because its
-    # built-in functions depend on its input.
+    # Functions of installed packages are identified by name. A dataset is identified by its operations (the recipe),
+    # because the functions that they compile to vary with the input.
     names = graph.recipe or [getattr(function, "__qualname__", type(function).__name__) for function in functions]
     return _digest([sorted(parts), names])
 

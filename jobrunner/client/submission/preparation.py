@@ -165,7 +165,7 @@ def prepare(
 
     reducers = request.options["reducers"] or 0
     if graph.has_reduce and not reducers:
-        input_bytes = 0 if request.limit else division.data_bytes  # A trial reads next to nothing.
+        input_bytes = 0 if request.limit else division.data_bytes  # With a limit, the job reads very little.
         reducers = resumption.planned_reducers(input_bytes, slots=planned_slots(), tasks_max=settings.limits.tasks_max)
     cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
     shuffling = ShuffleParameters(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
@@ -313,7 +313,7 @@ def _job_name(graph: JobGraph, given: str) -> str:
 
 
 def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[OutputCommitter], OutputRequest]":
-    """Return the committer of a job's output, and what the job asks of it. Raises SpecError."""
+    """Return the committer of a job's output, and the request to pass to it. Raises SpecError."""
     from jobrunner.commit.committer import OutputRequest
     from jobrunner.commit.registry import DATABASE, TABLE, choose_committer, committer_named
 

@@ -102,7 +102,7 @@ def _cpus_of_new_ray(settings: Settings) -> int:
 def _join(address: str, settings: Settings) -> str:
     """Connect to Ray at `address`, or else the local one. Return its address, or "" if no local Ray is running.
 
-    Raises Unavailable if Ray rejects this process, which then holds state that would break a second Ray.
+    Raises Unavailable if Ray rejects this process. The failed connection leaves state behind, so do not try another.
     """
     if not address:
         address = _local_address()

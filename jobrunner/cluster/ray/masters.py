@@ -42,7 +42,7 @@ def choose_node(nodes: Mapping[str, RayNode], taken: Sequence[str]) -> str | Non
     def rank(id: str) -> tuple[bool, bool, int, bool, float]:
         node = nodes[id]
         free_cpus = node.free.get("CPU", 0)
-        # A master keeps its node from being scaled down, which costs most on one with GPUs.
+        # A master keeps its node from being scaled down, so avoid the expensive GPU nodes.
         return "CPU" not in node.total, not free_cpus, taken.count(id), "GPU" in node.total, -free_cpus
 
     return min((id for id, node in nodes.items() if node.notice_s is None), key=rank, default=None)

@@ -23,7 +23,7 @@ Actor = Any  # Ray creates the methods of a handle at run time.
 ActorCall = Any  # An ObjectRef.
 _Key = TypeVar("_Key")
 _CALL_TIMEOUT_S = 120.0
-TLS_DIRECTORY = "generated-tls"  # It is replaced without asking, so users must not choose this name by chance.
+TLS_DIRECTORY = "generated-tls"  # It gets overwritten, so its name must be one that users are unlikely to choose.
 
 
 def ray_ref(cluster: ClusterDir) -> RayClusterRef:
@@ -109,7 +109,7 @@ def create_actor(
 ) -> Actor:
     """Create an actor on `node`, or on any. It reserves nothing unless Ray's `options` say so.
 
-    Only a long-running cluster's actors have names, which end with "ROLE-NUMBER", and outlive their creator.
+    In a long-running cluster, the actor outlives its creator and has a name that ends with "ROLE-NUMBER".
     """
     # With "DEFAULT", the actor stays out of a placement group in which the driver may run.
     defaults = {"num_cpus": 0, "scheduling_strategy": on_node(node) if node else "DEFAULT"}

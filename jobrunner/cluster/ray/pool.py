@@ -19,7 +19,7 @@ from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.ids import SessionId
 
 ANY_NODE = ""
-_PENDING_MIN = 64  # A request may have this many pending reservations, or as many as it holds if that is more.
+_PENDING_MIN = 64  # Pending reservations per resource request are limited to max(this, those already granted).
 _GPU_IDLE_S = 1.0  # Long enough for the commit after a job's last stage.
 _WORKER_IDLE_S = 2.0  # A worker without slots stays this long, since a later stage may need it again.
 
@@ -119,7 +119,7 @@ class WorkerPool:
         worker.reservations.append(reservation)
 
     def lost(self, member: SlotReservation | PoolWorker) -> None:
-        """Remove a member whose actor has died. A worker ends with any of its reservations, which it may be using."""
+        """Remove a member whose actor has died. Losing a reservation also removes the worker that was using it."""
         self.pending = [reservation for reservation in self.pending if reservation is not member]
         self.workers = [worker for worker in self.workers if member not in (worker, *worker.reservations)]
 

@@ -1,4 +1,4 @@
-"""The actor that holds the resources of one slot. There may be thousands, so this module imports next to nothing."""
+"""The actor that holds the resources of one slot. There may be thousands, so this module has few imports."""
 
 import asyncio
 import os

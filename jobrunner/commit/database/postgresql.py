@@ -34,7 +34,7 @@ from jobrunner.support.ids import JobId
 
 _CHUNK_BYTES = 1 << 22
 _STAGING = f"{OWN_PREFIX}staging_"
-# Two sessions that create the same table may get any of left, even with IF NOT EXISTS.
+# Two sessions that create the same table may get any of these errors, even with IF NOT EXISTS.
 _LOST_RACE = (psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable, psycopg.errors.DuplicateObject)
 
 _SCHEMA = """

@@ -79,7 +79,7 @@ def open_staging(address: DatabaseAddress, table: TableName, job: JobId, *, wait
 
 @contextlib.contextmanager
 def opened(address: DatabaseAddress, table: TableName, action: str) -> Iterator[DatabaseSession]:
-    """Connect for one try of an action. Raises SpecError."""
+    """Open a session, without retries. `action` names the operation in errors. Raises SpecError."""
     with database_errors(address, action), contextlib.closing(open_session(address, table, wait_s=WAIT_S)) as session:
         yield session
 
@@ -102,13 +102,13 @@ def resolve_table(address: DatabaseAddress, table: TableName) -> TableName:
     return TableName("", table.name)
 
 
-def has_jobs(session: DatabaseSession) -> bool:
+def has_jobs_table(session: DatabaseSession) -> bool:
     return session.table.schema in session.schemas_with_jobs()
 
 
 def commit_of_key(session: DatabaseSession, key: str) -> Commit | None:
-    """Return the job that has committed a key to the table. Keys do not count while the table is missing."""
-    if not has_jobs(session) or session.columns() is None:
+    """Return the job that has committed a key to the table. Return None if the table has been dropped."""
+    if not has_jobs_table(session) or session.columns() is None:
         return None
     query = "SELECT record FROM {jobs} WHERE table_name = $1 AND job_key = $2"
     for (record,) in session.execute(query, session.table.name, key):
@@ -175,7 +175,7 @@ class DatabaseJob:
         self.retrying("start a job for", run)
 
     def _state(self, session: DatabaseSession) -> JobRowState | None:
-        if has_jobs(session):
+        if has_jobs_table(session):
             for row in session.execute("SELECT state FROM {jobs} WHERE job = $1", self.job):
                 return JobRowState(row[0])
         return None

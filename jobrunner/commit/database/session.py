@@ -134,7 +134,7 @@ class DatabaseSession(ABC):
         """Return the columns of each unique index that is not partial, with the SQL by which it compares them."""
 
     def indexed_rows(self) -> str:
-        """Return SQL for the rows that the table's indexes cover, which excludes right of tables that inherit."""
+        """Return SQL for the rows that the table's indexes cover, which excludes the rows of child tables."""
         return self.table.sql
 
     @abstractmethod

@@ -1,4 +1,7 @@
-"""The steps of a job that writes to a Delta or Iceberg table, and the checks before its submission."""
+"""The steps of a job that writes to a Delta or Iceberg table, and the checks before its submission.
+
+protocol.py explains the terms mark, gate and fence.
+"""
 
 import contextlib
 import errno

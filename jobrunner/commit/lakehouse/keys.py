@@ -1,7 +1,7 @@
 """The keys of the jobs that a table has committed.
 
-The transaction that adds a job's rows also sets a named version for its key, so a table can neither commit a key twice
-nor forget it. The version's number is the low bits of the job's id, by which the job's manifest and report are found.
+The transaction that adds a job's rows also stores a named version (an integer in the table's metadata) for its key, so
+a key is never committed twice or forgotten. It holds the low bits of the job's id, which locate the job's manifest.
 """
 
 import hashlib

@@ -7,7 +7,7 @@ record changes together with the rows. The new segment absorbs the small ones be
 has at most log2(n) + 1 segments, and a file is rewritten only O(log n) times.
 
 A segment's number has its generation in the high bits, and random low bits, since several publishers may try to write
-the same generation. Once the table has reached a generation, no unused segment up to it can ever be used.
+the same generation. Once the table has reached a generation, unreferenced segments of that or earlier ones are garbage.
 
 RECORD is a number that the first load chooses. It tells apart tables that have had the same directory.
 

@@ -223,7 +223,7 @@ class TableJob:
         try:
             record = with_all_files(record, lambda winner: self.directory.read(self.listing_path(winner.token)))
         except FileNotFoundError as error:
-            if self._has_manifest():  # Another publisher has finished, and so has the cleanup.
+            if self._has_manifest():  # Another publisher has committed the job and cleaned up.
                 return None
             self._refuse_if_aborted()
             raise CorruptData(f"{shown_url(str(error.filename))} is missing", url=self.directory.url) from error
@@ -236,7 +236,7 @@ class TableJob:
 
         prefetched = None
         if loading:
-            with contextlib.suppress(Exception):  # `commit` meets the error again, unless the job is decided.
+            with contextlib.suppress(Exception):  # `commit` repeats the reads, and raises the error then.
                 prefetched = read_files()
         new_version = None
 
@@ -403,7 +403,7 @@ class TableJob:
                         self._delete_staging()
                     return marked
                 version = _version_of(snapshot)
-                if isinstance(error, JobrunnerError):  # A refusal stands unless another process has decided the job.
+                if isinstance(error, JobrunnerError):  # No other process has left a mark, so the refusal is final.
                     break
                 if error is not None and version != tried and conflicts < _CONFLICTS_MAX:
                     failures -= 1  # Another writer has committed, so the error was a lost race.
@@ -430,7 +430,7 @@ class TableJob:
         raise CommitRefused(f"cannot commit: {reason}", url=self.directory.url) from error
 
     def _pause_s(self, *, failures: int, conflicts: int) -> float:
-        """Return the pause before the next try. A first failure may be a lost race, after which writers spread out."""
+        """Return the pause before the next try. A first failure may be a lost race, so that pause is random."""
         if failures > 1:
             return self._settings.retry_ms / 1000
         return random.SystemRandom().uniform(0, _BACKOFF.pause_s(conflicts))

@@ -349,8 +349,8 @@ class StorePublisher:
     def _release_winners(self, files: dict[str, _WinnerFile], present: dict[str, int]) -> None:
         """Release the files and check their sizes. `present` is a listing of the output, made under the lock.
 
-        A file whose path is free takes one request, and a second listing confirms all of those. Any other file is
-        examined on its own.
+        Files whose final path is free take one request each, and a second listing confirms them together. The others
+        are checked one by one.
         """
         url = self._paths.url
         if self._is_manifest:
@@ -418,7 +418,7 @@ class StorePublisher:
 
 
 def _delete_files_of(job: JobId, files: list[str], store: ObjectStore) -> None:
-    """Delete those of the files that a job has written, each by its version."""
+    """Delete the listed files that `job` wrote. Each delete is conditional on the file's version."""
 
     def delete(path: str) -> None:
         head = store.head(path)

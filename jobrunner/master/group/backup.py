@@ -26,7 +26,7 @@ _DIGEST_BYTES = 32
 
 
 class BackupInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Backup metadata. A new group needs the last two fields to start workers that continue the jobs."""
+    """Backup metadata. A new group needs `slots` and `settings` to start workers that continue the jobs."""
 
     cluster_id: str
     member: MemberId  # The master that the state was taken from.

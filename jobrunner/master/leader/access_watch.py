@@ -1,4 +1,4 @@
-"""The leader's timers for retrying excluded workers and aborting stranded jobs (see apply/access.py).
+"""The leader's timers for retrying excluded workers and aborting jobs that no worker can run (see apply/access.py).
 
 The timers are not replicated: a new leader restarts them.
 """
@@ -48,7 +48,7 @@ class AccessWatch:
                 yield f"access {job.submit.job}", command
 
     def _update_health(self, state: MasterState, job: JobRecord, timer: _Timer, now: float) -> None:
-        """Report unreachable workers to spare other jobs the timeouts, but release workers that a job depends on."""
+        """Avoid unreachable workers, so that other jobs do not time out on them, unless a job needs those workers."""
         for id in job.exclusions.unreachable:
             if id not in timer.unreachable:
                 timer.unreachable.add(id)

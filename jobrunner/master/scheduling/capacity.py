@@ -1,4 +1,4 @@
-"""Worker capacity accounting and worker selection, for single-slot tasks and for wide tasks.
+"""Worker capacity accounting and worker selection, for single-slot tasks and for wide tasks (several slots, or a GPU).
 
 Short attempts are prefetched: they are queued at a worker so that its slots do not sit idle waiting for the masters.
 `depth` is the number of queued attempts allowed per slot. At depth 0, attempts are assigned only to free slots.
@@ -102,12 +102,12 @@ class LeastLoadedWorkers:
     Selectors with different depths can share one WorkerCapacity.
     """
 
-    def __init__(self, capacity: WorkerCapacity, depth: int, runs_short: Callable[[SessionId], bool]) -> None:
-        """Queue attempts only on workers for which `runs_short` is true; others may have no free slot for hours."""
+    def __init__(self, capacity: WorkerCapacity, depth: int, has_short_task: Callable[[SessionId], bool]) -> None:
+        """Queue attempts only where `has_short_task` is true; other workers may have no free slot for hours."""
         self._capacity = capacity
         self._depth = depth
-        self._has_short_attempt = runs_short
-        self.fills = False  # When no slot is free, fill one worker's queue before starting on the next.
+        self._has_short_attempt = has_short_task
+        self.fills_one_by_one = False  # When no slot is free, fill one worker's queue before starting on the next.
         slots_of = capacity.slots_of
         # Ordered by excess load: attempts minus slots, which is negative if a slot is free.
         self._heap = [(used - slots_of[id], id) for id, used in capacity.free.items()]
@@ -130,18 +130,19 @@ class LeastLoadedWorkers:
         return sum(prefetch_limit(self._capacity.slots_of[id], self._depth) - excess for excess, id in self._heap)
 
     def take(
-        self, refuses: Callable[[SessionId], bool] | None = None, *, first: SessionId | None = None
+        self, excludes: Callable[[SessionId], bool] | None = None, *, preferred: SessionId | None = None
     ) -> SessionId | None:
-        """Return the worker for one more attempt, or None. Skip workers for which `refuses` is true.
+        """Return the worker for one more attempt, or None. Skip workers for which `excludes` is true.
 
-        The worker `first` is preferred if it has a free slot.
+        The `preferred` worker is chosen if it has a free slot.
         """
         heap = self._heap
         capacity = self._capacity
         skipped = []
-        if first in capacity.free and first not in capacity.reserved and not (refuses is not None and refuses(first)):
-            capacity.update(first, capacity.slots_of[first], capacity.free[first] + 1)  # `heap` is updated lazily.
-            return first
+        is_free = preferred in capacity.free and preferred not in capacity.reserved
+        if preferred is not None and is_free and not (excludes is not None and excludes(preferred)):
+            capacity.update(preferred, capacity.slots_of[preferred], capacity.free[preferred] + 1)
+            return preferred  # `heap` is updated lazily.
         chosen = None
         while heap and chosen is None:
             excess, id = heap[0]
@@ -158,14 +159,14 @@ class LeastLoadedWorkers:
                     heappop(heap)
             elif excess >= 0 and not self._has_short_attempt(id):
                 heappop(heap)
-            elif refuses is not None and refuses(id):
+            elif excludes is not None and excludes(id):
                 skipped.append(heappop(heap))
             else:
                 chosen = id
                 capacity.update(id, slots, used + 1)
                 if excess + 1 >= queued_max:
                     heappop(heap)
-                elif self.fills and excess >= 0:
+                elif self.fills_one_by_one and excess >= 0:
                     heap[0] = excess + 1, id  # It stays on top until it is popped.
                 else:
                     heapreplace(heap, (excess + 1, id))
@@ -189,7 +190,7 @@ class LeastLoadedWorkers:
 # Reservations are not replicated. A new leader simply makes its own.
 
 _WORKERS_PER_RESERVATION = 4  # At most a quarter of the workers are reserved, but one is always allowed.
-Refuses = Callable[[SessionId], bool]
+Excludes = Callable[[SessionId], bool]
 
 
 def unfit_workers(
@@ -225,20 +226,20 @@ class FittingWorkers:
         return task_resource_request(job, stage, partition, self._state.assigned.shapes)
 
     def take(
-        self, resources: ResourceRequest, slots_max: float, refuses: Refuses, *, first: SessionId | None = None
+        self, resources: ResourceRequest, slots_max: float, excludes: Excludes, *, preferred: SessionId | None = None
     ) -> tuple[SessionId, int] | None:
         """Return a worker on which the task fits now and the slots it takes there, or None.
 
-        The task may take at most `slots_max` slots. Workers for which `refuses` is true are skipped, and the worker
-        `first` is preferred.
+        The task may take at most `slots_max` slots. Workers for which `excludes` is true are skipped, and
+        `preferred` is tried before the others.
         """
-        if first is not None and not refuses(first) and (slots := self.take_at(first, resources, slots_max)):
-            return first, slots
+        if preferred and not excludes(preferred) and (slots := self.take_at(preferred, resources, slots_max)):
+            return preferred, slots
         for shape in sorted(self._state.assigned.shapes, key=_size_of):  # Save large workers for large tasks.
             slots = slots_for(resources, shape)
             id = None
             if 0 < slots <= slots_max:
-                id = self._take_of_shape(shape, slots, resources.milli_gpus, refuses)
+                id = self._take_of_shape(shape, slots, resources.milli_gpus, excludes)
             if id is not None:
                 self._allocate(id, slots, resources.milli_gpus)
                 return id, slots
@@ -257,7 +258,7 @@ class FittingWorkers:
         self._allocate(id, slots, resources.milli_gpus)
         return slots
 
-    def _take_of_shape(self, shape: WorkerShape, slots: int, milli_gpus: int, refuses: Refuses) -> SessionId | None:
+    def _take_of_shape(self, shape: WorkerShape, slots: int, milli_gpus: int, excludes: Excludes) -> SessionId | None:
         heap = self._heap(shape, has_gpus=milli_gpus > 0)
         all_slots, _ = shape
         skipped = []
@@ -271,7 +272,7 @@ class FittingWorkers:
                 heapreplace(heap, (current, id))
             elif -excess < slots:
                 break  # The others have even fewer free slots.
-            elif milli_gpus > self._free_milli_gpus(id) or refuses(id):
+            elif milli_gpus > self._free_milli_gpus(id) or excludes(id):
                 skipped.append(heappop(heap))
             else:
                 chosen = id

@@ -358,8 +358,8 @@ class FairOrder:
         return queue.first.first
 
     @property
-    def is_decided(self) -> bool:
-        """Return whether only one job is left."""
+    def has_one_job(self) -> bool:
+        """Whether only one job is left."""
         _, queue = self._heap[0]
         return len(self._heap) == len(queue.heap) == len(queue.first.heap) == 1
 

@@ -23,9 +23,9 @@ import msgspec
 
 from jobrunner.master.apply.access import barred_workers, others_may_differ, same_requirement_until
 from jobrunner.master.scheduling.capacity import (
+    Excludes,
     FittingWorkers,
     LeastLoadedWorkers,
-    Refuses,
     WideTask,
     WorkerCapacity,
     unfit_workers,
@@ -212,7 +212,7 @@ class Placer:
                 self._serve_wide(order, job, tasks, slots_left(used=first.slots, limit=first.slots_max))
                 continue
             depth = 0 if order.is_capped else self._prefetch_depth(job, tasks.stage)
-            if order.is_decided and may_prefetch and not order.is_capped:
+            if order.has_one_job and may_prefetch and not order.is_capped:
                 self._place_rest(job, tasks, depth)
                 return
             if self._place(job, tasks, 0):
@@ -277,9 +277,9 @@ class Placer:
             resources = self._fitting.resource_request_of(job, tasks.stage, partition)
             failed = self._failures.of(id, name, partition)
             barred = unfit_workers(self._state, job, tasks.stage, partition, self._capacity)
-            refuses = self._refuses(failed, barred)
+            excludes = self._exclusion_test(failed, barred)
             nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.edges else None
-            taken = self._fitting.take(resources, slots_max, refuses, first=nearest)
+            taken = self._fitting.take(resources, slots_max, excludes, preferred=nearest)
             if taken is None and failed:  # The other workers may all be too small.
                 taken = self._fitting.take(resources, slots_max, barred.__contains__)
             if taken is not None:
@@ -304,7 +304,7 @@ class Placer:
         assert tasks.stage is not None
         candidates = self._candidates_for(depth)
         count = candidates.count()
-        candidates.fills = self._max < count <= tasks.stage.open_count
+        candidates.fills_one_by_one = self._max < count <= tasks.stage.open_count
         self._place_many(job, tasks, depth, count)
 
     def _place_many(self, job: JobRecord, tasks: OpenTasks, depth: int, count_max: int) -> int:
@@ -355,13 +355,13 @@ class Placer:
                 tasks.skipped += 1
                 continue
             failed = self._failures.of(id, tasks.stage.spec.name, partition)
-            refuses = None
+            excludes = None
             if failed or job.exclusions.has_any:
-                refuses = self._refuses(failed, barred_workers(job, tasks.stage, partition))
+                excludes = self._exclusion_test(failed, barred_workers(job, tasks.stage, partition))
             nearest = None
             if tasks.stage.spec.edges:
                 nearest = self._locator.nearest(job, tasks.stage, partition)
-            session = candidates.take(refuses, first=nearest)
+            session = candidates.take(excludes, preferred=nearest)
             if session is not None:
                 self.placements.append(Placement(id, tasks.stage.spec.name, partition, session))
                 return True
@@ -399,7 +399,7 @@ class Placer:
         self.placements.append(Placement(id, name, partition, session))
         return slots
 
-    def _refuses(self, failed: set[SessionId], barred: set[SessionId]) -> Refuses:
+    def _exclusion_test(self, failed: set[SessionId], barred: set[SessionId]) -> Excludes:
         return workers_to_avoid(failed, among=self._capacity.slots_of, barred=barred).__contains__
 
     # --- commit tasks, which need no slot ----------------------------------------------------------------------------
@@ -453,10 +453,10 @@ class Placer:
             self._commit_workers = [(len(by_session[id]), id) for id in self._capacity.slots_of]
             heapify(self._commit_workers)
         load, chosen = self._commit_workers[0]
-        refuses = self._refuses(failed, unfit_workers(self._state, job, stage, 0, self._capacity))
-        if job.exclusions.denied or refuses(chosen):
+        excludes = self._exclusion_test(failed, unfit_workers(self._state, job, stage, 0, self._capacity))
+        if job.exclusions.denied or excludes(chosen):
             near = self._workers_near_input(job)
-            others = [(id not in near, load, id) for load, id in self._commit_workers if not refuses(id)]
+            others = [(id not in near, load, id) for load, id in self._commit_workers if not excludes(id)]
             if not others:
                 return
             _, _, chosen = min(others)

@@ -115,8 +115,8 @@ class WorkerHealth:
     def _avoid(self, session: SessionId, record: WorkerRecord, reason: str, now: float) -> None:
         if session in self._reasons or not self._avoid_s or len(self._reasons) >= self._workers // 3:
             return
-        was_good = now - record.until > record.avoided_s
-        if was_good:
+        had_recovered = now - record.until > record.avoided_s
+        if had_recovered:
             record.doubled = 0
         else:
             record.doubled += 1

@@ -38,7 +38,6 @@ from jobrunner.protocol.rpc.channel import PAGE_BYTES
 from jobrunner.protocol.rpc.dialer import ClusterSession
 from jobrunner.protocol.rpc.transfer import (
     DIRECTORY,
-    HASH,
     STALL_S,
     BlobId,
     BlobRequest,
@@ -52,7 +51,7 @@ from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.protocol.worker import BlobRecord, GetBlobRecord
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import CorruptData, JobrunnerError, Refused, Unavailable
-from jobrunner.support.ids import Hash, JobId, parse_job_id
+from jobrunner.support.ids import HASH, Hash, JobId, parse_job_id
 from jobrunner.support.system.files import TEMPORARY, RealFileSystem, make_directories, remove_tree
 
 logger = logging.getLogger(__name__)

@@ -44,7 +44,7 @@ class JobPhase(StrEnum):
 
 
 class JobEvent(StrEnum):
-    """A job-level event."""
+    """An event that may change a job's phase."""
 
     SET_UP = "set_up"  # A worker created the staging directory.
     SET_UP_REFUSED = "set_up_refused"  # The staging directory could not be created.

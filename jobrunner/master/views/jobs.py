@@ -63,7 +63,7 @@ from jobrunner.support.system.clock import rfc3339
 # enough finished tasks, and while the job has no slot, because a wrong estimate is worse than none.
 
 FINISHED_MIN = 10  # Finished tasks required per stage, or half the tasks of a smaller stage.
-_VARIANCE = 1.3  # The remaining tasks may be slower than the finished ones by this factor.
+_SLOWDOWN_MAX = 1.3  # The remaining tasks may be slower than the finished ones by this factor.
 
 
 def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
@@ -80,7 +80,7 @@ def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
         usual_ms = stage.run_ms / finished
         work_ms = usual_ms * (stage.open_count + len(stage.running) / 2) / slots
         low += work_ms
-        high += _VARIANCE * work_ms + _quantile_ms(stage.run_times, 0.75)  # The last task may run alone.
+        high += _SLOWDOWN_MAX * work_ms + _quantile_ms(stage.run_times, 0.75)  # The last task may run alone.
     return int(low), int(high)
 
 

@@ -131,12 +131,12 @@ def _encode(
 ) -> _EncodedLocationTable:
     """Encode the rows of `partitions`, or the whole table if it is None."""
 
-    def picked(column: "array[int]") -> "array[int]":
+    def selected_rows(column: "array[int]") -> "array[int]":
         if partitions is None:
             return column
         return array(column.typecode, [column[partition] for partition in partitions])
 
-    owner = picked(stage.owner)
+    owner = selected_rows(stage.owner)
     if partitions is None:
         numbers = None
         owners = _live_owners(state, stage.outputs)
@@ -153,10 +153,10 @@ def _encode(
         fallback=_fallback(job),
         is_done=pack_column(is_done),
         owner=pack_column(owner),
-        attempt=pack_column(picked(stage.done_attempt)),
-        token=pack_column(picked(stage.done_token)),
-        size_bits=pack_sizes(picked(stage.bytes)),
-        digest=little_endian(picked(stage.digest)),
+        attempt=pack_column(selected_rows(stage.done_attempt)),
+        token=pack_column(selected_rows(stage.done_token)),
+        size_bits=pack_sizes(selected_rows(stage.bytes)),
+        digest=little_endian(selected_rows(stage.digest)),
     )
     data = msgspec.msgpack.encode(rows)
     return _EncodedLocationTable(version, data, zlib.crc32(data))

@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
-_AT_ONCE = 100  # A round with at most this many items is not spread.
+_BURST_ITEMS = 100  # This many items are due at once. The rest are spread over the interval.
 
 
 class RoundRobin(Generic[T]):
@@ -28,7 +28,7 @@ class RoundRobin(Generic[T]):
             self._visited = 0
             self._began = now
         first = self._visited
-        on_schedule = _AT_ONCE + int(len(self._round) * (now - self._began) / interval_s)
+        on_schedule = _BURST_ITEMS + int(len(self._round) * (now - self._began) / interval_s)
         self._visited = min(len(self._round), max(first, on_schedule))
         return self._round[first : self._visited]
 

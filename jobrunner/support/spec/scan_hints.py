@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 class ScanHints(msgspec.Struct):
-    """A reader may ignore them.
+    """Optional optimizations for a scan. A reader may ignore them.
 
     key_ranges: A join discards the rows outside any of these ranges, so they need not be read.
     encoded:    The columns of text that may be given as dictionaries.

@@ -34,7 +34,7 @@ def skip_last_collection() -> None:
 
 def _freeze() -> None:
     # At exit, Python clears the modules that are still alive, which flushes the files that a script has left open.
-    # Otherwise that is left to a collection, which skips frozen objects. So a frozen cycle keeps the script alive.
+    # Otherwise that is left to a collection, which skips frozen objects. Keep `__main__` alive with a frozen cycle.
     cycle: list[object] = [sys.modules.get("__main__")]
     cycle.append(cycle)
     gc.freeze()

@@ -1,7 +1,7 @@
 """Checks that no other user can change a file or directory from which we take code, pickles or paths.
 
-This user and root are trusted. The functions return the reason why a path is not private, or "". A missing path has no
-such reason, so check a directory after creating it.
+This user and root are trusted. The functions return why a path is not private, or "". They also return "" for
+a missing path, so check a directory after creating it.
 """
 
 import grp
@@ -20,7 +20,7 @@ def other_writers(path: StrPath) -> str:
         status = os.stat(path)
     except (FileNotFoundError, NotADirectoryError):
         return ""
-    return _other_owner(path, status) or _open_mode(path, status)
+    return _other_owner(path, status) or _loose_permissions(path, status)
 
 
 def other_writers_along(path: StrPath) -> str:
@@ -36,7 +36,7 @@ def other_writers_along(path: StrPath) -> str:
             return reason
         # In a sticky directory, such as /tmp, others can add entries but not replace ours.
         is_exempt = stat.S_ISLNK(status.st_mode) or status.st_mode & stat.S_ISVTX
-        if not is_exempt and (reason := _open_mode(entry, status)):
+        if not is_exempt and (reason := _loose_permissions(entry, status)):
             return reason
     return other_writers(resolved)
 
@@ -56,7 +56,7 @@ def _other_owner(path: StrPath, status: os.stat_result) -> str:
     return f"{path} belongs to another user (uid {status.st_uid})"
 
 
-def _open_mode(path: StrPath, status: os.stat_result) -> str:
+def _loose_permissions(path: StrPath, status: os.stat_result) -> str:
     if status.st_mode & stat.S_IWOTH:
         return f"every user can write to {path}"
     if status.st_mode & stat.S_IWGRP and not _is_own_group(status.st_gid):

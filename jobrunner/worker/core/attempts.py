@@ -62,7 +62,7 @@ class AttemptTable:
         self.gpus = gpus  # Device names, as in CUDA_VISIBLE_DEVICES.
         self.epoch = Epoch(0)
         self.session = SessionId(0)  # 0 if there is no session.
-        self.sequence = 0  # Every Instruct of `epoch` up to this number was accepted or is void.
+        self.sequence = 0  # Every Instruct of `epoch` up to this number was accepted, or cancelled by the leader.
         self._sequence_last = 0  # The last accepted Instruct. Exceeds `sequence` if there is a gap.
         self.token_peak = Token(0)
         self._attempts: dict[Token, LocalAttempt] = {}
@@ -292,7 +292,7 @@ class AttemptTable:
     # --- queries -----------------------------------------------------------------------------------------------------
 
     def delayed(self, token: Token, reason: str, *, seconds: float) -> None:
-        """Record reason an attempt is delayed. The delay has its own limit, so it suspends the progress timeout."""
+        """Record why an attempt is delayed. The delay has its own limit, so it suspends the progress timeout."""
         attempt = self._attempts.get(token)
         if attempt is not None:
             attempt.delay = reason

@@ -134,8 +134,8 @@ def choose_slot(
 
 def room_to_resume(slots: Mapping[int, Slot], width: int, *, slots_max: int) -> SlotChoice:
     """Make room for an attempt that has waited. It has a process already, so it reuses no idle slot."""
-    nobody = JobId("")
-    return choose_slot(slots, nobody, AttemptSize(width), slots_max=slots_max, gpus=())
+    no_job = JobId("")
+    return choose_slot(slots, no_job, AttemptSize(width), slots_max=slots_max, gpus=())
 
 
 def is_held_back(slots: Mapping[int, Slot], attempt: LocalAttempt, *, slots_max: int) -> bool:

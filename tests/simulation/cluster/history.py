@@ -343,8 +343,8 @@ class ControlHistory:
                 self._world.mark(f"graph committed: {submitted.graph}")
             if published[id] != parts:
                 raise Broken(f"{id}: published {published[id]}, but the winners are {parts}")
-            if job.counters.get("parts") != len(parts):
-                raise Broken(f"{id}: {len(parts)} winners, but the counters are {job.counters}")
+            if job.tally.counters.get("parts") != len(parts):
+                raise Broken(f"{id}: {len(parts)} winners, but the counters are {job.tally.counters}")
             if job.exclusions.denied:
                 self._world.mark("job committed without a worker that lacks a path")
             if job.exclusions.unreachable:

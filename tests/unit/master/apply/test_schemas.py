@@ -54,7 +54,7 @@ def test_narrower_tables_are_rewritten_before_publication(own: list[str], slots:
     """Readers apply one part's schema to all parts, so mismatched parts would be unreadable or lose precision."""
     cluster = run(own, slots)
     job = cluster.state.jobs[JOB]
-    assert job.state is JobState.COMMITTED and job.counters == {"m": 2, "r": 3}
+    assert job.state is JobState.COMMITTED and job.tally.counters == {"m": 2, "r": 3}
     found = {file.schema for winner in winners(cluster.state, JOB, 0).winners for file in winner.files}
     assert found == {FLOAT if FLOAT in own else own[1]}
     assert len(cluster.sealed) == 3 + sum(schema not in found for _, schema in cluster.sealed)
@@ -78,7 +78,7 @@ def test_late_report_of_rewritten_table_does_not_win() -> None:
     assert cluster.report(session, cluster.table(first, INT)) is Verdict.GONE
     cluster.state = decode_state(encode_state(cluster.state))
     cluster.run()
-    assert cluster.state.jobs[JOB].state is JobState.COMMITTED and cluster.state.jobs[JOB].counters["r"] == 2
+    assert cluster.state.jobs[JOB].state is JobState.COMMITTED and cluster.state.jobs[JOB].tally.counters["r"] == 2
 
 
 def test_incompatible_schemas_fail_job_with_explanation() -> None:

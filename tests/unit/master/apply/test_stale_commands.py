@@ -227,7 +227,7 @@ def test_offered_block_adds_map_counters_once(cluster: FakeCluster) -> None:  # 
     block = BlockOffer(start.attempt, start.token, 10, 1, 1, {"m": 3})
     assert cluster.propose(Offer(again, [block])) == [True]
     assert cluster.propose(Offer(again, [block])) == [True]
-    assert cluster.state.jobs[JOB].counters == {"m": 3}
+    assert cluster.state.jobs[JOB].tally.counters == {"m": 3}
     third = cluster.register(0, process="p3")
     assert cluster.propose(Offer(third, [block])) == [True]
-    assert cluster.state.jobs[JOB].counters == {"m": 3}
+    assert cluster.state.jobs[JOB].tally.counters == {"m": 3}

@@ -47,7 +47,7 @@ def test_fault_free_job_runs_each_task_once_and_cleans_up(cluster: FakeCluster) 
     job = cluster.state.jobs[JOB]
     assert job.state == JobState.COMMITTED and job.cleaned_up
     assert (job.stages[MAP].started, job.stages[REDUCE].started) == (5, 3)
-    assert job.counters == {"m": 5, "r": 3}
+    assert job.tally.counters == {"m": 5, "r": 3}
     assert cluster.state.locks.paths == {}
     assert cluster.forgotten
 

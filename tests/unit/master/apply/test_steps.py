@@ -122,7 +122,7 @@ def test_tasks_restarted_for_changed_input_are_counted_once(chain: Chain, monkey
         for stage in ("1-map", "1-reduce", "2-map", "2-reduce"):
             chain.end(stage)
     assert chain.state.jobs[JOB].all_sealed()
-    assert chain.state.jobs[JOB].counters == {"tasks": 4 + 2 + 2 + 2}
+    assert chain.state.jobs[JOB].tally.counters == {"tasks": 4 + 2 + 2 + 2}
 
 
 def test_differing_rerun_of_first_step_fails_job_after_seal(chain: Chain) -> None:

@@ -165,10 +165,10 @@ def test_draining_worker_is_needed_until_others_have_copied_its_output() -> None
     assert {start.attempt.partition: start.earlier for _, start in copies} == moving
     assert {session for session, _ in copies} == {second}
     assert draining(cluster.state, [first]) == DrainStatus(True, 0, 2, drained=False)
-    counters = dict(cluster.state.jobs[JOB].counters)
+    counters = dict(cluster.state.jobs[JOB].tally.counters)
     cluster.finish_all("map")
     assert draining(cluster.state, [first]).drained
-    assert cluster.state.jobs[JOB].counters == counters
+    assert cluster.state.jobs[JOB].tally.counters == counters
     cluster.run()
     assert (cluster.job, maps.started) == (JobState.COMMITTED, 6)
 

@@ -103,7 +103,7 @@ def test_nearly_all_maps_are_local_across_windows_and_leader_changes(
             cluster.state = decode_state(encode_state(cluster.state))
             cluster.new_leader()
     cluster.run()
-    counters = cluster.state.jobs[JOB].counters
+    counters = cluster.state.jobs[JOB].tally.counters
     assert counters[LOCAL_MAPS] == 150 - counters[REMOTE_MAPS] >= 135
     assert not cluster.state.blobs.names()
 

@@ -110,7 +110,7 @@ def test_first_result_wins_and_other_attempt_is_stopped(race: tuple[FakeCluster,
     assert report(masters, beaten, running[beaten], 9_000) == Verdict.LOST, "the loser finished before it was stopped"
     masters.run()
     assert masters.job == "committed"
-    assert masters.state.jobs[JOB].counters == {"m": 12, "r": 2}, "each task counts once"
+    assert masters.state.jobs[JOB].tally.counters == {"m": 12, "r": 2}, "each task counts once"
 
 
 @pytest.mark.parametrize("lost", ["first", "second"])
