@@ -1,12 +1,13 @@
 """Mutants of locks, client sessions, the key-value store, snapshots and reads."""
 
 from collections.abc import Hashable, Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
 
 from jobrunner.client.remote.lease import Lease
-from jobrunner.master.leader.leases import Deadlines
+from jobrunner.master.leader.leases import Deadlines, LockTimers
 from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.locks.named_locks import LockRequest, NamedLock, NamedLocks
 from jobrunner.master.locks.service import LockService
@@ -103,13 +104,14 @@ def snapshot_without_sessions(patch: Patch) -> None:
 def token_counter_falls_on_restore(patch: Patch) -> None:
     """Tokens of earlier holders are reissued."""
     _without_restore_check(patch)
-    right = snapshot._restore_locks
+    right = snapshot._restore
 
-    def restore(locks: Any, found: Any) -> None:
-        right(locks, found)
-        locks.last_token = max(0, locks.last_token - 5)
+    def restore(saved: Any) -> Any:
+        state = right(saved)
+        state.locks.last_token = max(0, state.locks.last_token - 5)
+        return state
 
-    patch.setattr(snapshot, "_restore_locks", restore)
+    patch.setattr(snapshot, "_restore", restore)
 
 
 def request_applied_twice(patch: Patch) -> None:
@@ -177,13 +179,20 @@ def new_leader_gives_clients_no_full_lease(patch: Patch) -> None:
     right = Deadlines.follow
 
     def follow(self: Deadlines[Hashable], durations_ms: Mapping[Hashable, int], now: float) -> None:
-        fresh = not self._at
+        fresh = not self.at
         right(self, durations_ms, now)
         if fresh:
-            self._at = {key: at - durations_ms[key] * 0.7 / 1000 for key, at in self._at.items()}
+            self.at = {key: at - durations_ms[key] * 0.7 / 1000 for key, at in self.at.items()}
             self._first = 0.0
 
-    patch.setattr(Deadlines, "follow", follow)
+    right_init = LockTimers.__init__
+
+    def init(self: Any, limits: LockLimits | None = None) -> None:
+        right_init(self, limits)
+        for deadlines in (self._clients, self._delays):  # The workers' leases stay correct.
+            deadlines.follow = partial(follow, deadlines)
+
+    patch.setattr(LockTimers, "__init__", init)
 
 
 def writer_beside_readers(patch: Patch) -> None:

@@ -32,7 +32,6 @@ from jobrunner.master.state.commands import (
     Submit,
 )
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.views.jobs import waiting_for
 from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, Priority, TaskKind
 from jobrunner.protocol.worker import (
@@ -50,6 +49,7 @@ from jobrunner.protocol.worker import WorkerHeartbeat as Heartbeat
 from jobrunner.support.errors import SessionEnded
 from jobrunner.support.ids import Epoch, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.support.settings.structs import SessionSection, Settings
+from tests.support.masters.fake_cluster import waiting_for
 from tests.support.masters.stage_graphs import shuffle_from
 
 MAP, REDUCE = StageName("map"), StageName("reduce")

@@ -13,7 +13,7 @@ from jobrunner import Client
 from jobrunner.cli.app import make_app
 from jobrunner.cli.commands import clusters, jobs, logs, run
 from jobrunner.cli.discovery import ClusterAddress
-from jobrunner.client.remote.cluster_connection import ClusterConnection, MasterCalls
+from jobrunner.client.remote.cluster_connection import ClusterConnection
 from jobrunner.client.remote.sessions import Sessions
 from jobrunner.master.config import consensus_info
 from jobrunner.protocol.client import (
@@ -180,10 +180,10 @@ class FakeMasters:
         return self._job(job)
 
 
-def client_over(calls: MasterCalls, *, settings: Settings | None = None) -> Client:
+def client_over(calls: Any, *, settings: Settings | None = None) -> Client:
     """Return a client that sends its requests to `calls`."""
 
-    def connect() -> MasterCalls:
+    def connect() -> Any:
         return calls
 
     client = Client._with_valid_settings("fake:1", "", "", settings or Settings())

@@ -120,7 +120,7 @@ def test_invalid_membership_changes_are_rejected(protocol: type[Engine], tmp_pat
         leader = await group.leader()
         follower = next(driver for driver in group.drivers.values() if driver is not leader)
         with pytest.raises(NotLeader):
-            await follower.remove(M1)
+            await follower.change_members(Remove(M1))
         with pytest.raises(MemberRefused, match="already a member"):
             await leader.change_members(AddLearner(group.members[0]))
         with pytest.raises(MemberRefused, match="not a member"):

@@ -9,7 +9,7 @@ from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.leader.leases import Leases, heartbeat_ms_of
 from jobrunner.master.scheduling.scheduler import JOBS_AHEAD, FailureTracker
 from jobrunner.master.state.tasks import StageRecord, TaskState
-from jobrunner.master.views.jobs import job_status, waiting_for, worker_page
+from jobrunner.master.views.jobs import job_status, worker_page
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.protocol.values import EndCause, TaskKind
@@ -22,7 +22,16 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.support.ids import AttemptId, Epoch, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.support.settings.structs import SessionSection
-from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
+from tests.support.masters.fake_cluster import (  # noqa: F401 - a fixture
+    JOB,
+    MAP,
+    REDUCE,
+    FakeCluster,
+    cluster,
+    finish_maps,
+    start_job,
+    waiting_for,
+)
 
 
 def report(cluster: FakeCluster, session: SessionId, item: Any, run_us: int = 0) -> None:  # noqa: F811

@@ -9,13 +9,13 @@ from jobrunner.master.group.corruption_check import PART_ROWS, START, encode_par
 from jobrunner.master.locks.sessions import STOPPING
 from jobrunner.master.state.commands import DrainWorkers, EndSession, ForgetWorkers
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import draining, stopping, waiting_for, worker_page
+from jobrunner.master.views.jobs import draining, stopping, worker_page
 from jobrunner.protocol.client import JobState, StageSpec, WorkRetention
 from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import EarlierAttempt
 from jobrunner.support.ids import SessionId, Token
-from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, finish_maps, start_job
+from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, finish_maps, start_job, waiting_for
 from tests.support.masters.stage_graphs import GRAPHS
 from tests.support.masters.step_cluster import STAGES, Chain
 
