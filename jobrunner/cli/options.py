@@ -9,7 +9,7 @@ import msgspec
 import typer
 
 from jobrunner.cli.discovery import ClusterOptions
-from jobrunner.protocol.run_options import Option, declared, flag_of, is_required
+from jobrunner.protocol.run_options import Option, declared, flag_of
 from jobrunner.support.errors import SpecError
 
 Command = Callable[..., None]
@@ -174,7 +174,7 @@ def takes_job(group: Any, **optional: str) -> Callable[[Command], Command]:
     parameters = []
     for name, option in options.items():
         default_text = optional.get(name, option.default_text)
-        required = is_required(group, name) and name not in optional
+        required = name in group.__required_keys__ and name not in optional
         parameters.append(_run_option(name, option, default_text, required=required))
 
     def make(*, target: str, inputs: list[str] | None, **values: Any) -> JobArguments:

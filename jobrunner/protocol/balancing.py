@@ -181,15 +181,11 @@ def choose_slices(
             hot_in_range.append(waiting.pop())
         if hot_in_range:
             pieces = 1 + sum(piece.pieces - 1 for piece in hot_in_range)
-            slices += divided(first, end, max(hot_in_range, key=attrgetter("pieces")).edges, pieces)
+            edges = max(hot_in_range, key=attrgetter("pieces")).edges
+            slices += [Slice(first, end, edges, piece, pieces) for piece in range(pieces)]
         else:
             slices.append(Slice(first, end))
     return slices
-
-
-def divided(first: int, end: int, edges: tuple[int, ...], pieces: int) -> list[Slice]:
-    """Return the slices that divide the maps of `edges` for a range of partitions."""
-    return [Slice(first, end, edges, piece, pieces) for piece in range(pieces)]
 
 
 def _estimates(sizes: Sequence[PartitionSizes], partitions: int) -> list[int]:

@@ -459,10 +459,6 @@ def declared(group: Any) -> dict[str, Option]:
     return options
 
 
-def is_required(group: Any, name: str) -> bool:
-    return name in group.__required_keys__
-
-
 def flag_of(name: str, option: Option) -> str:
     """Return an option's command-line flag, such as --slots-max."""
     return option.flag or "--" + name.replace("_", "-")
@@ -478,7 +474,7 @@ def check_names(group: Any, given: Mapping[str, object]) -> None:
         if name not in declared(group):
             raise UnknownOption(name, list(declared(group)), "")
     for name in declared(group):
-        if is_required(group, name) and name not in given:
+        if name in group.__required_keys__ and name not in given:
             raise TypeError(f"missing required option {name!r}")
 
 
@@ -496,7 +492,7 @@ def resolve_options(group: type[Group], given: Mapping[str, object]) -> Group:
     resolved = {}
     for name, option in declared(group).items():
         value = given.get(name, option.default)
-        is_default = value is option.default and not is_required(group, name)
+        is_default = value is option.default and name not in cast(Any, group).__required_keys__
         if is_default:
             resolved[name] = value
         else:

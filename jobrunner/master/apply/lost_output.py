@@ -195,7 +195,7 @@ def excuse_mass_loss(state: MasterState, interrupted: Collection[AssignedAttempt
     if is_independent:
         state.event_log.add_independent_loss(state.at_ms)
     since_ms = state.at_ms - MASS_LOSS_MS
-    independent = state.event_log.count_independent_losses(since_ms=since_ms)
+    independent = sum(at_ms >= since_ms for at_ms in state.event_log.independent_losses_ms)
     if independent < _INDEPENDENT_LOSSES_MIN:
         return
     for job in state.active.values():

@@ -222,9 +222,6 @@ class FittingWorkers:
         self.served: set[JobId] = set()  # Jobs that got a wide task placed in this tick.
         self.wanted: dict[JobId, int] = {}  # Per job, the most slots that its waiting task takes on any worker.
 
-    def resource_request_of(self, job: JobRecord, stage: StageRecord, partition: int) -> ResourceRequest:
-        return task_resource_request(job, stage, partition, self._state.assigned.shapes)
-
     def take(
         self, resources: ResourceRequest, slots_max: float, excludes: Excludes, *, preferred: SessionId | None = None
     ) -> tuple[SessionId, int] | None:
@@ -376,7 +373,7 @@ class FittingWorkers:
             return None
         if id in barred_workers(job, stage, task.partition):
             return None
-        return self.resource_request_of(job, stage, task.partition)
+        return task_resource_request(job, stage, task.partition, self._state.assigned.shapes)
 
 
 def _size_of(shape: WorkerShape) -> tuple[int, int, int, int]:

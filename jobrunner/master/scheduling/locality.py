@@ -20,7 +20,7 @@ from jobrunner.master.scheduling.capacity import (
 )
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import slots_for
+from jobrunner.master.state.resources import slots_for, task_resource_request
 from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.locations import SplitLocations, host_keys
@@ -241,7 +241,7 @@ class DataLocalMaps:
             excess, id = self._free[0]
             partition = self._local_map(id)
             if partition is not None:
-                resources = self._fitting.resource_request_of(self._job, self._stage, partition)
+                resources = task_resource_request(self._job, self._stage, partition, self._state.assigned.shapes)
                 if slots := self._fitting.take_at(id, resources, slots_max):
                     heapreplace(self._free, (excess + slots, id))
                     return partition, id, slots
@@ -278,7 +278,7 @@ class DataLocalMaps:
         """Find a worker for this map, preferring its hosts and avoiding workers where it has failed."""
         capacity = self._capacity
         fitting = self._fitting
-        resources = fitting.resource_request_of(self._job, self._stage, partition)
+        resources = task_resource_request(self._job, self._stage, partition, self._state.assigned.shapes)
         local_workers = [id for host in self._locations.of(partition) for id in self._hosts.workers_on(host)]
         large_enough = (id for id in capacity.slots_of if slots_for(resources, self._state.assigned.shape_of(id)))
         barred = unfit_workers(self._state, self._job, self._stage, partition, capacity)

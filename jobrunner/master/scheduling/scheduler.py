@@ -36,7 +36,7 @@ from jobrunner.master.scheduling.locality import DataLocalMaps, InputLocator
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState, setup_queue_of
-from jobrunner.master.state.resources import has_fitting_task, needs_extra_resources
+from jobrunner.master.state.resources import has_fitting_task, needs_extra_resources, task_resource_request
 from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.values import TaskKind
 from jobrunner.support.backoff import Backoff
@@ -274,7 +274,7 @@ class Placer:
             if tasks.stage.spec.locations:  # `next` has advanced to this stage.
                 return self._place_map(job, tasks, None, slots_max)
             name = tasks.stage.spec.name
-            resources = self._fitting.resource_request_of(job, tasks.stage, partition)
+            resources = task_resource_request(job, tasks.stage, partition, self._state.assigned.shapes)
             failed = self._failures.of(id, name, partition)
             barred = unfit_workers(self._state, job, tasks.stage, partition, self._capacity)
             excludes = self._exclusion_test(failed, barred)

@@ -387,11 +387,8 @@ class JobRecord(msgspec.Struct):
 
     def inputs_of(self, stage: StageRecord, partition: int) -> list[TaskInput]:
         """Return the map output that a task reads, in order."""
-        shares = shares_of(stage.spec, stage.slices, partition, self._tasks_of)
+        shares = shares_of(stage.spec, stage.slices, partition, lambda name: self.stages[name].spec.tasks)
         return [TaskInput(self.stages[edge.source], edge.kind, share) for edge, share in shares]
-
-    def _tasks_of(self, name: StageName) -> int:
-        return self.stages[name].spec.tasks
 
     def shuffle_parents(self, stage: StageRecord) -> list[StageRecord]:
         """Return the stages that shuffle into a reduce stage. For any other kind of stage the list is empty."""

@@ -56,9 +56,6 @@ class EventLog(msgspec.Struct):
             del self.independent_losses_ms[0]
         self.independent_losses_ms.append(at_ms)
 
-    def count_independent_losses(self, *, since_ms: int) -> int:
-        return sum(at_ms >= since_ms for at_ms in self.independent_losses_ms)
-
     def losses(self) -> dict[str, str]:
         """Return the cause of each worker's most recent loss, by display name."""
         return {event.who: event.cause for event in self.events if event.what == "lost"}
