@@ -398,6 +398,7 @@ def test_iceberg_defaults_fill_only_the_files_that_lack_the_field(iceberg: Lake)
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(1800)
 @needs_spark(TABLES_PYTHON)
 def test_newer_features_agree_with_spark(tmp_path: Path) -> None:
     settings = table_settings({"type": "hadoop", "warehouse": str(tmp_path)})

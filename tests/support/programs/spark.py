@@ -26,6 +26,7 @@ _TABLE_JARS = (
 _SETTINGS = {
     "spark.master": "local[1]",
     "spark.ui.enabled": "false",
+    "spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1",  # The optimizing compiler never pays off here.
     "spark.log.level": "OFF",
     "spark.sql.shuffle.partitions": "1",
 }
