@@ -47,6 +47,7 @@ _FOREIGN = (  # Magic numbers of binary formats.
     (b"PK\x05\x06", "a ZIP archive", UNPACK),
     (b"7z\xbc\xaf\x27\x1c", "a 7z archive", UNPACK),
     (b"Rar!\x1a\x07", "a RAR archive", UNPACK),
+    (b"\x1f\x8b\x08", "compressed twice", UNPACK),
     (b"\x1f\x9d", "compressed by `compress`", UNPACK),
     (b"\x89LZO\x00", "compressed by lzop", UNPACK),
     (b"\x02\x21\x4c\x18", "compressed in the legacy lz4 format", UNPACK),

@@ -22,6 +22,7 @@ from jobrunner.data.storage.object_store import (
     ObjectSink,
     ObjectStatus,
     StagedObject,
+    check_decodable,
     to_os_error,
 )
 from jobrunner.data.storage.retries import send
@@ -38,6 +39,7 @@ def read_range(filesystem: GCSFileSystem, path: str, *, start: int, end: int) ->
     # Without this encoding, GCS would decompress the whole file.
     request_headers = {"Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "gzip"}
     headers, data = filesystem.call("GET", filesystem.url(path), headers=request_headers)
+    check_decodable(headers.get("Content-Encoding"), path)
     if generation := headers.get("x-goog-generation"):
         return data, {"generation": generation}
     return data, {}

@@ -11,7 +11,7 @@ import re
 from collections.abc import Awaitable, Callable
 from typing import IO, TYPE_CHECKING, Any, TypeVar, cast
 
-from jobrunner.data.storage.object_store import Info
+from jobrunner.data.storage.object_store import Info, check_decodable
 from jobrunner.data.storage.retries import BUSY_STATUSES, TRANSIENT_STATUSES, TransientError
 from jobrunner.data.storage.urls import shown_url
 
@@ -120,9 +120,7 @@ def _get(
             if response.status >= 400 and not is_beyond_end:
                 code = _ERRNOS.get(response.status, errno.EIO)
                 raise OSError(code, f"HTTP {response.status} {response.reason}", shown_url(url))
-            encoding = response.headers.get("Content-Encoding")
-            if encoding in ("br", "deflate", "compress"):
-                raise OSError(errno.EIO, f"the server sends Content-Encoding {encoding}: copy the file", shown_url(url))
+            check_decodable(response.headers.get("Content-Encoding"), url)
             return await handle(response)
 
     try:

@@ -24,7 +24,7 @@ import msgspec
 
 from jobrunner.data.storage.concurrency import map_concurrently
 from jobrunner.data.storage.retries import send
-from jobrunner.data.storage.urls import shown_url
+from jobrunner.data.storage.urls import compression_of, shown_url
 from jobrunner.support.errors import CommitRefused, JobrunnerError
 from jobrunner.support.system.portability import REMOTE_IO_ERROR
 
@@ -143,6 +143,12 @@ class ObjectStore(Protocol):
 
     def withdraw(self, staged: StagedObject) -> None:
         """Prevent any later release. Does nothing if the file was already released or withdrawn."""
+
+
+def check_decodable(encoding: str | None, path: str) -> None:
+    """Raise OSError for an encoding that readers cannot detect, and would take for text."""
+    if encoding in ("br", "deflate", "compress") and encoding != compression_of(path):
+        raise OSError(errno.EIO, f"the server sends Content-Encoding {encoding}: use a decoded copy", shown_url(path))
 
 
 def is_denial(error: BaseException) -> bool:

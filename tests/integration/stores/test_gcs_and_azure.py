@@ -8,6 +8,7 @@ Each store gets its own cluster, whose workers connect to it as they would to th
 """
 
 import gzip
+import zlib
 from collections.abc import Iterator
 
 import pytest
@@ -123,17 +124,25 @@ def test_input_may_name_one_file(shared: StoreTestbed) -> None:
             jr.read_text(url).collect()
 
 
-def test_content_encoding_loses_no_rows(shared: StoreTestbed) -> None:
+def put_encoded(shared: StoreTestbed, data: bytes, encoding: str) -> str:
     url = f"{shared.scheme}://{shared.new_output()}/a.csv"
     filesystem, path = open_filesystem(url)
-    data = gzip.compress(b"id\n" + b"".join(b"%d\n" % number for number in range(200_000)), compresslevel=1)
     if shared.scheme == "abfs":
         from azure.storage.blob import ContentSettings
 
-        filesystem.pipe_file(path, data, content_settings=ContentSettings(content_encoding="gzip"))
+        filesystem.pipe_file(path, data, content_settings=ContentSettings(content_encoding=encoding))
     else:
-        filesystem.pipe_file(path, data, fixed_key_metadata={"content_encoding": "gzip"})
+        filesystem.pipe_file(path, data, fixed_key_metadata={"content_encoding": encoding})
+    return url
+
+
+def test_content_encoding_loses_no_rows(shared: StoreTestbed) -> None:
+    data = gzip.compress(b"id\n" + b"".join(b"%d\n" % number for number in range(200_000)), compresslevel=1)
+    url = put_encoded(shared, data, "gzip")
     assert jr.read_csv(url).count(inline=True, settings={"input.split_bytes": 100_000}) == 200_000
+    if not shared.replaces:  # Our own fake of GCS keeps no encoding.
+        with pytest.raises(jr.JobrunnerError, match="Content-Encoding deflate"):
+            jr.read_text(put_encoded(shared, zlib.compress(b"tea"), "deflate")).count(inline=True)
 
 
 def test_azure_url_keeps_its_account(shared: StoreTestbed) -> None:

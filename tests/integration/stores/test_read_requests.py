@@ -411,6 +411,22 @@ def test_content_encoding_loses_no_rows(lake: Lake) -> None:
     assert jr.read_csv(lake.url).count(settings={"input.split_bytes": 100_000}, **INLINE) == 200_000
 
 
+@pytest.mark.parametrize(
+    ("encoding", "data", "reason"),
+    [
+        ("br", pa.compress(b"tea", "brotli", asbytes=True), "Content-Encoding br"),
+        ("gzip", gzip.compress(gzip.compress(b"tea")), "compressed twice"),
+    ],
+    ids=["br", "twice"],
+)
+def test_content_encoding_is_not_taken_for_text(lake: Lake, encoding: str, data: bytes, reason: str) -> None:
+    filesystem, path = open_filesystem(f"{lake.url}/a")
+    filesystem.request("PutObject", path, Body=data, ContentEncoding=encoding)
+    for read in (jr.read_text, jr.read_csv):
+        with pytest.raises(jr.JobrunnerError, match=reason):
+            read(lake.url).count(**INLINE)
+
+
 def test_credentials_are_requested_again(lake: Lake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lake.put({"a": b"tea"})
     (tmp_path / "issued").write_text(json.dumps({"Version": 1, "AccessKeyId": KEY, "SecretAccessKey": SECRET}))
