@@ -25,7 +25,7 @@ from jobrunner.data.formats.textual.csv_reader import NULL_SPELLINGS, SAMPLE_BLO
 from jobrunner.data.storage.filesystem import is_file_server, open_input, read_exactly, reading_ahead
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.read_ahead import RemoteFile
-from jobrunner.data.storage.urls import is_local, shown_url
+from jobrunner.data.storage.urls import is_local, is_text, shown_url
 from jobrunner.support.errors import BadInput, SpecError, TaskError
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
@@ -91,6 +91,8 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
         raise SpecError(_describe_unknown(options, known))
     if options.columns:
         names = [name for name in options.columns if name in names]
+    if invalid := [name for name in names if not is_text(name)]:
+        raise SpecError(f'Csv: the column name {invalid[0]!r:.100} is not UTF-8; pass encoding=, such as "cp1252"')
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
     unknown = [name for name in names if name not in types and name not in context._expected.unparsed]
     if unknown and options.infer_types is not False:

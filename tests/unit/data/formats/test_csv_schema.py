@@ -215,3 +215,10 @@ def test_selected_column_that_one_file_lacks_is_none(tmp_path: Path) -> None:
     (rows,) = open_range(format, jr.ByteRange(file, 0, file.bytes, ReadContext()))
     (batch,) = open_range(format, jr.ByteRange(file, 0, file.bytes, ReadContext(batches=True))).batches()
     assert rows == batch.to_pylist() == [{"a": "1", "c": None}]
+
+
+def test_header_in_another_encoding_names_the_option(tmp_path: Path) -> None:
+    path = write(tmp_path / "a.csv", "café\n1\n".encode("cp1252"))
+    with pytest.raises(SpecError, match="encoding="):
+        jr.read_csv(path).count()
+    assert jr.read_csv(path, encoding="cp1252").collect() == [{"café": 1}]
