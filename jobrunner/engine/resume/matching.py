@@ -8,8 +8,8 @@ A record with the same key is reusable if its files exist, and if the values tha
 unchanged. The attempt checks the rest: its input digests, its environment, the files that it or its ancestors
 opened, and the checksums.
 
-With `ignores_code`, keys contain only `Fingerprint.invariants`. Such a run records which tasks it took from
-earlier code, so that no later run mistakes them, or what was computed from them, for the output of its own code.
+With `ignores_code`, keys contain only `Fingerprint.invariants`. Such a run records which of its reused tasks ran with
+earlier code, so that no later run mistakes their output, or data derived from it, for the output of its own code.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -72,7 +72,7 @@ class KeptTask(msgspec.Struct, frozen=True):
 
 
 class History(msgspec.Struct):
-    """The content of one lineage over all stores. A later entry of `tasks` is preferred."""
+    """The content of one lineage over all stores. If a task has several records, the last is preferred."""
 
     lineage: str
     runs: dict[str, RunRecord] = {}
@@ -145,7 +145,7 @@ def _source_of(run: RunRecord, stage: StagePlan, partition: int) -> int | None:
 
 
 def _fingerprints(run: RunRecord) -> Callable[[str, int | None], Fingerprint | None]:
-    """Return a lookup by stage and input. A task that reads no file gets the stage's first fingerprint."""
+    """Return a function that finds a fingerprint by stage and input. Input None selects the stage's first one."""
     by_source: dict[tuple[str, int | None], Fingerprint] = {
         (fingerprint.stage, fingerprint.source): fingerprint for fingerprint in run.fingerprints
     }
@@ -154,7 +154,7 @@ def _fingerprints(run: RunRecord) -> Callable[[str, int | None], Fingerprint | N
 
 
 def _has_version(file: PlannedInput) -> bool:
-    """Return whether a change to the file would be visible. An opaque split must pin its version itself."""
+    """Return whether a change to the file can be detected. An opaque split must be pinned to a version."""
     if isinstance(file, OpaqueSplit):
         return file.is_pinned
     if file.etag:
@@ -170,14 +170,14 @@ def _code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
 
 def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[str]]:
     """Return the key of each task, by stage."""
-    find = _fingerprints(run)
+    find_fingerprint = _fingerprints(run)
     keys: dict[str, list[str]] = {}
     # A file without a version matches only within its own run.
     files = [digest(replace(file, source=0), _has_version(file) or run.run) for file in run.inputs]
 
     @cache
     def of_stage(name: str, source: int | None) -> tuple[str, bool]:
-        fingerprint = find(name, source)
+        fingerprint = find_fingerprint(name, source)
         assert fingerprint is not None, name
         return digest(name, _code(fingerprint, ignores_code=ignores_code)), fingerprint.uses_position
 
@@ -200,16 +200,16 @@ def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[s
 
 
 class StageMatch(msgspec.Struct):
-    """The reusable tasks of a stage by partition, and the number of other tasks by the reason why they run."""
+    """The reusable tasks of a stage by partition, and a count of the reasons why the other tasks must run."""
 
     reusable: dict[int, KeptTask] = {}
     reasons: Counter[str] = msgspec.field(default_factory=Counter)
     opened: set[tuple[str, str]] = set()  # The files that the stage's ancestors have opened in any run.
-    authors: dict[int, str] = {}  # By partition: the job whose other code produced the output.
+    authors: dict[int, str] = {}  # For each partition that earlier code produced, the id of that job.
 
     @property
     def earlier_code(self) -> dict[str, list[int]]:
-        """The reusable partitions that other code produced, by its job."""
+        """The reusable partitions that earlier code produced, grouped by the job that ran that code."""
         by_job: dict[str, list[int]] = {}
         for partition, job in self.authors.items():
             if partition in self.reusable:
@@ -229,7 +229,8 @@ class _Matcher:
         if ignores_code:
             self._keys = task_keys(run, ignores_code=True)
             self._earlier_keys = {id: task_keys(earlier, ignores_code=True) for id, earlier in history.runs.items()}
-        self._authors: dict[tuple[str, str, int], str] = {}  # By run, stage and partition: the job of earlier code.
+        # Maps (run, stage, partition) to the job that ran the task.
+        self._authors: dict[tuple[str, str, int], str] = {}
         for id, earlier in history.runs.items():
             for code in earlier.earlier_code:
                 self._authors |= {(id, code.stage, partition): code.job for partition in code.tasks}
@@ -244,13 +245,13 @@ class _Matcher:
         self._stages_with_kept_records = {report.attempt.stage for report in reports if KEPT in report.counters}
         self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.
         self._opened: dict[str, set[tuple[str, str]]] = {}  # Likewise for files.
-        self._unobserved: set[str] = set()  # Stages that may have read files unobserved, and their descendants.
+        self._unobserved: set[str] = set()  # Stages whose file reads are unknown, and their descendants.
         self._fingerprint = _fingerprints(run)
         self._latest_fingerprint = _fingerprints(history.latest)
         self._changed = {id: _changed_values(run, earlier) for id, earlier in history.runs.items()}
 
     def match(self, stage: StagePlan) -> StageMatch:
-        """Match the tasks of a stage, after those of its parents."""
+        """Match the tasks of a stage. Its parent stages must have been matched already."""
         keys = self._keys[stage.name]
         kept = self._kept.get(stage.name, {})
         result = StageMatch()
@@ -279,7 +280,7 @@ class _Matcher:
                     reason = "the files that the tasks before them opened cannot be compared"
                 elif obstacle := self._reason_to_rerun(task, partition, inherited):
                     reason = obstacle
-                elif (other := self._other_code(task, partition)) and not self._ignores_code:
+                elif (other := self._job_of_earlier_code(task, partition)) and not self._ignores_code:
                     reason = "their output comes from earlier code"
                 elif other is None:
                     result.reusable[partition] = task
@@ -287,14 +288,14 @@ class _Matcher:
                 elif partition in result.authors or partition not in result.reusable:  # The current code's output wins.
                     result.reusable[partition] = task
                     result.authors[partition] = other
-            if key not in kept and key not in coalesced:  # It may have read anything.
+            if key not in kept and key not in coalesced:  # Without a record, assume that the task read every value.
                 reads.update(*self._changed.values())
             if partition not in result.reusable:
                 result.reasons[reason] += 1
         return result
 
     def _coalesced_keys(self, name: str) -> set[str]:
-        """Return the keys of the tasks that a run has planned but not needed, if all its other tasks have records.
+        """Return the keys of the tasks that coalescing made unnecessary, in runs that recorded all remaining tasks.
 
         Those records cover the stage's whole input, so they list every value that the stage reads.
         """
@@ -308,7 +309,7 @@ class _Matcher:
                 keys.update(self._earlier_keys[run][name][tasks:])
         return keys
 
-    def _other_code(self, task: KeptTask, partition: int) -> str | None:
+    def _job_of_earlier_code(self, task: KeptTask, partition: int) -> str | None:
         """Return the job whose code produced a record or its input, or None if that code is the current one."""
         run = task.record.run
         attempt = task.record.report.attempt
@@ -323,7 +324,7 @@ class _Matcher:
     def _reason_to_rerun(self, task: KeptTask, partition: int, inherited: set[str]) -> str:
         """Return why a record with the right key cannot be reused, or "".
 
-        The values that ancestors read count too, because they can change the order of rows, which digests ignore.
+        `inherited` names the values that ancestors read. These can change the order of rows, which digests ignore.
         """
         record = task.record
         changed = self._changed[record.run]
@@ -339,7 +340,7 @@ class _Matcher:
         if TASK_COUNT in record.reads and _tasks_of(earlier, name) != _tasks_of(self._run, name):
             return "they depend on the number of tasks, which changed"
         if any(counts._exceed(self._run.max_error_rate) for counts in record.report.notes.calls.values()):
-            return "too many of their calls failed"  # If a service was down, they would fail the job again.
+            return "too many of their calls failed"  # Reusing the failures would fail the job again.
         if self._may_have_other_bad_records(name):
             return "they write the kept records"
         if task.is_complete:
@@ -347,9 +348,9 @@ class _Matcher:
         return "their output was deleted to free space"
 
     def _may_have_other_bad_records(self, name: str) -> bool:
-        """Return whether this is a side stage whose parent has kept records in any run.
+        """Return whether this is a side stage whose parent has saved bad records in any run.
 
-        No digest covers those, and a call may fail in one run of the parent but not in the next.
+        No digest covers bad records, and a call may fail in one run of the parent but not in the next.
         """
         stage = next(stage for stage in self._run.stages if stage.name == name)
         return stage.is_side and stage.edges[0].source in self._stages_with_kept_records
@@ -423,7 +424,7 @@ def _widened(task: KeptTask) -> set[tuple[str, str]]:
 
 
 def _changed(names: Iterable[str]) -> str:
-    """Name what has changed. A stage's function changes along with any user function that it calls."""
+    """Describe what has changed. The map or reduce function is named only if nothing more specific has changed."""
     changed = set(names)
     specific = changed - {"the map function", "the reduce function"}
     return f"{first_few(sorted(specific or changed), _NAMED_MAX)} changed"
@@ -439,18 +440,18 @@ def match(run: RunRecord, history: History, *, ignores_code: bool) -> dict[str, 
 
 # --- splits ----------------------------------------------------------------------------------------------------------
 # Splits depend on the slot count, on settings and on neighbouring files. A resumed run therefore keeps the splits of
-# finished tasks, and uses its own only for the bytes in between. Records keep the order that a fresh run would read.
+# finished tasks, and uses new splits only for the bytes in between. Records are in the same order as in a fresh run.
 
 
 def with_layout(file: PlannedInput, other: PlannedInput) -> PlannedInput:
-    """Return a file whose byte ranges stand for the same records as those of `other`."""
+    """Return `file` with the `cut` of `other`, so that a byte range selects the same records in both."""
     if isinstance(file, InputFile) and isinstance(other, InputFile):
         return replace(file, cut=other.cut)
     return file
 
 
 def _identity(file: PlannedInput) -> PlannedInput:
-    """Return the file without a cut that depends on the cluster's size."""
+    """Return the file without its `cut` if that field depends on the cluster's size."""
     if isinstance(file, InputFile) and isinstance(file.cut, TextRanges | RecordShares):
         return replace(file, cut=None)
     return file
@@ -459,15 +460,15 @@ def _identity(file: PlannedInput) -> PlannedInput:
 def keep_splits(
     run: RunRecord, history: History, *, ignores_code: bool
 ) -> tuple[dict[int, PlannedInput], dict[str, list[list[FileRange]]]]:
-    """Return the splits of each stage that reads any, including those of finished tasks whose files are unchanged.
+    """Plan the splits of a resumed run, keeping the splits of finished tasks whose files are unchanged.
 
-    The first result maps file indexes to the earlier files whose layout those splits assume.
+    Returns the earlier files whose layout the kept splits assume, by file index, and the splits of each input stage.
     """
     read = [piece.file for split in run.splits for piece in split]
     numbers = {_identity(run.inputs[number]): number for number in read if _has_version(run.inputs[number])}
     ranks = {number: rank for rank, number in enumerate(dict.fromkeys(read))}
-    find = _fingerprints(run)
-    earlier_finds = {id: _fingerprints(earlier) for id, earlier in history.runs.items()}
+    find_fingerprint = _fingerprints(run)
+    earlier_lookups = {id: _fingerprints(earlier) for id, earlier in history.runs.items()}
     files: dict[int, PlannedInput] = {}
     taken: dict[int, list[FileRange]] = {}
     kept: dict[str, list[list[FileRange]]] = {}
@@ -477,8 +478,8 @@ def keep_splits(
         if stage is None or not task.is_complete:
             continue
         source = _source_of(earlier, stage, attempt.partition)
-        now = find(stage.name, source)
-        before = earlier_finds[earlier.run](stage.name, source)
+        now = find_fingerprint(stage.name, source)
+        before = earlier_lookups[earlier.run](stage.name, source)
         if now is None or before is None:
             continue
         if _code(now, ignores_code=ignores_code) != _code(before, ignores_code=ignores_code):
@@ -502,9 +503,9 @@ def keep_splits(
 
 
 def _overlapping(whole: FileRange, taken: dict[int, list[FileRange]]) -> list[FileRange]:
-    """Return the ranges that overlap `whole`. Those of each file are disjoint and sorted."""
+    """Return the ranges in `taken` that overlap `whole`. The ranges of each file must be disjoint and sorted."""
     ranges = taken.get(whole.file, [])
-    if not whole.length:  # An empty file that is a record.
+    if not whole.length:  # An empty file, in a format that reads each file as one record.
         return ranges
     first = bisect_right(ranges, whole.start, key=lambda piece: piece.start + piece.length)
     end = bisect_left(ranges, whole.start + whole.length, key=_START)
@@ -514,7 +515,7 @@ def _overlapping(whole: FileRange, taken: dict[int, list[FileRange]]) -> list[Fi
 def _fill(
     run: RunRecord, stage: StagePlan, kept: list[list[FileRange]], taken: dict[int, list[FileRange]]
 ) -> list[list[FileRange]]:
-    """Return `kept` and the rest of the stage's own splits, in input order."""
+    """Return the `kept` splits and the parts of the newly planned splits that they do not cover, in input order."""
     planned = [_split_of(run, stage, partition) for partition in range(stage.tasks)]
     if not kept:
         return planned

@@ -63,7 +63,7 @@ class FinishedTask(JournalRecord, frozen=True):
     environment: str
     report: MapResult | OutputResult  # It lists every file, even if the masters received summaries.
     block: str = ""  # The name of its block file, unless it wrote none.
-    block_bytes: int = 0  # The size of that file. In `report`, it may be that of a copy.
+    block_bytes: int = 0  # The size of that file. The size in `report` may refer to a copy.
     parts: tuple[str, ...] = ()  # The names of its output files, in the order of the report.
     input: str = ""  # A hash of the ordered digests of the map output that it read.
     reads: tuple[str, ...] = ()  # The keys of `RunRecord.values` that it depends on, or POSITION or TASK_COUNT.
@@ -133,7 +133,7 @@ def _without_secrets(file: PlannedInput) -> PlannedInput:
 
 
 def encode_records(*records: JournalRecord) -> bytes:
-    """Return journal lines. Each starts with a line break, which terminates a torn predecessor."""
+    """Return journal lines. Each starts with a line break, in case the previous write was incomplete."""
     return b"".join([b"\n%08x %b" % (crc32(data), data) for data in map(_encode, records)])
 
 

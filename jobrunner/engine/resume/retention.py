@@ -71,9 +71,9 @@ def is_disk_short(path: str) -> bool:
 
 
 def prune(root: str, limits: ResumeSection) -> None:
-    """Delete expired work, and then the oldest work while there is too much or the disk is short.
+    """Delete expired work, and then the oldest work while there is too much or the disk is low on space.
 
-    A run that keeps nothing itself applies the default size limit to the work of others. Ignores errors.
+    If `limits.bytes_max` is 0, the default size limit applies to the work of other runs. Ignores errors.
     """
     with contextlib.suppress(OSError):
         usages = [_usage(os.path.join(root, name)) for name in DirectoryStore(root).lineages()]

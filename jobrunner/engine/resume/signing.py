@@ -1,7 +1,7 @@
 """The key that signs finished work in a checkpoint that others may be able to write to.
 
 Map output contains pickles, so whoever can forge it can run code in the tasks that read it. A local directory that only
-this user can write to needs no signatures. Nothing tells us who can write to a remote store.
+this user can write to needs no signatures. The permissions of a remote store cannot be checked.
 
     the user's key file ──HMAC of the scope──► the key in a job's plan ──HMAC of name and content──► a line per page
 """
@@ -30,7 +30,7 @@ def key_file(settings: ResumeSection) -> str:
 
 
 def checkpoint_key(checkpoint: str, scope: str, settings: ResumeSection) -> str:
-    """Return the key for a scope's work in a checkpoint, or "" if that is a private directory. Raises SpecError."""
+    """Return the key for a scope's work in a checkpoint, or "" for a private local checkpoint. Raises SpecError."""
     if is_local(checkpoint):
         root = checkpoint_store(checkpoint).url
         with contextlib.suppress(OSError):  # The first use of the store reports the error.
@@ -56,7 +56,7 @@ def _read_or_create(path: str) -> bytes:
         with tempfile.NamedTemporaryFile("w", dir=directory) as new, contextlib.suppress(FileExistsError):
             print(secrets.token_hex(_KEY_BYTES), file=new, flush=True)
             os.fsync(new.fileno())
-            os.link(new.name, path)  # Of concurrent runs, only the first creates the key.
+            os.link(new.name, path)  # If several runs race, only the first creates the key.
             logger.warning("checkpoint: created the key %s; to resume on another machine, copy it there", path)
     with open(path, "rb") as file:
         return file.read().strip()

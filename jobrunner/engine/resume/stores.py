@@ -106,7 +106,7 @@ class WorkStore:
         """Raise PermissionError if another user may have written a lineage's files, which contain pickles."""
 
     def expired(self, scope: str, expiry_ms: int) -> list[str]:
-        """Return the lineages of a scope that have not been written to for this long."""
+        """Return the lineages of a scope that have not been written to for `expiry_ms`."""
         limit_ms = time.time() * 1000 - expiry_ms
         old = (name for name in self.lineages(scope) if started_ms(name) < limit_ms)
         return [name for name in old if 0 <= self.written_ms(name) < limit_ms]
@@ -126,7 +126,7 @@ class WorkStore:
             return None
 
     def superseded_by(self, lineage: str) -> list[str]:
-        """Return the lineages that are obsolete once a run of this one has committed."""
+        """Return the lineages that are obsolete once a run of `lineage` has committed."""
         return [name for name in self.lineages(lineage.partition(".")[0]) if name <= lineage]
 
 
@@ -248,7 +248,7 @@ class RemoteStore(WorkStore):
                 sink.sync()
 
     def create(self, lineage: str) -> None:
-        if not is_object_store(self.url):  # It has no directories, and `makedirs` would create a bucket.
+        if not is_object_store(self.url):  # Object stores have no directories, and `makedirs` would create a bucket.
             with self._at(lineage) as (filesystem, path):
                 filesystem.makedirs(path, exist_ok=True)
 

@@ -39,7 +39,7 @@ def dependency_versions(job: JobGraph) -> dict[str, str]:
 
 
 def _local_versions(pattern: str, home: str | None) -> Iterator[tuple[bytes, str]]:
-    """Yield the path and version of each file. A relative path may start here or in `home`. Raises OSError."""
+    """Yield the path and version of each file. Relative paths are also tried in `home`. Raises OSError."""
     for base in ("", home or ""):
         if exists(os.path.join(base, pattern)):
             matches = [pattern]
@@ -61,7 +61,7 @@ def _tree(path: str, ancestors: frozenset[str]) -> Iterator[str]:
     real = os.path.realpath(path)
     if is_directory(path) and real not in ancestors:
         for name in os.listdir(path):
-            if name != "__pycache__":  # Tasks write it.
+            if name != "__pycache__":  # Running a task changes this directory.
                 yield from _tree(os.path.join(path, name), ancestors | {real})
 
 
@@ -92,5 +92,5 @@ def _remote_versions(url: str) -> Iterator[tuple[bytes, str]]:
 
 
 def _unknown() -> str:
-    """Return a version that equals no other."""
+    """Return a random version, so that the file always appears changed."""
     return secrets.token_hex(8)

@@ -16,7 +16,7 @@ import msgspec
 
 from jobrunner.engine.resume.records import digest
 
-# The limits of a small package. The second also applies to a single file.
+# A package within these limits is "small", and is hashed by content. _BYTES_MAX also applies to single files.
 _FILES_MAX = 200
 _BYTES_MAX = 4 << 20
 _IMPORT = re.compile(rb"\n[ \t]*(?:import|from) +([A-Za-z_]\w*)(?=[.,;]| +(?:import|as)\b| *[#\r\n])")
@@ -67,7 +67,7 @@ def package_digest(name: str) -> PackageDigest:
 
 
 def _recorded_digest(name: str, roots: list[str]) -> str:
-    """Hash the checksums that the installer recorded for a package, or return "" if it comes from an index."""
+    """Hash the checksums that the installer recorded for a package, or return "" if it is from a package index."""
     entry = re.compile(rb"^%b[/.].*sha256=.*" % re.escape(name.encode()), re.MULTILINE)
     lines = []
     for root in roots:

@@ -1,7 +1,7 @@
 """The data files that a stage's code names. A native library may read them without raising an audit event.
 
 Tasks record these files as if they had opened them (see `resume/task/opened_files.py`). Only the suffixes of data and
-model files count, so that a log or a marker file does not prevent reuse.
+model files are recognized, so that a log or a marker file does not prevent reuse.
 """
 
 import os
@@ -20,7 +20,7 @@ _SUFFIX = (
 _WHOLE = re.compile(rf".*{_SUFFIX}")
 _PATH_CHARACTER = r"""[^\s'"=:,()]"""  # A character of a path inside a query, a URL or a command.
 _EMBEDDED = re.compile(rf"(?<!{_PATH_CHARACTER}){_PATH_CHARACTER}+{_SUFFIX}(?![\w.])")
-# These modules of the standard library are native or run programs. SQLite has no event for an attached database.
+# These modules of the standard library are native or run programs. SQLite raises no audit event for ATTACH.
 _READERS = frozenset({"sqlite3", "_sqlite3", "dbm", "shelve", "subprocess"})
 
 
@@ -34,7 +34,7 @@ def may_read_unseen(packages: Iterable[str], names: Collection[str]) -> bool:
 def named_files(texts: Collection[str], homes: Collection[str]) -> tuple[str, ...]:
     """Return the paths of the data files in `texts`, which need not exist on this machine.
 
-    The code may join such a name to directories in `texts`, and to one of `homes`, the directories of its modules.
+    The code may join such a name to a directory in `texts` or in `homes`, which are the directories of its modules.
     """
     names = sorted({name for text in texts for name in _names(text)})[:_FILES_MAX]
     if not names:

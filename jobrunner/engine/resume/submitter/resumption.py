@@ -2,7 +2,7 @@
 
     stores ─► the last lineage of this user and output ─► its task counts, cut points and splits ─► plan ─► match
 
-A run always records its fingerprints, so that nobody has to plan for a resume.
+A run always records its fingerprints, so that it can be resumed without an option having been set in advance.
 """
 
 import contextlib
@@ -58,8 +58,8 @@ logger = logging.getLogger(__name__)
 _PARTS_MAX = 200  # Further parts of a fingerprint share one hash.
 _REASONS_MAX = 3
 _TEMPORARY_OUTPUT = "jobrunner-result-"
-# Output of old and new code fits together only if both partition, combine and encode records alike. So
-# `ignore_code_changes` ignores the map and reduce functions, and what the _REDUCING roles call. It compares all else.
+# Output of old and new code is compatible only if both partition, combine and encode records alike. Therefore
+# `ignore_code_changes` ignores only the map and reduce functions, and the helpers that the _REDUCING roles call.
 _REDUCING = ("combine function", "kind of reduce function")
 _FUNCTIONS = {"map function", "reduce function", *_REDUCING}
 
@@ -131,7 +131,7 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = ""
 
     for store in kept.stores:
         read(store, list_lineages)
-    if shared is not None:  # Last, so that its copy of a task is preferred: it outlives workers.
+    if shared is not None:  # Read the checkpoint last, so that its copies are preferred. They outlive workers.
         read(shared, list_lineages)
     uncommitted = [lineage for lineage in holders if started_ms(lineage) > kept.committed_ms]
     for lineage in sorted(uncommitted, reverse=True):
@@ -157,8 +157,8 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = ""
 def _checked_inputs(run: RunRecord) -> list[PlannedInput]:
     """Return a run's inputs, without the version of each local file whose inode has changed since the run began.
 
-    Tools such as `cp -p` and `tar` set the modification time of new content, but cannot set the time of that change.
-    The parts of a job's output are exempt, because deleting their links in a store changes their inodes.
+    Tools such as `cp -p` and `tar` set the modification time of new content, but cannot set the inode's change time
+    (ctime). The parts of a job's output are exempt, because deleting their links in a store changes their inodes.
     """
 
     @cache
@@ -216,7 +216,7 @@ class Resumption:
         self._code: JobCodeFingerprints | None = None
 
     def planned_slots(self, slots: Callable[[], int]) -> Callable[[], int]:
-        """Return the slot count to plan for. It stays that of the first run, because tasks are sized by it."""
+        """Return the slot count to plan for. A resumed run keeps the first run's count, which sized the tasks."""
 
         def planned() -> int:
             self._slots = self._slots or slots()
@@ -230,7 +230,7 @@ class Resumption:
             self._code = JobCodeFingerprints(job, snapshot, code)
 
     def planned_reducers(self, input_bytes: int, *, slots: int, tasks_max: int) -> int:
-        """Return the default number of reducers. It stays that of the first run, which may have had no workers."""
+        """Return the default number of reducers. A resumed run keeps the number that the first run chose."""
         self._reducers = default_reducers(input_bytes, slots=slots, tasks_max=tasks_max, earlier=self._reducers)
         return self._reducers
 
@@ -360,7 +360,7 @@ class JobCodeFingerprints:
             stage = plan.stage(StageName(name))
             settings = shared | _settings_parts(plan, stage, source)
             fixed = self._invariants.get((name, source))
-            if stage.is_side:  # It has only formats.
+            if stage.is_side:  # The only user code of a side stage is its output formats.
                 fixed = code
             variables = set(code.variables)
             parents = {edge.source for edge in stage.edges}
@@ -389,7 +389,7 @@ class JobCodeFingerprints:
 
 
 def _hash_invariants(settings: dict[str, str], code: CodeFingerprint, fixed: CodeFingerprint | None, run: str) -> str:
-    """Hash what must be unchanged even with `ignore_code_changes`. `fixed` has the roles compared in full."""
+    """Hash what must be unchanged even with `ignore_code_changes`. `fixed` covers the roles outside _FUNCTIONS."""
     reducing = [code.parts.get(f"the {role}") for role in _REDUCING]
     if fixed is None:
         return digest(settings, reducing)

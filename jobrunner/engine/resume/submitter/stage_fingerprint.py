@@ -5,7 +5,7 @@
               ─► the source of modules that only tasks import, and installed packages (`file_digests.py`)
 
 The result has one hash for each of these parts, under a name that tells the user what has changed. Comments and line
-numbers are in none of them.
+numbers affect no hash.
 """
 
 import ast
@@ -46,7 +46,7 @@ from jobrunner.support.spec.params import Params
 
 _LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
 # Larger collections and longer strings are not searched for file names.
-_TEXTS_MAX = 500
+_STRINGS_MAX = 500
 _TEXT_CHARS_MAX = 20_000
 _WITHOUT_EFFECT = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calling these changes no output.
 _HOOKS = frozenset({"setup", "setup_slot", "close"})
@@ -84,7 +84,7 @@ class JobFingerprinter:
         self._packages: dict[str, PackageDigest] = {}
 
     def of(self, functions: dict[str, Any], others: Iterable[Any] = ()) -> CodeFingerprint:
-        """Fingerprint functions by their role, such as "map function". `others` are those of other stages."""
+        """Fingerprint functions by their role, such as "map function". `others` are the functions of other stages."""
         try:
             return _StageSnapshot(self, functions, others).result()
         except Exception as error:  # Inspecting an object can run user code, which must not fail the submission.
@@ -97,18 +97,18 @@ class JobFingerprinter:
         It includes the fields of a dataclass or named tuple, because shuffle rows store them by position.
         """
         classes = self.snapshot.classes
-        names = [f"{kind.__module__}.{kind.__qualname__}{_field_names(kind) or ''}" for kind in classes]
+        names = [f"{cls.__module__}.{cls.__qualname__}{_field_names(cls) or ''}" for cls in classes]
         counts = Counter(names)
         seen = Counter[str]()
-        for number, kind in enumerate(classes):
+        for number, cls in enumerate(classes):
             if counts[names[number]] > 1:
-                names[number] += f" {digest(self.of({'class': kind}).parts)}"
+                names[number] += f" {digest(self.of({'class': cls}).parts)}"
             seen[names[number]] += 1
             names[number] += "'" * (seen[names[number]] - 1)
         return names
 
     def named_files(self, code: CodeFingerprint, params: Params) -> tuple[str, ...]:
-        """Return the data files that the functions name, directly or through a parameter that they name."""
+        """Return the data files whose paths occur in the functions' strings, or in the parameters that they read."""
         homes = sorted({os.path.dirname(module.file) for module in self.bundle.modules})
         values = (str(value)[:_TEXT_CHARS_MAX] for name, value in params.items() if name in code.texts)
         return named_files({*code.texts, *values}, homes)
@@ -126,7 +126,7 @@ class JobFingerprinter:
         return any(map(_SEEDING.search, sources))
 
     def packages(self, names: Iterable[str]) -> dict[str, str]:
-        """Return the digests of these installed packages, and of those that the small ones import."""
+        """Return the digests of these installed packages, following the imports of small packages."""
         digests: dict[str, str] = {}
         unread = list(names)
         for name in unread:
@@ -139,10 +139,10 @@ class JobFingerprinter:
         return digests
 
 
-def _field_names(kind: type) -> list[str]:
-    if issubclass(kind, tuple):
-        return list(getattr(kind, "_fields", ()))
-    return list(getattr(kind, "__dataclass_fields__", ()))
+def _field_names(cls: type) -> list[str]:
+    if issubclass(cls, tuple):
+        return list(getattr(cls, "_fields", ()))
+    return list(getattr(cls, "__dataclass_fields__", ()))
 
 
 # --- top-level statements --------------------------------------------------------------------------------------------
@@ -153,11 +153,12 @@ class _Statement(msgspec.Struct, frozen=True, eq=False):
 
     node: ast.stmt
     binds: frozenset[str]  # The globals that it assigns.
-    # `a` for each assignment to `a.b` or `a[b]`, and each call `a.b(...)` that drops its result or looks like a setter.
+    # The globals that it may mutate: `a` in an assignment to `a.b` or `a[b]`, or in a call `a.b(...)` that discards its
+    # result or looks like a setter.
     affects: frozenset[str]
 
     def has_effect(self, namespace: dict[str, Any], is_own: Callable[[str], bool]) -> bool:
-        """Return whether it may change a module, class or function. It then counts for every stage."""
+        """Return whether the statement may change a module, class or function, and so affects every stage."""
         match self.node:
             case ast.Assign(targets=[ast.Attribute(value=ast.Name(id=name))]) if self.affects == {name}:
                 has_call = any(isinstance(node, ast.Call) and _root(node) == name for node in ast.walk(self.node))
@@ -233,7 +234,7 @@ def _passed_globals(code: CodeType) -> Iterator[str]:
 
 
 def _function_ids(functions: Iterable[Any]) -> set[int]:
-    """Return the ids of the user's functions in these functions of stages. A dataset fuses several into one."""
+    """Return the ids of the user's functions that these stage functions call. A dataset fuses several into one."""
     called_functions = (called for function in functions for called in user_functions(function))
     return {id(function.__func__ if isinstance(function, MethodType) else function) for function in called_functions}
 
@@ -298,7 +299,7 @@ class _StageSnapshot(JobSnapshot):
         super().visit(value)
 
     def _hash(self, name: str, parts: Any) -> tuple[bytes]:
-        if len(parts) <= _TEXTS_MAX and len(self._texts) < 10 * _TEXTS_MAX:
+        if len(parts) <= _STRINGS_MAX and len(self._texts) < 10 * _STRINGS_MAX:
             self._texts.update(part for part in parts if type(part) is str and len(part) <= _TEXT_CHARS_MAX)
         return super()._hash(name, parts)
 
@@ -316,23 +317,23 @@ class _StageSnapshot(JobSnapshot):
         if "__doc__" in global_names(code):
             self._add_value(module.__doc__, (module.__name__, "__doc__"))
 
-    def _add_class(self, kind: type) -> None:
-        """Also add the globals in annotations that are strings, which libraries evaluate to convert data."""
-        is_new = id(kind) not in self.class_numbers
-        super()._add_class(kind)
-        hints = vars(kind).get("__annotations__")
-        if not is_new or not self.is_own(kind.__module__) or not isinstance(hints, dict):
+    def _add_class(self, cls: type) -> None:
+        """Add a class and the globals in its string annotations, which libraries evaluate to convert data."""
+        is_new = id(cls) not in self.class_numbers
+        super()._add_class(cls)
+        hints = vars(cls).get("__annotations__")
+        if not is_new or not self.is_own(cls.__module__) or not isinstance(hints, dict):
             return
         words = re.findall(r"\w+", repr([*hints.values()]))
-        namespace = vars(sys.modules[kind.__module__])
+        namespace = vars(sys.modules[cls.__module__])
         words = [word for word in words if id(namespace.get(word, word)) not in self._other_methods]
         self.names |= dict.fromkeys(words)
-        self._add_globals(kind.__module__, words)
+        self._add_globals(cls.__module__, words)
 
     def _reads_any_global(self, code: CodeType, names: list[str]) -> bool:
-        """Unlike a whole job's snapshot, tell `eval(text)` from `model.eval()`."""
-        is_called = not {"globals", "eval", "exec"}.isdisjoint(global_names(code))
-        return is_called or "__globals__" in names or {"sys", "modules"} <= {*names}
+        """Return whether the code may read any global. Unlike the base class, ignore methods like `model.eval()`."""
+        may_be_called = not {"globals", "eval", "exec"}.isdisjoint(global_names(code))
+        return may_be_called or "__globals__" in names or {"sys", "modules"} <= {*names}
 
     def _add_imports(self, codes: Iterable[CodeType], package: str) -> None:
         self._imported.update(imported_names(codes, package))
@@ -354,11 +355,11 @@ class _StageSnapshot(JobSnapshot):
         skipped = self._skipped
         self._skipped = []
         for value, (number, name) in skipped:
-            kind = self.classes[int(number)]
-            has_own_bases = all(self.is_own(base.__module__) for base in kind.__mro__[:-1])
-            is_foreign = has_foreign_metaclass(kind) or not has_own_bases
-            is_called = name in self.names or name in _HOOKS or name.startswith("__")
-            if is_dynamic or is_foreign or is_called:
+            cls = self.classes[int(number)]
+            has_own_bases = all(self.is_own(base.__module__) for base in cls.__mro__[:-1])
+            is_foreign = has_foreign_metaclass(cls) or not has_own_bases
+            may_be_called = name in self.names or name in _HOOKS or name.startswith("__")
+            if is_dynamic or is_foreign or may_be_called:
                 super()._add_value(value, (number, name))
             else:
                 self._skipped.append((value, (number, name)))
@@ -417,9 +418,9 @@ class _StageSnapshot(JobSnapshot):
             nodes = list(ast.walk(call))
             values = [node.value for node in nodes if isinstance(node, ast.Constant)]
             values += [namespace.get(node.id) for node in nodes if isinstance(node, ast.Name)]
-            texts = [str(value) for value in values if isinstance(value, str | PurePath)]
-            if not any(map(_WRITE_MODE.fullmatch, texts)):
-                paths = (os.path.join(start, text) for text in texts for start in ("", home))
+            strings = [str(value) for value in values if isinstance(value, str | PurePath)]
+            if not any(map(_WRITE_MODE.fullmatch, strings)):
+                paths = (os.path.join(start, text) for text in strings for start in ("", home))
                 yield from (path for path in paths if not path.endswith((".log", ".py")) and os.path.isfile(path))
 
     # --- how it is hashed ---
@@ -438,13 +439,13 @@ class _StageSnapshot(JobSnapshot):
     def _of_object(self, value: Any) -> Any:
         if id(value) in self.class_numbers:
             return "class", self._label(value)
-        if type(value) is CallLimits:  # They change only the timing, and are often lowered after a failure.
+        if type(value) is CallLimits:  # Limits affect only timing, and are often lowered after a failure.
             return "limits"
         return super()._of_object(value)
 
     def _reduce(self, value: Any) -> list[Any]:
         match f"{type(value).__module__.partition('.')[0]}.{type(value).__name__}":
-            case "pydantic.Decorator":  # Like those in _DERIVED, the other attributes of these two contain addresses.
+            case "pydantic.Decorator":  # The other attributes of Decorator and TypeAdapter contain memory addresses.
                 return [value.func, value.info]
             case "pydantic.TypeAdapter":
                 return [value._type, value._config]
@@ -454,15 +455,15 @@ class _StageSnapshot(JobSnapshot):
                 return [value.factory]
         return super()._reduce(value)
 
-    def _internals(self, kind: type) -> dict[str, Any]:
-        internals = super()._internals(kind)
+    def _internals(self, cls: type) -> dict[str, Any]:
+        internals = super()._internals(cls)
         internals = {
             name: internals[name] for name in internals if name != "__firstlineno__" and not _DERIVED.fullmatch(name)
         }
-        if issubclass(kind, msgspec.Struct):  # Its options are not in its `__dict__`.
-            config = kind.__struct_config__
+        if issubclass(cls, msgspec.Struct):  # Its options are not in its `__dict__`.
+            config = cls.__struct_config__
             internals |= {f"option {name}": getattr(config, name) for name in dir(config) if not name.startswith("_")}
-            internals["fields"] = kind.__struct_encode_fields__, kind.__struct_defaults__
+            internals["fields"] = cls.__struct_encode_fields__, cls.__struct_defaults__
         return internals
 
     def _of_function(self, function: FunctionType) -> Any:
@@ -475,12 +476,12 @@ class _StageSnapshot(JobSnapshot):
             "function", [result, function.__qualname__, code.co_flags, code.co_posonlyargcount, annotations]
         )
 
-    def _label(self, kind: type) -> str:
-        if id(kind) not in self._labels:
-            name = f"{kind.__module__}.{kind.__qualname__}"
-            namesakes = sum(label.rstrip("'") == name for label in self._labels.values())
-            self._labels[id(kind)] = name + "'" * namesakes
-        return self._labels[id(kind)]
+    def _label(self, cls: type) -> str:
+        if id(cls) not in self._labels:
+            name = f"{cls.__module__}.{cls.__qualname__}"
+            duplicates = sum(label.rstrip("'") == name for label in self._labels.values())
+            self._labels[id(cls)] = name + "'" * duplicates
+        return self._labels[id(cls)]
 
     def _name(self, place: Place) -> str:
         owner, name = place
@@ -494,8 +495,8 @@ class _StageSnapshot(JobSnapshot):
 
     def result(self) -> CodeFingerprint:
         parts: dict[str, str] = {}
-        for kind, shape in zip(list(self.classes), self._shapes, strict=True):
-            parts[f"class {self._label(kind)}"] = digest(shape, self.fingerprint(self._internals(kind)))
+        for cls, shape in zip(list(self.classes), self._shapes, strict=True):
+            parts[f"class {self._label(cls)}"] = digest(shape, self.fingerprint(self._internals(cls)))
         for reached in list(self._values.values()):
             names = [self._name(place) for place in reached.places if "." not in place[1]]
             parts |= dict.fromkeys(names, reached.fingerprint.hex())
@@ -518,15 +519,15 @@ class _StageSnapshot(JobSnapshot):
         parts["the environment variables that the code reads"] = digest(variables)
         documented = (*self._functions.values(), *self.classes)
         docstrings = {owner.__doc__ for owner in documented if isinstance(owner.__doc__, str)}
-        texts: frozenset[str] = frozenset()
+        strings: frozenset[str] = frozenset()
         if may_read_unseen(self._packages, self.names):
-            texts = frozenset(self._texts - docstrings)
+            strings = frozenset(self._texts - docstrings)
         return CodeFingerprint(
             parts=parts,
             reuse_blockers=self._reuse_blockers,
             variables=variables,
             uses_position="attempt_id" in self.names,
-            texts=texts,
+            texts=strings,
         )
 
     def _is_created_by_import(self, place: Place) -> bool:
@@ -550,9 +551,9 @@ class _StageSnapshot(JobSnapshot):
         return parts
 
     def _variables(self) -> tuple[str, ...]:
-        """Return the variables that are looked up by name. For other lookups, any string in the code may be a name.
+        """Return the names of the environment variables that the stage may read.
 
-        A string such as "APP_" may be a prefix.
+        Names may be computed, so any string in the code is a candidate. A string such as "APP_" is treated as a prefix.
         """
         if LOOKUPS.isdisjoint(self.names) and not self._packages & {"os", "posixpath"}:
             return ("TZ",)

@@ -45,7 +45,7 @@ _CHILD_STARTED = "they started another Python interpreter, whose reads cannot be
 _OPENED_DIRECTORY = "they opened a directory with os.open, and reads relative to it cannot be observed"
 _READ_TABLE = "they read a table or a remote output with open_output, which should be an input instead"
 
-# What these modules open is input, output or source code, which is compared elsewhere or not at all.
+# These modules open only input, output and source code, which are either compared elsewhere or irrelevant.
 _OWN_IO_PATHS = (
     "data/",
     "commit/",
@@ -57,10 +57,10 @@ _OWN_IO_PATHS = (
     "engine/shipping/loading/side_files.py",
 )
 _OWN_IO = tuple(OWN_DIRECTORY + path for path in _OWN_IO_PATHS)
-_OPEN_OUTPUT = (OWN_DIRECTORY + "commit/open_output.py", OWN_DIRECTORY + "commit/reader.py")  # The job calls it.
+_OPEN_OUTPUT = (OWN_DIRECTORY + "commit/open_output.py", OWN_DIRECTORY + "commit/reader.py")  # Called by the job.
 _STORE_THREAD = "fsspecIO"  # It reads the credentials and certificates of object stores.
-_NETRC = "/netrc.py"  # aiohttp reads these credentials for Azure, in a thread that cannot be traced back to us.
-# These search the directories in sys.path, whose entries change with every output that is written beside the job.
+_NETRC = "/netrc.py"  # aiohttp reads these credentials for Azure, in a thread that has no jobrunner frames.
+# These modules search the directories in sys.path, whose entries change whenever an output is written there.
 _MODULE_SEARCH = re.compile(r"importlib|pkg_resources")
 _MODULE_LISTING = re.compile(r"importlib|pkg_resources|pkgutil")  # A job may list its own plugins with pkgutil.
 # multiprocessing and its derivatives start an interpreter without an event, and then open a pipe to it in these files.
@@ -81,7 +81,7 @@ class ReadSet(msgspec.Struct, frozen=True):
 def file_version(path: str) -> str:
     """Return a value that changes with a file or with the names in a directory, or "" if it cannot be read.
 
-    That is a hash for a small file, and the size and modification time for a large one.
+    The value is a hash for a small file, and the size and modification time for a large one.
     """
     path = package_copy.path_of(path)
     with contextlib.suppress(OSError, ValueError):
@@ -114,7 +114,7 @@ class _OpenedFile(msgspec.Struct, frozen=True):
     path: str  # The path under which a later run finds the file.
     real: str  # Without symbolic links.
     version: str  # Before it was first read.
-    is_input: bool  # The task's key covers it, but not the keys of later tasks that remember its content.
+    is_input: bool  # Input is covered by this task's key, but not by the keys of later tasks that cache its content.
 
     def is_deleted(self) -> bool:
         return bool(self.version) and not os.path.exists(self.real)
@@ -130,10 +130,10 @@ class ReadObserver:
         """Forget everything, and observe nothing until the next `observing`."""
         self._imported = ReadSet()
         self._remembered: set[tuple[str, str]] = set()  # From the tasks since the last `forget_tasks`.
-        self._last_input: set[tuple[str, str]] = set()  # What the last task has opened of its own input.
+        self._last_input: set[tuple[str, str]] = set()  # The input files that the last task opened.
         self._reuse_blocker = ""
         # The import or task that is being observed. Files are keyed by their absolute paths.
-        self._read: dict[str, _OpenedFile | None] = {}  # None: the file does not count.
+        self._read: dict[str, _OpenedFile | None] = {}  # None marks an ignored file.
         self._writable: set[str] = set()  # The files in `_read` that were also opened for writing.
         self._created: set[str] = set()  # Written before they were read.
         self._directory = ""
@@ -155,10 +155,10 @@ class ReadObserver:
     ) -> Iterator[None]:
         """Observe an import or a task, and add what it has read to `reads`.
 
-        directory:   The worker's directory. It holds shipped files and scratch space, which do not count.
-        named:       Files that count as read if they exist.
+        directory:   The worker's directory. It holds shipped files and scratch space, which are ignored.
+        named:       Files that are treated as read if they exist.
         input:       Returns the real paths of the task's input, which is compared elsewhere.
-        opens_input: The records are files that functions open. Later tasks are assumed not to remember them.
+        opens_input: Whether the records are files that functions open. Later tasks are assumed not to cache them.
         """
         _start_listening()
         if self._pid != os.getpid():  # Earlier flags stay, because processes forked by the import may serve tasks.
@@ -198,7 +198,7 @@ class ReadObserver:
         return {"directory": self._directory, "input": files.copy, "opens_input": self._opens_input}
 
     def add(self, reads: ReadSet) -> None:
-        """Make the task depend on what such a child has read."""
+        """Add the reads of a child process to the task's dependencies."""
         self._remembered.update(reads.files)
         self._reuse_blocker = self._reuse_blocker or reads.reuse_blocker
 
@@ -215,7 +215,7 @@ class ReadObserver:
         self._reuse_blocker = ""
 
     def _finish(self) -> None:
-        """Remember the files that were read, except the working files, which were also changed or deleted."""
+        """Remember the files that were read, except for scratch files that the task also changed or deleted."""
         read = self._read
         writable = self._writable
         self._read = {}
@@ -244,7 +244,7 @@ class ReadObserver:
             return
         try:
             _HANDLERS[event](self, *arguments)
-        except (OSError, TypeError, ValueError):  # The arguments are invalid, which the caller is about to learn.
+        except (OSError, TypeError, ValueError):  # The arguments are invalid, so the audited call will fail.
             pass
 
     def _on_open(self, file: str | bytes | int, mode: str | None, flags: int) -> None:
@@ -333,7 +333,7 @@ class ReadObserver:
             self._read[absolute] = file
 
     def _make_room(self) -> None:
-        """Drop the entries of files that do not count or are deleted. Give up if that leaves too many."""
+        """Drop the entries of ignored and deleted files. Block reuse if too many entries remain."""
         for absolute, file in list(self._read.items()):
             if file is None or file.is_deleted():
                 self._read.pop(absolute, None)
@@ -341,9 +341,9 @@ class ReadObserver:
             self._add_reuse_blocker(_TOO_MANY)
 
     def _identify(self, path: str, absolute: str) -> _OpenedFile | None:
-        """Return a file's path and version, or None if it does not count."""
+        """Return a file's path and version, or None if the file is ignored."""
         real = os.path.realpath(path)
-        if package_copy.roots and real.startswith(package_copy.directory):  # Each run has another copy.
+        if package_copy.roots and real.startswith(package_copy.directory):  # Its path varies by run.
             return _OpenedFile(real.removeprefix(package_copy.directory), real, file_version(real), is_input=False)
         if self._is_exempt(real):
             return None
@@ -388,7 +388,7 @@ def _start_listening() -> None:
 
 def _absolute(path: str) -> str:
     try:
-        if os.pardir in path:  # `abspath` would cancel it against a symbolic link.
+        if os.pardir in path:  # `abspath` would collapse "link/..", which changes the meaning.
             return os.path.join(os.getcwd(), path)
         return os.path.abspath(path)
     except OSError:  # The working directory has been deleted.
@@ -423,9 +423,9 @@ def _callers() -> Iterator[str]:
 
 
 def _is_for_job(unless: re.Pattern[str] | None = None) -> bool:
-    """Return whether the current event is the job's, and not part of our own I/O or of a library that matches `unless`.
+    """Return whether the job caused the current event, rather than jobrunner or a library that matches `unless`.
 
-    The job's function may itself come from a library, so anything that we are not known to do counts.
+    The job's function may itself come from a library, so events of unknown origin are attributed to the job.
     """
     if threading.current_thread().name == REQUEST_THREAD:
         return False
