@@ -2,5 +2,5 @@
 
     functions ──► packing/ ──► bundle.py: one blob, which only workers open ──► loading/ ──► functions
 
-The submitter uses all three. Workers never import `packing`. `loop_variables` is a check of functions before they ship.
+The submitter uses all three. Workers never import `packing`. `loop_variables` checks functions before they are shipped.
 """

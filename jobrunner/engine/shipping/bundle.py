@@ -61,7 +61,7 @@ class Requirements(msgspec.Struct, frozen=True):
 class PackageFiles(msgspec.Struct, frozen=True):
     """The content of a job's local packages. All paths, including the names of `files`, are the submitter's."""
 
-    roots: dict[str, str]  # The real path of each package, by each path that leads to it.
+    roots: dict[str, str]  # The real path of each package, keyed by each path that resolves to it.
     importable: dict[str, str]  # The directory that contains each top-level package.
     files: list[SideFile]
     modified_ns: dict[str, int]
@@ -137,9 +137,9 @@ def _make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> An
 
 
 def reduce_validated_call(value: Any) -> Any:
-    """Pickle the core of a `pydantic.validate_call` by its arguments. Return None for any other value.
+    """Pickle a `pydantic.validate_call` wrapper as its constructor arguments. Return None for any other value.
 
-    Its own state includes all globals of the function's module, and cannot be unpickled.
+    The wrapper's state includes all globals of the function's module, and cannot be unpickled.
     """
     if type(value).__name__ == "ValidateCallWrapper" and hasattr(value, "config_wrapper"):
         return type(value), (value.function, value.config_wrapper.config_dict, value.validate_return, None)

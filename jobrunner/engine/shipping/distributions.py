@@ -54,8 +54,8 @@ def versions_of(modules: Iterable[str]) -> dict[str, str]:
     names = set()
     for module in modules:
         prefixes = list(accumulate(module.split("."), "{}.{}".format))
-        namesakes = installed.keys() & map(normalized, prefixes)
-        names |= namesakes or {
+        same_name = installed.keys() & map(normalized, prefixes)
+        names |= same_name or {
             name for name, package in installed.items() if _modules_of(package, prefixes[0]) & {*prefixes}
         }
     return {name: installed[name].version for name in sorted(names)}
@@ -71,7 +71,7 @@ def _modules_of(distribution: Distribution, top: str) -> set[str]:
 
 
 def own_requirements(more: Iterable[str] = (), *, replaced: Collection[str] = ()) -> Iterator["Requirement"]:
-    """Yield jobrunner's requirements and `more`, and recursively those of the installed packages not `replaced`."""
+    """Yield jobrunner's requirements, `more`, and their transitive dependencies. `replaced` is not expanded."""
     from importlib.metadata import PackageNotFoundError, requires
 
     from packaging.requirements import Requirement

@@ -4,7 +4,7 @@ importing       imports the job's modules from the submitted source
 restore         restores the submitter's global values, comparing them by `fingerprint`
 environment     installs required packages
 side_files      extracts the files shipped with the job
-input_paths     refuses input whose paths would not match those into a package's copy
+input_paths     refuses input that contains paths into a package that was copied to the worker
 audit           passes Python's audit events to the modules that guard or observe file access
 process_reuse   decides whether a process can run more than one task
 """

@@ -1,7 +1,7 @@
 """The one audit hook of a process that runs user code. It passes each event to the listeners for that event.
 
-Python calls a hook for frequent events too, such as each `id()`, and cannot remove it. There is therefore only one, and
-it does as little as possible for an event without a listener.
+Python calls a hook for frequent events too, such as each `id()`, and cannot remove it. Only one hook is therefore
+installed, and it does as little as possible for an event without a listener.
 """
 
 import sys
@@ -14,7 +14,7 @@ _listeners: dict[str, list[Listener]] = {}
 
 
 def listen(events: Iterable[str], listener: Listener) -> None:
-    """Call `listener` before each of these events, for the rest of the process's life. It may raise to prevent one."""
+    """Call `listener` before each of these events from now on. It may raise to abort the audited operation."""
     if not _listeners:
         sys.addaudithook(_hook)
     for event in events:

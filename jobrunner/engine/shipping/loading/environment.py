@@ -39,7 +39,7 @@ def enter_environment(code_file: str, *, on_install: Callable[[], None], on_conf
     """Make a job's requirements importable in this process. Raises SpecError with uv's error on failure.
 
     `on_install` is called before waiting for an installation. `on_conflict` is called if this process has already
-    imported other versions. It should start the process anew, with the current sys.path.
+    imported other versions. It should restart the process, with the current sys.path.
     """
     requirements = open_code(Path(code_file).read_bytes()).requirements
     assert requirements is not None

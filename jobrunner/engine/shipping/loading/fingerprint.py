@@ -31,7 +31,7 @@ LARGE_ATOM_BYTES = 1024
 MISSING: Any = object()
 _MARSHAL_VERSION = 2  # The last version whose output does not depend on identity or interning.
 _FEW_PARTS = 64
-# A handle is an object with unpicklable state, such as a client. These modules' plain containers never count as one.
+# A handle is an object with unpicklable state, such as a client. Containers from these modules are never handles.
 CONTAINER_MODULES = frozenset({"argparse", "builtins", "collections", "functools", "types"})
 _FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__")
 _FIELD_OPTIONS = ("metadata", "alias", "annotation", "validator", "converter")
@@ -78,27 +78,27 @@ class Fingerprinter:
         finally:
             self._memo = {}
 
-    def shape(self, kind: type) -> bytes:
+    def shape(self, cls: type) -> bytes:
         """Return a fingerprint of the parts of a class that setting an attribute cannot change."""
-        parts: list[Any] = [kind.__name__, *kind.__bases__]
-        if isinstance(kind, EnumType):
-            members: Any = kind.__members__
+        parts: list[Any] = [cls.__name__, *cls.__bases__]
+        if isinstance(cls, EnumType):
+            members: Any = cls.__members__
             parts += [(name, member._value_) for name, member in members.items()]
-        elif has_foreign_metaclass(kind):  # For example pydantic's, which compiles field defaults.
+        elif has_foreign_metaclass(cls):  # For example pydantic's, which compiles field defaults.
             with contextlib.suppress(Exception):
                 parts += [
-                    (parameter.name, parameter.default) for parameter in inspect.signature(kind).parameters.values()
+                    (parameter.name, parameter.default) for parameter in inspect.signature(cls).parameters.values()
                 ]
-                parts.append(vars(kind).get("model_config"))
+                parts.append(vars(cls).get("model_config"))
         for name in _FIELD_LISTS:
-            fields = vars(kind).get(name, ())
+            fields = vars(cls).get(name, ())
             if isinstance(fields, dict):
                 fields = fields.values()
             for field in fields:
                 parts += [getattr(field, option, None) for option in _FIELD_OPTIONS]
         self._classes_by_name = True  # The worker has not resolved later classes yet.
         try:
-            return self.fingerprint([parts, [self.class_numbers.get(id(base)) for base in kind.__bases__]])
+            return self.fingerprint([parts, [self.class_numbers.get(id(base)) for base in cls.__bases__]])
         finally:
             self._classes_by_name = False
 
@@ -115,23 +115,23 @@ class Fingerprinter:
 
     def _of(self, value: Any) -> Any:
         """Return a small, marshallable representation of `value`."""
-        kind = type(value)
-        if kind in ATOMS:
+        cls = type(value)
+        if cls in ATOMS:
             return value
         if known := self._memo.get(id(value)):
             _, representation = known
             return representation
         self.visit(value)
         self._memo[id(value)] = value, ("cycle",)
-        if kind in (list, tuple):
-            result = self._hash(kind.__name__, value)
-        elif kind is dict and self._is_ordered:
+        if cls in (list, tuple):
+            result = self._hash(cls.__name__, value)
+        elif cls is dict and self._is_ordered:
             result = self._hash("dict", [*value, *value.values()])
-        elif kind is dict:
+        elif cls is dict:
             items = zip(map(self._of, value), map(self._of, value.values()), strict=True)
             result = self._hash_unordered("dict", items)
-        elif kind in (set, frozenset):
-            result = self._hash_unordered(kind.__name__, map(self._of, value))
+        elif cls in (set, frozenset):
+            result = self._hash_unordered(cls.__name__, map(self._of, value))
         else:
             result = self._of_object(value)
         self._memo[id(value)] = value, result
@@ -153,24 +153,24 @@ class Fingerprinter:
         return self._hash(name, sorted(marshal.dumps(part, _MARSHAL_VERSION) for part in represented))
 
     def _of_object(self, value: Any) -> Any:
-        kind = type(value)
-        if issubclass(kind, type):
+        cls = type(value)
+        if issubclass(cls, type):
             if id(value) in self.class_numbers and not self._classes_by_name:
                 return "class", self.class_numbers[id(value)]
             return "class", f"{_plain_name(value.__module__)}.{value.__qualname__}"
-        if issubclass(kind, ModuleType):
+        if issubclass(cls, ModuleType):
             return "module", _plain_name(value.__name__)
-        if kind is FunctionType:
+        if cls is FunctionType:
             return self._of_function(value)
-        if kind is CodeType:
+        if cls is CodeType:
             names = (value.co_names, value.co_varnames, value.co_freevars, value.co_argcount, value.co_kwonlyargcount)
             return self._hash("code", [value.co_code, value.co_exceptiontable, value.co_consts, *names])
-        if kind is CellType:
+        if cls is CellType:
             try:
                 return self._hash("cell", [value.cell_contents])
             except ValueError:  # The cell is empty.
                 return ("cell",)
-        if kind in (PickleBuffer, bytearray):
+        if cls in (PickleBuffer, bytearray):
             data = PickleBuffer(value).raw()
             self.size += len(data)
             return (hashlib.sha256(data).digest(),)
@@ -188,7 +188,7 @@ class Fingerprinter:
         return self._hash("function", parts)
 
     def _of_instance(self, value: Any) -> Any:
-        kind = type(value)
+        cls = type(value)
         opaque = self._opaque
         is_container = type(value).__module__ in CONTAINER_MODULES
         if is_generator(value):
@@ -199,18 +199,18 @@ class Fingerprinter:
             raise
         except Exception:  # Possibly a lock or a connection, or an error in a user-defined __reduce__.
             self._opaque += 1
-            if kind is ContextVar:
-                parts = [kind, value.get(None)]
+            if cls is ContextVar:
+                parts = [cls, value.get(None)]
             else:
-                parts = [kind, getattr(value, "__dict__", None)]
-            is_container = kind in (ContextVar, threading.local)
+                parts = [cls, getattr(value, "__dict__", None)]
+            is_container = cls in (ContextVar, threading.local)
         result = self._hash("object", parts)
-        if id(kind) in self.class_numbers:
+        if id(cls) in self.class_numbers:
             self.has_own_instance = True
         elif self._opaque > opaque and not is_container:  # Handles, such as clients, differ per process.
-            if kind.__module__ not in ("_thread", "threading"):  # A lock has no state that is worth a warning.
-                self.handle = kind
-            return "handle", kind.__qualname__
+            if cls.__module__ not in ("_thread", "threading"):  # A lock has no state that is worth a warning.
+                self.handle = cls
+            return "handle", cls.__qualname__
         return result
 
     def _reduce(self, value: Any) -> list[Any]:
@@ -235,8 +235,15 @@ def _without_null_counts(array: tuple[Any, ...] | None) -> tuple[object, ...] | 
     """Return the pickled parts of an Arrow array without its null count, which is -1 until something has read it."""
     if array is None:
         return None
-    kind, length, _, offset, buffers, children, dictionary = array
-    return kind, length, offset, buffers, list(map(_without_null_counts, children)), _without_null_counts(dictionary)
+    data_type, length, _, offset, buffers, children, dictionary = array
+    return (
+        data_type,
+        length,
+        offset,
+        buffers,
+        list(map(_without_null_counts, children)),
+        _without_null_counts(dictionary),
+    )
 
 
 def _reduce_like_pickler(value: object) -> Any:
@@ -256,8 +263,8 @@ def is_large_atom(value: Any) -> bool:
     return type(value) in (str, bytes) and len(value) >= LARGE_ATOM_BYTES
 
 
-def has_foreign_metaclass(kind: type) -> bool:
-    return type(kind).__module__ not in ("builtins", "abc", "enum")
+def has_foreign_metaclass(cls: type) -> bool:
+    return type(cls).__module__ not in ("builtins", "abc", "enum")
 
 
 def is_type_alias(value: object) -> bool:
@@ -276,7 +283,7 @@ def is_lazy_import(value: object) -> bool:
 
 
 def resolve_global(namespace: dict[str, Any], name: str) -> Any:
-    """Return a global, or MISSING. A `lazy import` is carried out, as by its first use, if its module exists."""
+    """Return a global, or MISSING. A `lazy import` is resolved if its module exists."""
     if is_lazy_import(namespace.get(name)):
         with contextlib.suppress(ImportError):
             namespace[name] = namespace[name].resolve()

@@ -33,7 +33,7 @@ from jobrunner.support.system.gc_pause import gc_paused
 OWN_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _STANDARD = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
 _INSTALLED = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
-_parsing: "dict[int, threading.Lock]" = {}  # By pid, because a fork lacks the thread that may hold its parent's lock.
+_parsing: "dict[int, threading.Lock]" = {}  # Keyed by pid, because a forked child may inherit a held lock.
 
 
 def is_installed(file: str) -> bool:
@@ -129,7 +129,7 @@ class PackageCopy:
     def __init__(self) -> None:
         self.directory = ""
         self.roots: dict[str, str] = {}  # As in PackageFiles.
-        self.redirected_path = ""  # A path in one of the job's variables that now leads to the copy, if there is any.
+        self.redirected_path = ""  # An example of a path in the job's variables that was redirected to the copy.
 
     def path_of(self, submitted: str) -> str:
         for root, real in self.roots.items():
@@ -145,13 +145,13 @@ def serve_modules(bundle: Bundle) -> None:
     """Install an import hook that loads modules from the bundle."""
     for module in bundle.modules:
         if module.file:
-            _show_lines(module.file, module.source)
+            _register_source(module.file, module.source)
     for file, text in bundle.texts.items():
-        _show_lines(file, text.encode())
+        _register_source(file, text.encode())
     sys.meta_path.insert(0, _BundleFinder(bundle))
 
 
-def _show_lines(file: str, source: bytes) -> None:
+def _register_source(file: str, source: bytes) -> None:
     """Register `source` in linecache so that tracebacks show it for `file`."""
     try:
         lines = decode_source(source).splitlines(keepends=True)
@@ -243,7 +243,7 @@ def _may_change_files(statement: ast.stmt) -> bool:
 
 
 def parse_module(source: str | bytes, path: str = "<unknown>") -> ast.Module:
-    """Like `ast.parse`, which in Python 3.11.5 to 3.11.7 fails if a finalizer lets another thread parse meanwhile."""
+    """Call `ast.parse` under a lock, because it is not thread-safe in Python 3.11.5 to 3.11.7."""
     with _parsing.setdefault(os.getpid(), threading.Lock()), gc_paused(freezes=False):
         return ast.parse(source, path)
 

@@ -1,7 +1,8 @@
-"""The check that a job's input has no path into a package whose paths in variables lead to the worker's copy.
+"""The check that a job's input contains no path into a package that was copied to the worker.
 
-The two would name one file differently, so every comparison between them would silently fail. The submitter avoids
-that where it can see it (`packing/compared_paths.py`), but only tasks see the records.
+Paths in the job's variables are redirected to the copy, but paths in records are not, so two paths to the same file
+would compare unequal. The submitter disables the redirection if it detects such a comparison
+(`packing/compared_paths.py`), but only tasks see the records.
 """
 
 import os
@@ -13,11 +14,11 @@ import pyarrow as pa
 from jobrunner.engine.shipping.loading.importing import package_copy
 from jobrunner.support.errors import Fatal
 
-_NO_SOURCE_FILE = rb"(?![\w/]+\.py)"  # Logs and kept records have such paths in their tracebacks.
+_NO_SOURCE_FILE = rb"(?![\w/]+\.py)"  # Ignore source files, which appear in tracebacks in logs and bad records.
 
 
 def refuse_package_paths(records: list[object] | pa.RecordBatch) -> None:
-    """Raise Fatal if a variable's path was redirected, and any text in `records` has a path into a package."""
+    """Raise Fatal if a variable's path was redirected, and a string in `records` contains a path into a package."""
     if not package_copy.redirected_path:
         return
     data = _serialized(records)
@@ -31,7 +32,7 @@ def refuse_package_paths(records: list[object] | pa.RecordBatch) -> None:
 
 
 def _serialized(records: list[object] | pa.RecordBatch) -> bytes | memoryview:
-    """Return bytes that contain all text of the records. Searching them is much faster than visiting each value."""
+    """Return bytes that contain all strings in the records. Searching them is much faster than visiting each value."""
     if isinstance(records, pa.RecordBatch):
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, records.schema) as writer:

@@ -88,20 +88,20 @@ def _is_built_in(function: object) -> bool:
 
 def _parts(value: Any, names: set[str]) -> Iterable[object] | None:
     """Return the objects reachable from a value, or None if it is stateful. Add the names it uses to `names`."""
-    kind = type(value)
-    if kind in _IMMUTABLE or _is_stateless(value):
+    cls = type(value)
+    if cls in _IMMUTABLE or _is_stateless(value):
         return ()
-    if kind in (tuple, frozenset):
+    if cls in (tuple, frozenset):
         if ATOMS.issuperset(map(type, value)):  # Avoids visiting each item of a large table of constants.
             return ()
         return tuple(value)
-    if kind is partial:
+    if cls is partial:
         return [value.func, *value.args, *value.keywords.values(), *vars(value).values()]
-    if kind in (MethodType, BuiltinFunctionType) and global_generator_name(value.__self__):
+    if cls in (MethodType, BuiltinFunctionType) and global_generator_name(value.__self__):
         return ()
-    if kind is BuiltinFunctionType and not isinstance(value.__self__, ModuleType | None):
+    if cls is BuiltinFunctionType and not isinstance(value.__self__, ModuleType | None):
         return [value.__self__]
-    if kind is FunctionType:
+    if cls is FunctionType:
         return _function_parts(value, names)
     return None
 

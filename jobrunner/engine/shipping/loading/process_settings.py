@@ -140,7 +140,7 @@ def looked_up(function: FunctionType) -> Iterator[str | None]:
 
 def _variable_name(function: FunctionType, lookup: dis.Instruction, argument: dis.Instruction | None) -> str | None:
     """Return the name that `lookup` is given, if the next load is a constant or a global that holds it."""
-    if argument is None or lookup.argval == "expandvars":  # Its argument is a text with any number of names.
+    if argument is None or lookup.argval == "expandvars":  # Its argument is a string with any number of names.
         return None
     name = None
     if argument.opname == "LOAD_CONST":

@@ -100,11 +100,11 @@ def make_cell() -> CellType:
 
 @cache
 def make_sentinel(module: str, name: str) -> object:
-    return eval(f"sentinel({name!r})", {"__name__": module})  # It belongs to the module of its caller.
+    return eval(f"sentinel({name!r})", {"__name__": module})  # A sentinel takes its caller's module.
 
 
 def make_alias(name: str, scope: dict[str, object]) -> object:
-    exec(f"type {name} = __value__", scope)  # Only the statement evaluates its value lazily.
+    exec(f"type {name} = __value__", scope)  # Only the `type` statement evaluates its value lazily.
     return scope[name]
 
 
@@ -174,7 +174,7 @@ class _Restorer(Fingerprinter):
         for value, equal in zip(values, imported, strict=True):
             chosen = equal
             if not value.problem:
-                shipped = pickles.load()  # Even if it is not used, because the pickles form one stream.
+                shipped = pickles.load()  # Load it even if unused, because the pickles form one stream.
                 if equal is MISSING or value.group in replaced:
                     chosen = shipped
             self._values.append(chosen)
@@ -216,34 +216,34 @@ class _Restorer(Fingerprinter):
         if number in self._classes:
             return self._classes[number]
         record = self._snapshot.classes[number]
-        kind = MISSING
+        cls = MISSING
         if record.place is not None:
-            kind = self._look_up(record.place)
-        if not isinstance(kind, type) or id(kind) in self.class_numbers or self.shape(kind) != record.shape:
+            cls = self._look_up(record.place)
+        if not isinstance(cls, type) or id(cls) in self.class_numbers or self.shape(cls) != record.shape:
             if record.skeleton is None:
                 raise Fatal(
                     f"class {record.name} cannot be pickled, and the import on this worker does not reproduce it; "
                     "define it at the top level of a module, independent of files and environment"
                 )
-            kind = _SnapshotUnpickler(record.skeleton, self._resolve).load()
-            self._unset += [(kind, name, data) for name, data in record.internals.items()]
+            cls = _SnapshotUnpickler(record.skeleton, self._resolve).load()
+            self._unset += [(cls, name, data) for name, data in record.internals.items()]
             if record.place is not None:
-                self._assign(record.place, kind)
-        self._classes[number] = kind
-        self.class_numbers[id(kind)] = number
-        return kind  # type: ignore[no-any-return]
+                self._assign(record.place, cls)
+        self._classes[number] = cls
+        self.class_numbers[id(cls)] = number
+        return cls  # type: ignore[no-any-return]
 
     def _set_internals(self, *, is_last_try: bool) -> None:
         """Set the internals of rebuilt classes. This takes two passes: instances and internals can need each other."""
         unset = self._unset
         self._unset = []
-        for kind, name, data in unset:
+        for cls, name, data in unset:
             try:
-                setattr(kind, name, _SnapshotUnpickler(data, self._resolve).load())
+                setattr(cls, name, _SnapshotUnpickler(data, self._resolve).load())
             except Exception:
                 if is_last_try:
                     raise
-                self._unset.append((kind, name, data))
+                self._unset.append((cls, name, data))
 
     def _find_equal(self, value: SavedValue) -> Any:
         """Return the imported object that equals the value, or MISSING if the pickled value should be used."""

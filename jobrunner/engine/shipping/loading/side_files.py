@@ -2,7 +2,7 @@
 
     blobs/<code hash>             the code bundle
     blobs/<code hash>.files/      side files, extracted archives, and symlinks into the previous working directory
-    blobs/<code hash>.packages/   the job's local packages, and symlinks to what surrounds them on this host
+    blobs/<code hash>.packages/   the job's local packages, and symlinks to their neighbouring files on this host
 
 As in Hadoop, `.files` is the working directory of the job's processes, so `open("stop.txt")` works, even in native
 libraries. The symlinks keep other relative paths working.
@@ -27,7 +27,7 @@ from jobrunner.engine.shipping.loading.importing import package_copy
 from jobrunner.support.system.files import make_directories, remove_tree
 
 _LINKS_MAX = 10_000
-_LINKED_LEVELS = 4  # From a package in `libs/NAME/src` up to its workspace.
+_LINKED_LEVELS = 4  # Enough parent directories to reach the workspace from a package in `libs/NAME/src`.
 
 
 def enter_files(files: Sequence[SideFile], code_file: str) -> None:
@@ -67,7 +67,7 @@ def _write_packages(packages: PackageFiles, directory: str) -> None:
             if package_copy.path_of(parent) == parent and not os.path.islink(directory + parent):
                 _link_all(directory + parent, source=parent)
     for folder, _, _ in os.walk(directory):
-        os.chmod(folder, 0o500)  # What a task wrote here would vanish with the job.
+        os.chmod(folder, 0o500)  # Read-only, because files written here would be lost when the job ends.
 
 
 def _extract(directory: str, write: Callable[[str], None]) -> None:

@@ -1,7 +1,7 @@
-"""The search for signs that a job compares paths inside its packages.
+"""Detection of jobs that may compare paths to files in their own packages.
 
-Paths in variables normally lead to the worker's copy of a package, while those in records and parameters stay as they
-are. Such a comparison would silently fail, so the job then keeps all its paths.
+Paths in variables are normally redirected to the worker's copy of a package, but paths in records and parameters are
+not. Two paths to the same file would then compare unequal, so no path is redirected for such a job.
 """
 
 import ast

@@ -20,7 +20,7 @@ def calls_hash(job: JobGraph) -> bool:
 
 class _HashCallSearch(JobSnapshot):
     def __init__(self, job: JobGraph) -> None:
-        self.has_reference = False  # The function itself is a value, such as the key of a dataset.
+        self.has_reference = False  # Whether `hash` is passed as a value, for example as a dataset's key function.
         super().__init__(shipped_functions(job), job.module)
 
     def visit(self, value: Any) -> None:

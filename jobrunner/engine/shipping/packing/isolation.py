@@ -64,7 +64,7 @@ class _Cache(msgspec.Struct, frozen=True):
 
     hits: int
     misses: int
-    results: bytes  # Their fingerprint.
+    results: bytes  # The fingerprint of the cached results.
 
 
 class Isolation(Fingerprinter):
@@ -84,7 +84,7 @@ class Isolation(Fingerprinter):
         owners = _owners_of(snapshot)
         names = [name for name in snapshot.names if not name.startswith("__")]
         self._variables = [_Variable(owner, name, vars(owner).get(name, MISSING)) for owner in owners for name in names]
-        self._class_attributes = {kind: set(vars(kind)) for kind in snapshot.classes}
+        self._class_attributes = {cls: set(vars(cls)) for cls in snapshot.classes}
 
         watched = {id(value): (name, value) for name, value in _state_of(snapshot) if type(value) not in ATOMS}
         # A watched object inside another is hashed as a reference, so that errors name the innermost changed object.
@@ -99,7 +99,7 @@ class Isolation(Fingerprinter):
 
     @contextmanager
     def task(self) -> Iterator[None]:
-        """Run one task in the block. Raises SpecError if it has changed any but a large object."""
+        """Run one task in the block. Raises SpecError if it changes state. Large objects are checked later."""
         with self._remembering_changes():
             with self.process():
                 yield
@@ -120,18 +120,18 @@ class Isolation(Fingerprinter):
             if is_reached and not variable.is_rebound():
                 return _describe(variable)
         reached = {id(value) for _, value in _state_of(snapshot)}
-        for content in self._changed:
-            if id(content.value) in reached and self._has_changed(content):
-                return content.description
+        for tracked in self._changed:
+            if id(tracked.value) in reached and self._has_changed(tracked):
+                return tracked.description
         return None
 
     def _rebound_variables(self) -> Iterator[_Variable]:
         yield from (variable for variable in self._variables if variable.is_rebound())
-        # `setattr` creates names that no code spells out. Python and libraries cache in names with underscores.
-        for kind, before in self._class_attributes.items():
-            for name in sorted(vars(kind).keys() - before):
+        # `setattr` can create names that are not in the code. Skip private names, which libraries use for caches.
+        for cls, before in self._class_attributes.items():
+            for name in sorted(vars(cls).keys() - before):
                 if not name.startswith("_"):
-                    yield _Variable(kind, name, MISSING)
+                    yield _Variable(cls, name, MISSING)
 
     @contextmanager
     def _remembering_changes(self) -> Iterator[None]:
@@ -142,7 +142,7 @@ class Isolation(Fingerprinter):
             for variable in self._rebound_variables():
                 value = vars(variable.owner).get(variable.name, MISSING)
                 self._rebound.append(_Variable(variable.owner, variable.name, value))
-            self._changed = [content for content in self._contents if self._has_changed(content)]
+            self._changed = [tracked for tracked in self._contents if self._has_changed(tracked)]
             if self._rebound or self._changed:
                 _failed_runs.append(self)
             raise
@@ -185,14 +185,14 @@ class Isolation(Fingerprinter):
                 self._imported.add(name)
 
     def _check_contents(self, *, large: bool) -> None:
-        for content in self._contents:
-            if content.is_large == large and self._has_changed(content):
-                raise _refusal(content.description)
+        for tracked in self._contents:
+            if tracked.is_large == large and self._has_changed(tracked):
+                raise _refusal(tracked.description)
 
-    def _has_changed(self, content: _TrackedObject) -> bool:
-        now = self._own_fingerprint(content.value)
+    def _has_changed(self, tracked: _TrackedObject) -> bool:
+        now = self._own_fingerprint(tracked.value)
         # An object that pickles differently each time cannot be compared.
-        return now != content.fingerprint and now == self._own_fingerprint(content.value)
+        return now != tracked.fingerprint and now == self._own_fingerprint(tracked.value)
 
     # --- fingerprints -------------------------------------------------------------------------------------------------
 
@@ -207,7 +207,7 @@ class Isolation(Fingerprinter):
         results = b""
         if info.currsize:
             self._memo = dict(self._references)
-            results = self.fingerprint(gc.get_referents(function))  # A cache has no other access to its results.
+            results = self.fingerprint(gc.get_referents(function))  # A cache has no API to list its results.
         return _Cache(hits=info.hits, misses=info.misses, results=results)
 
     def is_own(self, module: str | None) -> bool:
@@ -216,12 +216,12 @@ class Isolation(Fingerprinter):
     def visit(self, value: Any) -> None:
         if not self._is_finding_caches:
             return
-        kind = type(value)
-        if kind is CachedFunction and not self.is_named(value):
+        cls = type(value)
+        if cls is CachedFunction and not self.is_named(value):
             self._cached_functions.add(value)
-        if kind not in self._cached_properties:
-            self._cached_properties[kind] = _cached_properties(kind)
-        for name in self._cached_properties[kind]:
+        if cls not in self._cached_properties:
+            self._cached_properties[cls] = _cached_properties(cls)
+        for name in self._cached_properties[cls]:
             attributes = getattr(value, "__dict__", None)
             if type(attributes) is dict and name not in attributes:
                 self._unset_properties.append((attributes, name))
@@ -286,8 +286,8 @@ def _restore_environment(before: dict[str, str]) -> None:
             os.environ[name] = value
 
 
-def _cached_properties(kind: type) -> list[str]:
-    return [name for base in kind.__mro__ for name, value in vars(base).items() if type(value) is cached_property]
+def _cached_properties(cls: type) -> list[str]:
+    return [name for base in cls.__mro__ for name, value in vars(base).items() if type(value) is cached_property]
 
 
 def _is_mock(value: object) -> bool:

@@ -123,19 +123,19 @@ def _is_ignored(path: Path, ignored: set[Path]) -> bool:
     return not is_installed(str(path)) and not ignored.isdisjoint([path, real, *real.parents])
 
 
-def _walk(path: Path, ignored: set[Path], above: tuple[Path, ...] = ()) -> Iterator[Path]:
+def _walk(path: Path, ignored: set[Path], ancestors: tuple[Path, ...] = ()) -> Iterator[Path]:
     """Yield the files that are not hidden, and the directories that are left out. Links are followed."""
     real = Path(os.path.realpath(path))
     if _HIDDEN.fullmatch(path.name) or _HIDDEN.fullmatch(real.name):
         return
-    is_loop = any(directory.is_relative_to(real) for directory in above)
-    is_open = path.is_dir() and os.access(path, os.R_OK | os.X_OK)
-    is_ignored = bool(above) and is_open and _is_ignored(path, ignored)
-    if is_loop or is_ignored or not is_open or any((path / marker).exists() for marker in _MARKERS):
+    is_loop = any(directory.is_relative_to(real) for directory in ancestors)
+    is_listable = path.is_dir() and os.access(path, os.R_OK | os.X_OK)
+    is_ignored = bool(ancestors) and is_listable and _is_ignored(path, ignored)
+    if is_loop or is_ignored or not is_listable or any((path / marker).exists() for marker in _MARKERS):
         yield path
         return
     for child in path.iterdir():
-        yield from _walk(child, ignored, (*above, real))
+        yield from _walk(child, ignored, (*ancestors, real))
 
 
 def _small_files(paths: Sequence[Path]) -> dict[str, FoundFile]:

@@ -1,4 +1,4 @@
-"""`Job.requirements` in the form in which workers give them to uv.
+"""Conversion of `Job.requirements` to the file that workers pass to uv.
 
 uv.lock ──uv export──► pylock.toml ──┬─► without jobrunner and source directories, with local wheels attached
                   requirements.txt ──┘

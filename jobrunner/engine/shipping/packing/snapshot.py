@@ -174,37 +174,37 @@ class JobSnapshot(Fingerprinter):
     # --- reachability ------------------------------------------------------------------------------------------------
 
     def visit(self, value: Any) -> None:
-        kind = type(value)
-        if self._reading and issubclass(kind, type | ModuleType | FunctionType):
+        cls = type(value)
+        if self._reading and issubclass(cls, type | ModuleType | FunctionType):
             self._reading.code.append(value)
-        if kind in (dict, set, frozenset):
+        if cls in (dict, set, frozenset):
             self.lookups.append(value)
-        elif "_shipped_constants" in vars(kind):  # An expression of a dataset.
+        elif "_shipped_constants" in vars(cls):  # An expression of a dataset.
             self.lookups.append(value._shipped_constants())
-        if issubclass(kind, type):
+        if issubclass(cls, type):
             self._add_class(value)
             return
-        if issubclass(kind, ModuleType):
+        if issubclass(cls, ModuleType):
             if self.is_own(value.__name__) and sys.modules[value.__name__] is value:
                 self._add_module(value.__name__)
                 self._module_values[value.__name__] = value
             else:
                 self._libraries[value.__name__] = None
             return
-        if self._reading and self._has_identity(kind):
+        if self._reading and self._has_identity(cls):
             _, holder = self._holders.setdefault(id(value), (value, self._reading))
             if holder.group is not self._reading.group:
                 self._reading.group.linked = holder.group
-        if kind is FunctionType and id(value) not in self._functions and not self.is_named(value):
+        if cls is FunctionType and id(value) not in self._functions and not self.is_named(value):
             self._add_function(value)
-        is_singleton = value is None or (kind is tuple and not value)  # Unrelated globals share such an object.
+        is_singleton = value is None or (cls is tuple and not value)  # Unrelated globals share such an object.
         if id(value) not in self._values and not is_singleton:
             for place in self._globals.get(id(value), ()):
                 self._add_value(value, place)
 
-    def _has_identity(self, kind: type) -> bool:
+    def _has_identity(self, cls: type) -> bool:
         """Return whether the job may compare instances by identity, so that shared instances must stay shared."""
-        return kind is object or (self.is_own(kind.__module__) and not issubclass(kind, Enum))
+        return cls is object or (self.is_own(cls.__module__) and not issubclass(cls, Enum))
 
     def _read_all(self) -> None:
         while True:
@@ -213,9 +213,9 @@ class JobSnapshot(Fingerprinter):
             if not self._unread and not self._annotations and len(self._shapes) == len(self.classes):
                 return
             while len(self._shapes) < len(self.classes):
-                kind = self.classes[len(self._shapes)]
-                self._shapes.append(self.shape(kind))
-                self.fingerprint(self._internals(kind))
+                cls = self.classes[len(self._shapes)]
+                self._shapes.append(self.shape(cls))
+                self.fingerprint(self._internals(cls))
             while self._annotations:
                 self.fingerprint(self._annotations.pop())
             while self._unread:
@@ -283,8 +283,8 @@ class JobSnapshot(Fingerprinter):
             else:
                 self._add_globals(module.__name__, global_names(code))
             if not _READS_GLOBALS_IN_TEXT.isdisjoint(names):
-                texts = " ".join(const for nested in codes for const in nested.co_consts if isinstance(const, str))
-                self._add_globals(module.__name__, _NAME_IN_TEXT.findall(texts))
+                strings = " ".join(const for nested in codes for const in nested.co_consts if isinstance(const, str))
+                self._add_globals(module.__name__, _NAME_IN_TEXT.findall(strings))
 
     def _add_imports(self, codes: Iterable[CodeType], package: str) -> None:
         """Add the job's modules that this code imports, including through modules that only tasks will import."""
@@ -302,7 +302,7 @@ class JobSnapshot(Fingerprinter):
         for name in names:
             if name in namespace and (not _is_special(name) or name in ("__getattr__", "__version__")):
                 value = resolve_global(namespace, name)
-                if not (is_lazy_import(value) and _is_importable(module)):  # Workers may have what is missing here.
+                if not (is_lazy_import(value) and _is_importable(module)):  # Workers may be able to import it.
                     self._add_value(value, (module, name))
 
     def _add_value(self, value: object, place: Place) -> None:
@@ -313,30 +313,30 @@ class JobSnapshot(Fingerprinter):
         if place not in reached.places:
             reached.places.append(place)
 
-    def _add_class(self, kind: type) -> None:
-        if id(kind) in self.class_numbers or self.is_named(kind):
+    def _add_class(self, cls: type) -> None:
+        if id(cls) in self.class_numbers or self.is_named(cls):
             return
-        if self.is_own(kind.__module__):
-            self._add_module(kind.__module__)
-        elif kind.__module__ in sys.modules and kind.__module__ not in ("types", "abc"):  # Set by make_dataclass.
+        if self.is_own(cls.__module__):
+            self._add_module(cls.__module__)
+        elif cls.__module__ in sys.modules and cls.__module__ not in ("types", "abc"):  # Set by make_dataclass.
             return
-        for base in (*kind.__bases__, type(kind)):  # Bases get lower numbers, so that workers restore them first.
+        for base in (*cls.__bases__, type(cls)):  # Bases get lower numbers, so that workers restore them first.
             self._add_class(base)
-        number = self.class_numbers[id(kind)] = len(self.classes)
-        self.classes.append(kind)
-        for name, value in vars(kind).items():
-            if _is_ordinary_attribute(kind, name, value):
+        number = self.class_numbers[id(cls)] = len(self.classes)
+        self.classes.append(cls)
+        for name, value in vars(cls).items():
+            if _is_ordinary_attribute(cls, name, value):
                 self._add_value(value, (number, name))
 
-    def _internals(self, kind: type) -> dict[str, Any]:
+    def _internals(self, cls: type) -> dict[str, Any]:
         """Return the attributes that are needed only to rebuild the class."""
-        _, _, (attributes, _), *_ = _reduce_class(kind)
+        _, _, (attributes, _), *_ = _reduce_class(cls)
         internals = {
             name: value
             for name, value in attributes.items()
-            if name != "_abc_impl" and not _is_ordinary_attribute(kind, name, value)
+            if name != "_abc_impl" and not _is_ordinary_attribute(cls, name, value)
         }
-        return internals | {"__qualname__": kind.__qualname__}
+        return internals | {"__qualname__": cls.__qualname__}
 
     # --- pickling ----------------------------------------------------------------------------------------------------
 
@@ -372,12 +372,12 @@ class JobSnapshot(Fingerprinter):
         _, variable = reached.places[0]
         is_assigned = variable in self._assigned
         if reached.problem and reached.handle is not None:
-            kind = f"{reached.handle.__module__}.{reached.handle.__qualname__}"
-            logger.warning("%s: a %s cannot be sent to workers; tasks use the one created on import", name, kind)
-        is_of_helper = all(
+            type_name = f"{reached.handle.__module__}.{reached.handle.__qualname__}"
+            logger.warning("%s: a %s cannot be sent to workers; tasks use the one created on import", name, type_name)
+        is_in_helper_module = all(
             isinstance(owner, str) and owner not in (self.home, "__main__") for owner, _ in reached.places
         )
-        may_differ = is_of_helper and not reached.is_too_large
+        may_differ = is_in_helper_module and not reached.is_too_large
         return restore.SavedValue(
             name=name,
             places=reached.places,
@@ -460,10 +460,10 @@ class JobSnapshot(Fingerprinter):
         return False
 
     def _class_place(self, number: int) -> Place | None:
-        kind = self.classes[number]
-        if kind.__module__ in self.modules and look_up(sys.modules[kind.__module__], kind.__qualname__) is kind:
-            return kind.__module__, kind.__qualname__
-        return next(iter(self._globals.get(id(kind), ())), None)
+        cls = self.classes[number]
+        if cls.__module__ in self.modules and look_up(sys.modules[cls.__module__], cls.__qualname__) is cls:
+            return cls.__module__, cls.__qualname__
+        return next(iter(self._globals.get(id(cls), ())), None)
 
     def _class_record(self, number: int, bytes_max: int) -> restore.SavedClass:
         def pickled(value: object) -> bytes:
@@ -471,18 +471,18 @@ class JobSnapshot(Fingerprinter):
             _SnapshotPickler(sink, self, {}).dump(value)
             return sink.getvalue()
 
-        kind = self.classes[number]
+        cls = self.classes[number]
         skeleton = None
         internals = {}
         with contextlib.suppress(Exception):  # Workers report the error if they need these pickles.
-            make, arguments = _reduce_class(kind)[:2]
-            is_plain = type(kind) in (type, ABCMeta) and not issubclass(kind, tuple)
-            if is_plain and "__slots__" in vars(kind):  # cloudpickle sets them too late.
+            make, arguments = _reduce_class(cls)[:2]
+            is_plain = type(cls) in (type, ABCMeta) and not issubclass(cls, tuple)
+            if is_plain and "__slots__" in vars(cls):  # cloudpickle sets them too late.
                 _, _, _, namespace, *_ = arguments
-                namespace["__slots__"] = vars(kind)["__slots__"]
-            internals = {name: pickled(value) for name, value in self._internals(kind).items()}
+                namespace["__slots__"] = vars(cls)["__slots__"]
+            internals = {name: pickled(value) for name, value in self._internals(cls).items()}
             skeleton = pickled(_PickledCall(make, (*arguments[:-2], None, None)))  # Omits cloudpickle's random id.
-        name = f"{kind.__module__}.{kind.__qualname__}"
+        name = f"{cls.__module__}.{cls.__qualname__}"
         return restore.SavedClass(
             name=name,
             place=self._class_place(number),
@@ -519,15 +519,15 @@ class _SnapshotPickler(CodePickler):
         self._source_files = {code.co_filename for code in snapshot.codes}
 
     def persistent_id(self, value: Any) -> tuple[str, int | str | bytes] | None:
-        kind = type(value)
-        is_in_package = self._roots and kind in (str, PosixPath) and str(value).startswith(self._roots)
+        cls = type(value)
+        is_in_package = self._roots and cls in (str, PosixPath) and str(value).startswith(self._roots)
         if is_in_package and value not in self._source_files:  # Tracebacks keep the submitter's file names.
-            return kind.__name__, os.fsencode(value)
-        if kind in ATOMS and not is_large_atom(value):
+            return cls.__name__, os.fsencode(value)
+        if cls in ATOMS and not is_large_atom(value):
             return None
         if id(value) in self._snapshot.class_numbers:
             return "class", self._snapshot.class_numbers[id(value)]
-        if kind is ModuleType and value.__name__ in self._snapshot.modules and sys.modules[value.__name__] is value:
+        if cls is ModuleType and value.__name__ in self._snapshot.modules and sys.modules[value.__name__] is value:
             return "module", value.__name__
         if id(value) in self._earlier:
             return ("value", self._earlier[id(value)])
@@ -535,9 +535,9 @@ class _SnapshotPickler(CodePickler):
 
     def reducer_override(self, value: Any) -> Any:
         refuse_ray_object(value)
-        kind = type(value)
+        cls = type(value)
         snapshot = self._snapshot
-        if kind is FunctionType and not snapshot.is_named(value):
+        if cls is FunctionType and not snapshot.is_named(value):
             module = module_of_globals(value)
             if module is None or module.__name__ not in snapshot.modules:
                 return self._dynamic_function_reduce(value)
@@ -545,14 +545,14 @@ class _SnapshotPickler(CodePickler):
             attributes["__annotations__"] = annotations_of(value)
             arguments = value.__code__, module, value.__closure__
             return restore.make_function, arguments, attributes, None, None, restore.set_attributes
-        if kind is CellType:  # Filled after creation, to support shared and recursive closures.
+        if cls is CellType:  # Filled after creation, to support shared and recursive closures.
             with contextlib.suppress(ValueError):
                 return restore.make_cell, (), {"cell_contents": value.cell_contents}, None, None, restore.set_attributes
             return restore.make_cell, ()
-        if kind is CachedFunction and not snapshot.is_named(value):
+        if cls is CachedFunction and not snapshot.is_named(value):
             return reduce_cached(value)
-        is_sentinel = kind is getattr(builtins, "sentinel", None)
-        if is_sentinel or is_type_alias(value):  # Pickle saves only their names, which a notebook's workers lack.
+        is_sentinel = cls is getattr(builtins, "sentinel", None)
+        if is_sentinel or is_type_alias(value):  # These pickle by name, but workers cannot import a notebook.
             home = snapshot.modules.get(value.__module__)
             if home is not None and not home.is_importable:
                 return (restore.make_sentinel, (home.name, value.__name__)) if is_sentinel else _reduce_alias(value)
@@ -596,14 +596,14 @@ class _LimitedBuffer(io.BytesIO):
 
 def _reduce_alias(alias: Any) -> tuple[object, ...]:
     if alias.__type_params__ or sys.version_info < (3, 12):
-        kind: Any = type(alias)
-        return partial(kind, type_params=alias.__type_params__), (alias.__name__, alias_value(alias))
-    scope = {"__name__": alias.__module__}  # It gets the value afterwards, because an alias may be recursive.
+        cls: Any = type(alias)
+        return partial(cls, type_params=alias.__type_params__), (alias.__name__, alias_value(alias))
+    scope = {"__name__": alias.__module__}  # The value is added later, because an alias may be recursive.
     return restore.make_alias, (alias.__name__, scope), (scope, alias_value(alias)), None, None, restore.fill_alias
 
 
-def _reduce_class(kind: type) -> Any:
-    return cloudpickle.cloudpickle._dynamic_class_reduce(kind)
+def _reduce_class(cls: type) -> Any:
+    return cloudpickle.cloudpickle._dynamic_class_reduce(cls)
 
 
 def annotations_of(function: FunctionType) -> dict[str, object]:
@@ -621,16 +621,16 @@ def _public(module: ModuleType) -> list[str]:
     return [name for name in list(vars(module)) if isinstance(name, str) and not _is_special(name)]
 
 
-def _is_ordinary_attribute(kind: type, name: str, value: object) -> bool:
+def _is_ordinary_attribute(cls: type, name: str, value: object) -> bool:
     """Return False for class attributes that are internal to Python or to a metaclass."""
     if isinstance(value, _METHODS):
         return name not in ("__annotate__", "__annotate_func__", "__dict__", "_new_member_", "__new_member__")
     if _is_special(name) or name == "_abc_impl" or isinstance(value, MemberDescriptorType | GetSetDescriptorType):
         return False
-    if isinstance(kind, EnumType):
-        return not name.startswith("_") and name not in kind.__members__
+    if isinstance(cls, EnumType):
+        return not name.startswith("_") and name not in cls.__members__
     is_plain = type(value) in ATOMS or type(value) in (tuple, list, dict, set, frozenset)
-    return not has_foreign_metaclass(kind) or (is_plain and not name.startswith("_"))
+    return not has_foreign_metaclass(cls) or (is_plain and not name.startswith("_"))
 
 
 def _is_importable(name: str) -> bool:

@@ -21,7 +21,7 @@ _WRITE = f"(write|sink|to)_({_FORMATS})"
 # If its result is used, a call such as `to_table(...)` or `to_json(...)` converts a value instead.
 _CERTAIN_FUNCTION = f"(write|sink)_({_FORMATS})"
 _CERTAIN_METHOD = f"{_CERTAIN_FUNCTION}|to_(csv|feather|parquet|sql)"
-# These methods have common names, so they count only on what one of the following functions has returned.
+# These methods have common names, so they are matched only on the result of a function in _OPENS_TABLE.
 _TABLE_METHOD = "add_files|append|delete|dynamic_partition_overwrite|merge|overwrite|update|upsert"
 _OPENS_TABLE = "DeltaTable|create_table|create_table_if_not_exists|load_table"
 _NOT_FILES = ("None", "sys.stdout", "sys.stderr")
@@ -66,7 +66,7 @@ def _run_on_import(tree: ast.Module) -> Iterator[ast.AST]:
 
 
 def _needs_main(statement: ast.If) -> bool:
-    """Return True for a main guard, also one with further conditions."""
+    """Return True for a main guard, even if it has further conditions."""
     conditions = [statement.test]
     if isinstance(statement.test, ast.BoolOp) and isinstance(statement.test.op, ast.And):
         conditions = statement.test.values
@@ -119,7 +119,7 @@ def _opens_table(node: ast.expr) -> bool:
     if not isinstance(node, ast.Call):
         return False
     name = _called_name(node)
-    # A plain function named `load_table` is the user's own. A catalog's is a method.
+    # A catalog's `load_table` is a method, so a plain function of that name must be the user's own.
     is_method = isinstance(node.func, ast.Attribute)
     return name == "DeltaTable" or (is_method and re.fullmatch(_OPENS_TABLE, name) is not None)
 
