@@ -80,7 +80,7 @@ class SharedSplit(msgspec.Struct, frozen=True):
 
 
 class StoredBatches(Protocol):
-    """The record batches that a task receives over one edge, from a stage that gives "partitioned"."""
+    """The record batches that a task receives over one edge, from a stage with `gives="partitioned"`."""
 
     def __iter__(self) -> Iterator["pa.RecordBatch"]:
         """Yield non-empty batches by parent task, then in the order written. Each call starts over.
@@ -119,7 +119,7 @@ class Counter(msgspec.Struct):
         """Add `amount`, which may be negative. Raises Fatal if it is not a whole number."""
         if type(amount) is not int:
             amount = _whole_number(self.name, amount)
-        self.value += amount  # With a call in this statement, another thread's addition could be lost.
+        self.value += amount  # Keep calls out of this statement: a thread switch could lose an update.
 
 
 def _whole_number(counter_name: str, amount: Any) -> int:
@@ -202,10 +202,11 @@ class Task:
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
     bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.
-    warnings: set[str] = field(default_factory=set, init=False)  # These three are as in AttemptNotes.
+    warnings: set[str] = field(default_factory=set, init=False)  # This field and the next two go to AttemptNotes.
     provisional_errors: dict[str, str] = field(default_factory=dict, init=False)
     dismissed: set[str] = field(default_factory=set, init=False)
-    noted_fields: dict[int, Callable[[], dict[object, bool]]] = field(default_factory=dict, init=False)  # Of a dataset.
+    # For the field tracking of datasets.
+    noted_fields: dict[int, Callable[[], dict[object, bool]]] = field(default_factory=dict, init=False)
     _progress_at: float = field(default=0.0, init=False)
 
     def __post_init__(self, given_params: Params) -> None:
@@ -249,18 +250,18 @@ class Task:
 
     @property
     def stage_tasks(self) -> int:
-        """The planned number of tasks of the stage. For jobrunner's own functions, like the next four properties."""
+        """The planned number of tasks of the stage. This property and the next four are internal."""
         asked.add(TASK_COUNT)
         return int(self.plan.stage(self.stage).tasks)
 
     @property
     def output_partitions(self) -> int:
-        """The number of partitions that a function which gives "partitioned" chooses from."""
+        """The number of partitions available to a function with `gives="partitioned"`."""
         return int(self.plan.stage(self.stage).output_partitions)
 
     @property
     def reducers_max(self) -> int:
-        """The largest number of partitions of any shuffle of the job, which a sample must suffice for."""
+        """The largest number of partitions of any shuffle of the job. It determines the size of key samples."""
         return max(int(stage.shuffle.reducers) for stage in self.plan.stages)
 
     @property
@@ -270,7 +271,7 @@ class Task:
 
     @property
     def spare_bytes(self) -> int:
-        """The memory that the first operator of a stage may use so as not to spill. It is the same in all attempts."""
+        """The memory that the first operator of a stage may use to avoid spilling. It is the same in all attempts."""
         return int(self.plan.stage(self.stage).shuffle.spare_bytes)
 
     @property
@@ -344,7 +345,7 @@ class Task:
         return {name: int(counter.value) for name, counter in sorted(self.counters.items()) if counter.value}
 
     def notes(self) -> AttemptNotes:
-        """Return the notes that the task's functions have caused."""
+        """Return the warnings, parameter reads and provisional errors of the task's functions."""
         return AttemptNotes(
             warnings=tuple(sorted(self.warnings)),
             params_read=self.parameters.reads(),
@@ -355,7 +356,7 @@ class Task:
 
 
 _current: Task | None = None
-_counters_outside: dict[str, Counter] = {}  # The counts of direct calls, as in a test. No job includes them.
+_counters_outside: dict[str, Counter] = {}  # Counters used outside a task, as in a unit test.
 _files: dict[str, str] = {}  # Paths of the current job's side files, by name.
 
 
@@ -388,8 +389,8 @@ def dismiss(message: str) -> None:
 def counter(name: str) -> Counter:
     """Return a job-wide counter, which starts at 0. Only attempts whose output is used contribute to its total.
 
-    A counter created outside a task counts for whichever task is running when it is used. If none is running, it
-    counts in this process, so that a test can check its `value`.
+    A counter created outside a task adds to whichever task is running when it is used. If no task is running, the count
+    is kept in this process, so that a test can check its `value`.
 
     Args:
         name: The name in `status` and `JobResult.counters`, of at most 200 characters.

@@ -4,7 +4,7 @@ from jobrunner.engine.functions.traits import Function, set_traits
 
 
 def batch(function: Function) -> Function:
-    """Make a map function take a `pyarrow.RecordBatch` of a few megabytes instead of one record, and return it.
+    """Decorate a map function so that it takes a `pyarrow.RecordBatch` of a few megabytes instead of one record.
 
     Args:
         function: A function, or a class with `__call__`. Text arrives in the column `line`, and batch boundaries
@@ -15,7 +15,7 @@ def batch(function: Function) -> Function:
 
 
 def whole_split(function: Function) -> Function:
-    """Make a map function take an iterator over all records of its task instead of one record, and return it.
+    """Decorate a map function so that it takes an iterator over all records of its task instead of one record.
 
     Args:
         function: A function, or a class with `__call__`. It is called once for each task, and may yield results at

@@ -26,7 +26,7 @@ class LoopThread:
 
     def _serve(self) -> None:
         while not self._is_closed:
-            with suppress(KeyboardInterrupt, SystemExit):  # A coroutine has raised it, and its waiter gets it too.
+            with suppress(KeyboardInterrupt, SystemExit):  # Raised by a coroutine, whose caller also receives it.
                 self._loop.run_forever()
         self._loop.close()
 
@@ -39,7 +39,7 @@ class LoopThread:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     def cancel(self, find_tasks: Callable[[], Collection[asyncio.Task[Any]]]) -> None:
-        """Cancel the tasks that a function, called in the loop, returns. Wait briefly for them to clean up."""
+        """Call `find_tasks` in the loop, and cancel the tasks that it returns. Wait briefly for them to clean up."""
         if not self._is_closed:
             self._run_briefly(_cancel(find_tasks))
 

@@ -88,12 +88,12 @@ class LastKey(Enum):
 
 
 def _unsupported(key: object, reason: str = "") -> UnsupportedKey:
-    kind = f"{type(key).__module__}.{type(key).__qualname__}".removeprefix("builtins.")
+    type_name = f"{type(key).__module__}.{type(key).__qualname__}".removeprefix("builtins.")
     shown = repr(key)
     if len(shown) > 200:
         shown = shown[:200] + "..."
     allowed = "None, numbers, str, bytes, date, datetime, time, timedelta, UUID and tuples of these"
-    return UnsupportedKey(f"key {shown} of type {kind}{reason} (keys are {allowed})", value=shown, kind=kind)
+    return UnsupportedKey(f"key {shown} of type {type_name}{reason} (keys are {allowed})", value=shown, kind=type_name)
 
 
 def encode_key(key: object, nested: bool = False) -> bytes:
@@ -108,11 +108,11 @@ def _encode_other(key: object, nested: bool) -> bytes:
     return encode_key(_convert_foreign(key), nested)
 
 
-def _base_type(kind: type) -> type[Any] | None:
-    """Return the key type whose equality `kind` has inherited, or None."""
-    for base in kind.__mro__:
+def _base_type(cls: type) -> type[Any] | None:
+    """Return the key type whose equality `cls` has inherited, or None."""
+    for base in cls.__mro__:
         if base in _ENCODERS:
-            if kind.__eq__ is base.__eq__:
+            if cls.__eq__ is base.__eq__:
                 return base
             return None
     return None
@@ -344,15 +344,15 @@ def _in_utc(key: datetime) -> datetime:
 def has_native_order(keys: Sequence[object]) -> bool:
     """Return True if Python's `<` either sorts these keys as their encodings sort, or raises TypeError.
 
-    This does not hold for NaNs, for types that are not keys, such as sets, or at clock changes if zones are mixed.
+    The result is False for NaNs, for types that are not keys, such as sets, or at clock changes if zones are mixed.
     """
     zones = Zones()
     times: list[datetime] = []
-    for items, kinds in levels(keys):
+    for items, types in levels(keys):
         bases = set()
-        for kind in kinds:
-            base = _base_type(kind)
-            if base is None or kind.__lt__ is not base.__lt__:
+        for cls in types:
+            base = _base_type(cls)
+            if base is None or cls.__lt__ is not base.__lt__:
                 return False
             bases.add(base)
         try:
@@ -360,7 +360,7 @@ def has_native_order(keys: Sequence[object]) -> bool:
                 return False
         except ArithmeticError:  # A signalling NaN.
             return False
-        times += _instances(datetime, items, kinds)
+        times += _instances(datetime, items, types)
     zones.add_times(times)
     return not (zones.are_mixed and any(map(_depends_on_fold, times)))
 
@@ -368,15 +368,15 @@ def has_native_order(keys: Sequence[object]) -> bool:
 def levels(keys: Sequence[object]) -> Iterator[tuple[Sequence[Any], set[type[Any]]]]:
     """Yield the keys and the set of their types, then the same for the elements of their tuples, and so on."""
     while keys:
-        kinds = set(map(type, keys))
-        yield keys, kinds
-        keys = list(chain.from_iterable(_instances(tuple, keys, kinds)))
+        types = set(map(type, keys))
+        yield keys, types
+        keys = list(chain.from_iterable(_instances(tuple, keys, types)))
 
 
-def _instances(base: type, items: Sequence[object], kinds: set[type]) -> Sequence[Any]:
-    """Return the items that are instances of `base`. `kinds` has the types of all items."""
-    matches = [kind for kind in kinds if issubclass(kind, base)]
-    if len(matches) == len(kinds):
+def _instances(base: type, items: Sequence[object], types: set[type]) -> Sequence[Any]:
+    """Return the items that are instances of `base`. `types` has the types of all items."""
+    matches = [cls for cls in types if issubclass(cls, base)]
+    if len(matches) == len(types):
         return items
     if not matches:
         return ()
@@ -396,8 +396,8 @@ class Zones:
 
     def add_keys(self, keys: Sequence[object]) -> None:
         """Add the zones of the datetimes in `keys`, also inside tuples."""
-        for items, kinds in levels(keys):
-            self.add_times(_instances(datetime, items, kinds))
+        for items, types in levels(keys):
+            self.add_times(_instances(datetime, items, types))
 
     def add_times(self, times: Sequence[datetime]) -> None:
         """Add the zones of datetimes. As in Python's comparisons, zones are equal only if they are the same object."""
@@ -421,9 +421,9 @@ def by_instant(key: object) -> object:
 
 def are_decodable(keys: Sequence[Any], encoded: pa.Array) -> bool:
     """Return True if `decode_keys` can recover these keys from `encoded`, the result of `encode_keys`."""
-    kinds = set(map(type, keys))
-    if kinds != {tuple}:
-        return kinds <= DECODABLE
+    types = set(map(type, keys))
+    if types != {tuple}:
+        return types <= DECODABLE
     are_strings = all(keys) and {str}.issuperset(map(type, chain.from_iterable(keys)))
     return are_strings and 0xFF not in np.frombuffer(encoded.buffers()[2], np.uint8)  # No zero byte was escaped.
 
@@ -453,9 +453,9 @@ def decode_key(data: bytes) -> Any:
 
 def encode_keys(keys: Sequence[object], nested: bool = False, *, kind: type | None = None) -> pa.Array:
     """Encode a list of keys as a column. `kind` is the type of all of them, if it is known. Raises UnsupportedKey."""
-    kinds = {kind} if kind else set(map(type, keys))
-    if len(kinds) == 1 and len(keys) >= _FEW_KEYS:
-        base = _base_type(kinds.pop())
+    types = {kind} if kind else set(map(type, keys))
+    if len(types) == 1 and len(keys) >= _FEW_KEYS:
+        base = _base_type(types.pop())
         if base in _LIST_ENCODERS:
             column = _LIST_ENCODERS[base](keys, nested)
             if column is not None:
@@ -511,7 +511,7 @@ def _encode_tuples(keys: Sequence[tuple[object, ...]], nested: bool) -> pa.Array
     return pc.binary_join_element_wise(binary_scalar(_TUPLE), *elements, binary_scalar(b"\x00"), binary_scalar(b""))
 
 
-# Each takes keys of one type, and returns None if they must be encoded one by one.
+# Each encoder takes keys of one type, and returns None if they must be encoded one by one.
 _LIST_ENCODERS: dict[type, Callable[[Sequence[Any], bool], pa.Array | None]] = {
     bool: _encode_int_list,
     int: _encode_int_list,
@@ -560,9 +560,9 @@ def decode_keys(column: pa.Array) -> list[Any]:
     if (tags == tags[0]).all():
         tag = tags[:1].tobytes()
     if tag == _STR:
-        texts = str(raw[1:].data, "utf-8", "surrogatepass").split(_STR_TAG)
-        if len(texts) == count:  # Otherwise a key contains the tag.
-            return texts
+        strings = str(raw[1:].data, "utf-8", "surrogatepass").split(_STR_TAG)
+        if len(strings) == count:  # Otherwise a key contains the tag.
+            return strings
     if tag == _TUPLE:
         bodies = str(raw[2:-2].data, "utf-8", "surrogatepass").split(_NEXT_TUPLE)
         return list(map(tuple, map(str.split, bodies, repeat(_NEXT_STR))))

@@ -14,9 +14,9 @@ same order, which also identifies those that cannot be imported by name, such as
 Most values are flat: small containers, dataclasses or named tuples whose items are immutable. A shallow snapshot then
 captures the value (see `ObjectLayout`), and snapshots are pickled together like immutable values.
 
-A memo also records whether two equal strings are one object. If tasks share a process with the user's caches, that
-depends on the earlier tasks, and a rerun would get another digest. Such jobs pickle immutable objects *by value*, which
-is slower.
+A memo also records whether two equal strings are one object. If a process is reused, the user's caches make that depend
+on earlier tasks, so a rerun would get a different digest. Jobs that reuse processes therefore pickle immutable objects
+*by value*, which is slower.
 """
 
 import copyreg
@@ -41,7 +41,8 @@ from jobrunner.engine.functions.reducers import BadValue
 _COMMON = (set, frozenset, Decimal, date, datetime, timedelta, timezone, UTC, ZoneInfo)
 _MEMO_CLASSES_MAX = 16  # The memo is copied for each row.
 _UNPICKLABLE = (pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError)
-_SEPARATOR = b"\xf7row\x91end\xc0"  # It does not overlap itself, so a value that contains it can only add matches.
+# The separator cannot overlap itself, so a value that contains it causes extra matches, which are detected.
+_SEPARATOR = b"\xf7row\x91end\xc0"
 _PICKLED_SEPARATOR = pickle.SHORT_BINBYTES + bytes([len(_SEPARATOR)]) + _SEPARATOR
 _KEY_BASES = (int, float, str, bytes, tuple, tzinfo)
 _PICKLE_METHODS = ("__reduce__", "__reduce_ex__", "__getnewargs__", "__getnewargs_ex__", "__getinitargs__")
@@ -116,8 +117,8 @@ def _shared_object(index: int) -> object:
 def _memo_objects() -> list[object]:
     """Return the common objects, then two entries for each class: itself, and its `restore` or a placeholder."""
     objects: list[object] = list(_COMMON)
-    for kind, layout in _record_layouts().items():
-        objects.append(kind)
+    for cls, layout in _record_layouts().items():
+        objects.append(cls)
         if layout is None:
             objects.append(partial(_RemovedClass))
         else:
@@ -150,7 +151,8 @@ class ObjectLayout(NamedTuple):
     """How to copy a value of one type without copying its items.
 
     `snapshot` returns a list, dict or tuple of the items. If a value has any other state, the snapshot holds the value
-    itself, so that it does not count as flat. `restore` converts a snapshot to a value; None means that it is one.
+    itself, so that it does not count as flat. `restore` converts a snapshot to a value; it is None if the snapshot is
+    already a copy of the value.
     """
 
     snapshot: Callable[[Any], Any]
@@ -170,9 +172,9 @@ def layouts() -> dict[type, ObjectLayout]:
         set: ObjectLayout(tuple, set),
         frozenset: ObjectLayout(tuple, frozenset),
     }
-    for kind, layout in _record_layouts().items():
-        if layout is not None and _has_default_pickling(kind):
-            known[kind] = layout
+    for cls, layout in _record_layouts().items():
+        if layout is not None and _has_default_pickling(cls):
+            known[cls] = layout
     return known
 
 
@@ -180,27 +182,27 @@ def layouts() -> dict[type, ObjectLayout]:
 def _record_layouts() -> dict[type, ObjectLayout | None]:
     _, memo_size = _order
     job_classes = _shared[len(_COMMON) :]
-    return {kind: _record_layout(kind) for kind in job_classes[:memo_size]}
+    return {cls: _record_layout(cls) for cls in job_classes[:memo_size]}
 
 
-def _record_layout(kind: Any) -> ObjectLayout | None:
-    if issubclass(kind, tuple) and hasattr(kind, "_fields") and not kind.__dictoffset__:
-        return ObjectLayout(tuple, partial(tuple.__new__, kind))
-    if not hasattr(kind, "__dataclass_fields__") or kind.__new__ is not object.__new__:
+def _record_layout(cls: Any) -> ObjectLayout | None:
+    if issubclass(cls, tuple) and hasattr(cls, "_fields") and not cls.__dictoffset__:
+        return ObjectLayout(tuple, partial(tuple.__new__, cls))
+    if not hasattr(cls, "__dataclass_fields__") or cls.__new__ is not object.__new__:
         return None
-    names = [field.name for field in dataclasses.fields(kind)]
+    names = [field.name for field in dataclasses.fields(cls)]
     slots: set[str] = set()
-    for base in kind.__mro__:
+    for base in cls.__mro__:
         slots.update(name for name, item in vars(base).items() if type(item) is MemberDescriptorType)
-    if any(name not in slots and isdatadescriptor(getattr_static(kind, name, None)) for name in names):
+    if any(name not in slots and isdatadescriptor(getattr_static(cls, name, None)) for name in names):
         return None
-    has_dict = bool(kind.__dictoffset__)
+    has_dict = bool(cls.__dictoffset__)
     if len(names) < 2:  # For one name, attrgetter does not return a tuple.
         return None
     if has_dict and not slots:
-        return ObjectLayout(_dict_reader(names), _compile_restore(kind, names))
+        return ObjectLayout(_dict_reader(names), _compile_restore(cls, names))
     if not has_dict and slots == set(names):
-        return ObjectLayout(_slots_reader(names), _compile_restore(kind, names))
+        return ObjectLayout(_slots_reader(names), _compile_restore(cls, names))
     return None
 
 
@@ -226,22 +228,22 @@ def _slots_reader(names: list[str]) -> Callable[[Any], Any]:
     return snapshot
 
 
-def _compile_restore(kind: Any, names: list[str]) -> Callable[[Any], Any]:
+def _compile_restore(cls: Any, names: list[str]) -> Callable[[Any], Any]:
     """Compile a function that sets the fields of a new instance. Like pickle, it does not call the constructor."""
-    if kind.__setattr__ is object.__setattr__:
+    if cls.__setattr__ is object.__setattr__:
         body = "".join(f"self.{name}, " for name in names) + "= items"
     else:
         body = "; ".join(f"assign(self, {name!r}, items[{index}])" for index, name in enumerate(names))
-    scope = {"kind": kind, "new": object.__new__, "assign": object.__setattr__}
+    scope = {"kind": cls, "new": object.__new__, "assign": object.__setattr__}
     exec(f"def restore(items): self = new(kind); {body}; return self", scope)
     return scope["restore"]  # type: ignore[no-any-return]
 
 
-def _has_default_pickling(kind: type) -> bool:
+def _has_default_pickling(cls: type) -> bool:
     """Return True unless the class customizes its state. The standard library's generated methods do not."""
     names = (*_PICKLE_METHODS, "__getstate__", "__setstate__", "__getattr__", "__getattribute__")
-    modules = {getattr(getattr(kind, name, None), "__module__", None) for name in names}
-    return modules <= {None, "collections", "dataclasses"} and kind not in copyreg.dispatch_table
+    modules = {getattr(getattr(cls, name, None), "__module__", None) for name in names}
+    return modules <= {None, "collections", "dataclasses"} and cls not in copyreg.dispatch_table
 
 
 @cache
@@ -252,19 +254,21 @@ def _subclass_reducers() -> dict[type, Callable[[Any], Reduction]]:
     The table also keeps the `fold` of subclasses of datetime and time.
     """
     job_classes = _shared[len(_COMMON) :]
-    folded = [kind for kind in job_classes if kind.__reduce_ex__ in (datetime.__reduce_ex__, time.__reduce_ex__)]
-    table: dict[type, Callable[[Any], Reduction]] = dict.fromkeys(folded, _KEEP_FOLD)
-    for kind in job_classes:
+    classes_with_fold = [
+        cls for cls in job_classes if cls.__reduce_ex__ in (datetime.__reduce_ex__, time.__reduce_ex__)
+    ]
+    table: dict[type, Callable[[Any], Reduction]] = dict.fromkeys(classes_with_fold, _KEEP_FOLD)
+    for cls in job_classes:
         for base in _KEY_BASES:
-            if issubclass(kind, base) and _has_only_own_constructor(kind, base):
-                table[kind] = partial(_reduce_subclass, base)
+            if issubclass(cls, base) and _has_only_own_constructor(cls, base):
+                table[cls] = partial(_reduce_subclass, base)
     return table
 
 
-def _has_only_own_constructor(kind: type, base: type) -> bool:
-    if kind.__new__ is base.__new__ and base is not tzinfo:
+def _has_only_own_constructor(cls: type, base: type) -> bool:
+    if cls.__new__ is base.__new__ and base is not tzinfo:
         return False
-    return all(getattr(kind, name, None) is getattr(base, name, None) for name in _PICKLE_METHODS)
+    return all(getattr(cls, name, None) is getattr(base, name, None) for name in _PICKLE_METHODS)
 
 
 def _reduce_subclass(base: type, value: Any) -> Reduction:
@@ -274,12 +278,12 @@ def _reduce_subclass(base: type, value: Any) -> Reduction:
     return _new_instance, (base, type(value), *arguments), value.__getstate__()
 
 
-def _new_instance(base: Any, kind: type, *arguments: object) -> object:
-    return base.__new__(kind, *arguments)
+def _new_instance(base: Any, cls: type, *arguments: object) -> object:
+    return base.__new__(cls, *arguments)
 
 
 def _dispatch_table() -> dict[Any, Any]:
-    table: dict[Any, Any] = {kind: kind.__reduce__ for kind in (Decimal, date, timedelta, timezone)}  # A shortcut.
+    table: dict[Any, Any] = {cls: cls.__reduce__ for cls in (Decimal, date, timedelta, timezone)}  # A shortcut.
     table |= {datetime: _KEEP_FOLD, time: _KEEP_FOLD, ZoneInfo: _reduce_zone}
     table |= {**_subclass_reducers(), **copyreg.dispatch_table}
     if dateutil_zone := getattr(sys.modules.get("dateutil.tz"), "tzfile", None):
@@ -344,13 +348,13 @@ class RowPickler:
         """Return a row for each immutable value or snapshot of a flat value. `kinds` has the types of the values."""
         rows = self.dump_immutable(snapshots)
         heads: dict[type | None, bytes] = {}  # The opcodes that fetch a type's `restore` from the memo.
-        for kind in set(kinds):
-            if kind in layouts() and (restore := layouts()[kind].restore):
-                heads[kind] = pickle.BINGET + bytes([_memo_objects().index(restore)])
+        for cls in set(kinds):
+            if cls in layouts() and (restore := layouts()[cls].restore):
+                heads[cls] = pickle.BINGET + bytes([_memo_objects().index(restore)])
         if not heads:
             return rows
         tail = pickle.TUPLE1 + pickle.REDUCE
-        return [heads[kind] + row + tail if kind in heads else row for kind, row in zip(kinds, rows, strict=True)]
+        return [heads[cls] + row + tail if cls in heads else row for cls, row in zip(kinds, rows, strict=True)]
 
     def _take_written(self) -> bytes:
         data = b"".join(self._written)
@@ -388,7 +392,7 @@ def _dateutil_zone(name: str) -> object:
 
 
 def _reduce_interval(interval: tuple[int, int, int]) -> Reduction:
-    """pyarrow's class names `builtins` as its module, so pickle cannot find it."""
+    """Pickle a MonthDayNano. Its class claims to be in `builtins`, so pickle cannot find it."""
     return _interval, tuple(interval)
 
 
@@ -397,13 +401,13 @@ def _interval(months: int, days: int, nanoseconds: int) -> object:
 
 
 @cache
-def _is_immutable(kind: type) -> bool:
-    """Return whether it makes no difference if equal instances are one object. Their items may still be mutable."""
-    if issubclass(kind, tuple | frozenset | tzinfo | Enum | type | FunctionType | BuiltinFunctionType | None):
+def _is_immutable(cls: type) -> bool:
+    """Return whether the identity of this type's instances is irrelevant. Their items may still be mutable."""
+    if issubclass(cls, tuple | frozenset | tzinfo | Enum | type | FunctionType | BuiltinFunctionType | None):
         return True
-    package = kind.__module__.partition(".")[0]
+    package = cls.__module__.partition(".")[0]
     is_known = package in sys.stdlib_module_names or package in ("numpy", "pandas")
-    return is_known and kind.__hash__ not in (None, object.__hash__)
+    return is_known and cls.__hash__ not in (None, object.__hash__)
 
 
 class _TreePickler(pickle.Pickler):
@@ -412,17 +416,17 @@ class _TreePickler(pickle.Pickler):
     seen: dict[int, object]  # Keeps temporary objects alive, so that their ids stay unique.
 
     def persistent_id(self, value: Any) -> None:
-        kind: Any = type(value)
-        if kind is str or kind is float or kind is int:
+        cls: Any = type(value)
+        if cls is str or cls is float or cls is int:
             return
-        if kind is frozenset:
+        if cls is frozenset:
             raise ValueError("fast mode mistakes frozensets for cycles")
-        if _is_immutable(kind):
+        if _is_immutable(cls):
             return
         if id(value) not in self.seen:
             self.seen[id(value)] = value
-        elif hasattr(kind, "__dataclass_params__") and kind.__dataclass_params__.frozen:
-            self.seen.pop(id(getattr(value, "__dict__", None)), None)  # Its state is about to occur again.
+        elif hasattr(cls, "__dataclass_params__") and cls.__dataclass_params__.frozen:
+            self.seen.pop(id(getattr(value, "__dict__", None)), None)  # Its __dict__ will be pickled again.
         else:
             raise ValueError("a mutable object is shared")
 

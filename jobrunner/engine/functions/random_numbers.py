@@ -26,7 +26,7 @@ _SEEDED = 0x80000000  # The first word of a Mersenne Twister after seeding. The 
 _task: TaskId | None = None  # The most recently seeded task.
 _seed = 0  # That task's seed for `random`.
 _drawn_in_children: set[str] = set()
-_reference = random.Random(0)  # Shows the next number of a generator that nothing has drawn from.
+_reference = random.Random(0)  # An unused generator with the task's seed, to detect whether the task has drawn.
 _generators: dict[int, tuple[Any, bytes]] = {}  # The job's RNGs and their initial states, by id.
 
 
@@ -67,7 +67,7 @@ def drawn_generators() -> tuple[bool, bool, bool]:
     used_numpy = False
     if numpy_random is not None:
         state = numpy_random.get_state(legacy=False)["state"]
-        words = state.get("key", [0])  # Only a Mersenne Twister has them.
+        words = state.get("key", [0])  # Only a Mersenne Twister has this entry.
         used_numpy = bool(words[0] != _SEEDED)
     used_random = random.getrandbits(64) != _reference.getrandbits(64)
     return used_random or "random" in _drawn_in_children, used_numpy or "numpy" in _drawn_in_children, bool(_generators)
@@ -82,7 +82,7 @@ def peek_drawn() -> tuple[bool, bool, bool]:
 
 
 def note_drawn(drawn: Sequence[bool]) -> None:
-    """Add the `peek_drawn` of a child process that runs a function of this task."""
+    """Record which generators a child process of this task has used. `drawn` is the child's `peek_drawn()`."""
     _drawn_in_children.update(compress(("random", "numpy"), drawn))
 
 
@@ -153,8 +153,8 @@ def generators_borrowed(values: Iterable[object]) -> Iterator[None]:
 def is_generator(value: object) -> bool:
     """Return whether the value holds the state of a generator. A numpy Generator has it in its bit generator."""
     numpy_random = sys.modules.get(_NUMPY)
-    kinds = (random.Random, *(getattr(numpy_random, name, ()) for name in ("RandomState", "BitGenerator")))
-    return issubclass(type(value), kinds) and not issubclass(type(value), random.SystemRandom)
+    classes = (random.Random, *(getattr(numpy_random, name, ()) for name in ("RandomState", "BitGenerator")))
+    return issubclass(type(value), classes) and not issubclass(type(value), random.SystemRandom)
 
 
 def global_generator_name(value: object) -> str:
@@ -190,14 +190,14 @@ def _state(generator: Any) -> object:
 
 def _reseed(generator: Any, state: bytes) -> None:
     seed = _derive(state)
-    kind = type(generator)
+    cls = type(generator)
     if isinstance(generator, random.Random):
         generator.seed(seed)
     elif hasattr(generator, "set_state"):
         bit_generator = type(generator._bit_generator)(seed)
-        _copy_state(kind(bit_generator), generator)
+        _copy_state(cls(bit_generator), generator)
     else:
-        _copy_state(kind(seed), generator)
+        _copy_state(cls(seed), generator)
 
 
 def _copy_state(source: Any, target: Any) -> None:

@@ -17,10 +17,11 @@ from collections.abc import Callable
 import msgspec
 
 SLICE_S = 0.05  # The maximum length of a reservation of several calls.
-MARGIN = 0.05  # The share by which permits are spaced wider.
-LATE_S = 0.03  # How long a permit stays valid. Below one call per second, it is this share of the interval.
+MARGIN = 0.05  # The fraction that is added to the interval between permits.
+LATE_S = 0.03  # How long a permit stays valid. Below one call per second, it is this fraction of the interval.
 MISSES_MAX = 3  # After this many reservations in a row have expired unused, one late call is allowed.
-HORIZON_S = 1.0  # No reservation starts later than this, so a new leader knows when its predecessor's have ended.
+# Reservations start at most this far ahead, so a new leader knows when those of the old leader have ended.
+HORIZON_S = 1.0
 RATE_MIN, RATE_MAX = 1e-5, 1e9  # Calls per second.
 CONCURRENCY_MAX = 10_000
 RETRY_DELAY_S = 1.0  # The default pause before the first retry. Three retries then cover an outage of five seconds.
@@ -101,7 +102,7 @@ class RateLimiter:
         return 0.0
 
     def renew(self) -> None:
-        """Reserve as many calls as the caller is likely to make in one slice. Unused ones are lost to the whole job."""
+        """Reserve as many calls as the caller is likely to make in one slice. Unused permits are wasted."""
         wanted = 2 * self._count
         if not self._is_ahead:
             wanted = min(wanted, int(self._used * SLICE_S / max(self._clock() - self._starts_at, 1e-9)))

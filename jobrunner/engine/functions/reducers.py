@@ -121,8 +121,8 @@ class FieldReducer(BuiltinReducer, frozen=True, repr_omit_defaults=True):
 def _check_field(reducer: "FieldReducer | TopK | Collect | Quantile") -> None:
     is_expression = hasattr(type(reducer.field), "is_not_null")
     if not (is_expression or isinstance(reducer.field, str | None)):
-        kind = type(reducer).__name__
-        raise SpecError(f"{kind}() takes the name of one field, an expression, or nothing, not {reducer.field!r:.200}")
+        name = type(reducer).__name__
+        raise SpecError(f"{name}() takes the name of one field, an expression, or nothing, not {reducer.field!r:.200}")
 
 
 def refuse_field(keyword: str, reducer: object) -> None:
@@ -242,7 +242,7 @@ def _has_wrapped(left: Any, right: Any, total: Any) -> bool:
 
 
 def _has_duration_wrapped(left: Any, right: Any, total: Any) -> bool:
-    """Return whether a sum of timedelta64 has overflowed. NaT fails every comparison, so it never counts."""
+    """Return whether a sum of timedelta64 has overflowed. NaT fails every comparison, so it is not an overflow."""
     for operand in (left, right):
         if _numpy_kind(operand) == "m" and operand.dtype != total.dtype:  # The conversion of units can overflow, too.
             restored = operand.astype(total.dtype).astype(operand.dtype)
@@ -255,7 +255,7 @@ def _has_duration_wrapped(left: Any, right: Any, total: Any) -> bool:
 
 
 def _exact_integers(value: Any) -> Any:
-    """Convert an array to one of Python's ints, which have no limit. Return an int unchanged."""
+    """Convert an array's elements to Python ints, which cannot overflow. Return an int unchanged."""
     if _numpy_kind(value):
         return value.astype(object)
     return value
@@ -263,19 +263,19 @@ def _exact_integers(value: Any) -> Any:
 
 def _total(values: list[Any]) -> Any:
     """Return the sum of mapped values. Raises TypeError."""
-    kinds = set(map(type, values))
-    if kinds <= _PLAIN_NUMBERS:
+    types = set(map(type, values))
+    if types <= _PLAIN_NUMBERS:
         total = sum(values)
         if total == total:
             return total
-    elif kinds == {Decimal}:
+    elif types == {Decimal}:
         with localcontext(_EXACT):
             return +sum(values[1:], values[0])
     return reduce(_added, map(_number, values))
 
 
 class Sum(FieldReducer, frozen=True):
-    """The sum of the values, or in a dataset of `field`, a column name or an expression whose None values are skipped.
+    """The sum of the values. In a dataset, it reads `field`, a column name or an expression, and skips None.
 
     Ints and Decimals are exact at any size, True counts as 1, and durations give a duration. numpy arrays are added
     element by element: ints exactly, and floats as float64. A sum of floats is reproducible across runs, but its last
@@ -297,7 +297,7 @@ class Sum(FieldReducer, frozen=True):
 
 
 class Count(FieldReducer, frozen=True):
-    """The number of records, or in a dataset of those whose `field`, a column name or an expression, is not None.
+    """The number of records. In a dataset, it skips records whose `field`, a column name or an expression, is None.
 
     In a job, the map function emits bare keys or (key, 1) pairs. Any other pair fails the job, because it could be
     intended as a two-field key. Emit ((first, second), 1) for such a key.
@@ -323,60 +323,60 @@ def holds_nan(values: list[Any], seen: set[type] | None = None) -> bool:
     The types that were searched are added to `seen`.
     """
     for depth in range(_DEPTH_MAX):
-        kinds: set[Any] = set(map(type, values)) - _WITHOUT_NAN
-        if not kinds:
+        types: set[Any] = set(map(type, values)) - _WITHOUT_NAN
+        if not types:
             break
         if seen is not None:
-            seen |= kinds
-        if depth > 1:  # Objects that refer to each other would multiply at every level.
+            seen |= types
+        if depth > 1:  # Drop duplicates, or cyclic references would make the list grow at every level.
             values = list(dict(zip(map(id, values), values, strict=True)).values())
         items: list[Any] = []
-        for kind in kinds:
-            instances = [value for value in values if type(value) is kind]
-            if issubclass(kind, tuple | list | deque):
+        for cls in types:
+            instances = [value for value in values if type(value) is cls]
+            if issubclass(cls, tuple | list | deque):
                 items += chain.from_iterable(instances)
-            elif names := _compared_fields(kind):
+            elif names := _compared_fields(cls):
                 items += [getattr(value, name, None) for value in instances for name in names]
-            elif (issubclass(kind, Number) or kind.__name__ in _NAT_TYPES) and any(map(ne, instances, instances)):
+            elif (issubclass(cls, Number) or cls.__name__ in _NAT_TYPES) and any(map(ne, instances, instances)):
                 return True
         values = items
     return False
 
 
 @lru_cache(maxsize=256)
-def _compared_fields(kind: type) -> list[str]:
+def _compared_fields(cls: type) -> list[str]:
     """Return the names of the fields by which a dataclass, an attrs class or a msgspec.Struct is compared."""
-    if is_dataclass(kind):
-        return [field.name for field in fields(kind) if field.compare]
-    attributes = getattr(kind, "__attrs_attrs__", ())
+    if is_dataclass(cls):
+        return [field.name for field in fields(cls) if field.compare]
+    attributes = getattr(cls, "__attrs_attrs__", ())
     ordered = [field.name for field in attributes if field.order]
     if ordered:
         return ordered
-    return list(getattr(kind, "__struct_fields__", ()))
+    return list(getattr(cls, "__struct_fields__", ()))
 
 
 def _comparable(values: list[object]) -> tuple[list[Any], Callable[[object], Any] | None]:
     """Return the values that contain no NaN, and a sort key for them if they need one.
 
-    Comparisons with a NaN would make the result depend on how the values are divided among tasks. So would those of
-    numpy, which rounds both numbers to one type.
+    Comparisons with a NaN would make the result depend on how the values are divided among tasks. So would numpy's
+    comparisons, which round both numbers to one type.
     """
-    kinds: set[type] = set()
-    if holds_nan(values, kinds):
-        values = [value for value in values if not holds_nan([value], kinds)]
-    if kinds and any(kind.__module__ == "numpy" for kind in kinds):
+    types: set[type] = set()
+    if holds_nan(values, types):
+        values = [value for value in values if not holds_nan([value], types)]
+    if types and any(cls.__module__ == "numpy" for cls in types):
         return values, _exact
     return values, None
 
 
 def _exact(value: Any) -> Any:
     """Replace numpy's ints and floats with Python's, also inside tuples."""
-    kind = type(value)
-    if kind.__module__ == "numpy":
-        if issubclass(kind, Number) and value.dtype.kind in "iuf":
+    cls = type(value)
+    if cls.__module__ == "numpy":
+        if issubclass(cls, Number) and value.dtype.kind in "iuf":
             return value.item()
         return value
-    if kind.__lt__ is tuple.__lt__:
+    if cls.__lt__ is tuple.__lt__:
         return tuple(map(_exact, value))
     return value
 
@@ -390,7 +390,7 @@ def _extreme(choose: Callable[..., object], values: list[object]) -> object:
 
 
 class Min(FieldReducer, frozen=True):
-    """The smallest value, or in a dataset of `field`, a column name or an expression whose None values are skipped.
+    """The smallest value. In a dataset, it reads `field`, a column name or an expression, and skips None.
 
     Ties go to the earliest value. Values that are or contain a NaN are skipped, unless there are no others.
 
@@ -407,7 +407,7 @@ class Min(FieldReducer, frozen=True):
 
 
 class Max(FieldReducer, frozen=True):
-    """The largest value, or in a dataset of `field`, a column name or an expression whose None values are skipped.
+    """The largest value. In a dataset, it reads `field`, a column name or an expression, and skips None.
 
     Ties go to the earliest value. Values that are or contain a NaN are skipped, unless there are no others.
 
@@ -424,7 +424,7 @@ class Max(FieldReducer, frozen=True):
 
 
 class Mean(FieldReducer, frozen=True):
-    """The mean of the values, or in a dataset of `field`, a column name or an expression whose None values are skipped.
+    """The mean of the values. In a dataset, it reads `field`, a column name or an expression, and skips None.
 
     The result is a float for ints and floats, a Fraction for Fractions, and a duration, rounded to microseconds, for
     durations. For Decimals it is a Decimal, but in a dataset a float.
@@ -456,7 +456,7 @@ class Mean(FieldReducer, frozen=True):
 
 
 class Std(FieldReducer, frozen=True):
-    """The sample standard deviation of the values, or in a dataset of `field`, a column name or an expression.
+    """The sample standard deviation of the values. In a dataset, it reads `field`, a column name or an expression.
 
     It divides by `n - 1`, so the result is a float, or None for a single value. A dataset skips None. Large values
     that are close together lose no digits, thanks to the pairwise algorithm of Chan, Golub and LeVeque (1979).
@@ -489,7 +489,7 @@ class Std(FieldReducer, frozen=True):
 
 
 class Distinct(FieldReducer, frozen=True):
-    """The exact number of distinct values, or in a dataset of those of `field`, a column name or an expression.
+    """The exact number of distinct values. In a dataset, it reads `field`, a column name or an expression.
 
     Values must be valid keys and are compared as keys: True, 1 and 1.0 count as one value, as do all NaNs. A dataset
     skips None. Memory is bounded. To get the values themselves, use (key, value) as the key.
@@ -515,7 +515,7 @@ class Distinct(FieldReducer, frozen=True):
 
 
 class First(FieldReducer, frozen=True):
-    """The first value in input order, or in a dataset that of `field`, a column name or an expression. It may be None.
+    """The first value in input order, even if None. In a dataset, it reads `field`, a column name or an expression.
 
     Examples:
         >>> jr.from_items([{"page": "home"}, {"page": "cart"}]).aggregate(entry=jr.First("page")).collect()
@@ -574,7 +574,7 @@ class Each(msgspec.Struct, frozen=True):
 
 
 class Collect(msgspec.Struct, frozen=True, repr_omit_defaults=True):
-    """A list of all values, or in a dataset of those of `field`, a column name or an expression, including None.
+    """A list of all values, including None. In a dataset, it reads `field`, a column name or an expression.
 
     The list is in input order, or sorted if the job sets `sort_values`. It must fit in memory.
 

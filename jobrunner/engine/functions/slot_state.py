@@ -1,6 +1,6 @@
 """State that outlives a task: the attributes from `setup_slot()`, the event loop, and permits under a rate limit.
 
-It belongs to one job and one process. A slot runs its tasks one at a time, and so do `run_inline` and `replay`.
+The state belongs to one job and one process. A slot runs its tasks one at a time, and so do `run_inline` and `replay`.
 """
 
 import hashlib
@@ -19,7 +19,7 @@ from jobrunner.engine.functions.rate_limit import CallLimits, CallSchedule, Rate
 if TYPE_CHECKING:
     from jobrunner.engine.functions.event_loop import LoopThread
 
-Reserve = Callable[[CallLimits, int], Reservation]  # Reserves up to this many calls.
+Reserve = Callable[[CallLimits, int], Reservation]  # The int is the number of calls wanted.
 
 _END = object()
 
@@ -165,8 +165,8 @@ def random_state_kept() -> Iterator[None]:
 def _attributes(instance: object) -> dict[str, object]:
     """Return the attributes of an object, including those in `__slots__`."""
     attributes = dict(getattr(instance, "__dict__", {}))
-    for kind in type(instance).__mro__:
-        for name, member in vars(kind).items():
+    for cls in type(instance).__mro__:
+        for name, member in vars(cls).items():
             if type(member) is MemberDescriptorType:
                 with suppress(AttributeError):  # It has no value.
                     attributes[name] = member.__get__(instance)

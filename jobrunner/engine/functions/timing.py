@@ -114,9 +114,9 @@ class FunctionTimer:
             self._total.ns += ns
 
     def runs(self, items: Iterable[Item]) -> Iterator[tuple[bool, Iterator[Item]]]:
-        """Divide the arguments of calls into runs, and yield each with whether its calls must be measured.
+        """Split call arguments into runs of consecutive items, and yield (whether to measure the calls, run).
 
-        Exhaust each run before taking the next. A stream may come in several parts, if they know their length.
+        Exhaust each run before taking the next. To pass a stream in several parts, each must have a length hint.
         """
         source = iter(items)
         self._schedule = self._schedule or self._new_schedule()

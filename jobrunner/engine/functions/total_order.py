@@ -31,7 +31,11 @@ class TotalOrder(msgspec.Struct, frozen=True):
 
 
 def task_keys(*, tasks: int, reducers: int, stage_keys: int, usual_keys: int) -> int:
-    """Return each task's sample size: `usual_keys`, fewer if all would exceed `stage_keys`, more for many reducers."""
+    """Return each task's sample size.
+
+    It is normally `usual_keys`. It shrinks to keep the stage's total within `stage_keys`, and grows if there are many
+    reducers.
+    """
     for_stage = min(usual_keys, stage_keys // tasks)
     for_reducers = min(-(-PART_KEYS * reducers // tasks), _TASK_KEYS_MAX)
     return max(for_stage, for_reducers, _TASK_KEYS_MIN)

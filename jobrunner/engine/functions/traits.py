@@ -39,8 +39,9 @@ class FunctionTraits(msgspec.Struct, frozen=True):
     takes: Takes = "records"
     gives: Gives = "records"
     is_stage_function: bool = False
-    runs_program: bool = False  # As in Streaming: it reads ahead, accepts any split, and gives plain columns of pairs.
-    functions: tuple[Any, ...] | None = None  # If it is a chain of a dataset's operators, the user's functions in it.
+    # It runs a program, as in Hadoop Streaming, so it reads ahead, accepts any split, and yields columns of pairs.
+    runs_program: bool = False
+    functions: tuple[Any, ...] | None = None  # For a fused chain of dataset operators, the user's functions in it.
     policies: "tuple[ErrorPolicy, ...]" = ()  # The error policies of `functions`.
     stops_early: bool = False  # It ends each task after its first results, as for a dataset's `limit`.
     takes_headers: bool = False  # The values of the key None go to every task of this reduce function, and come first.

@@ -39,7 +39,7 @@ Item = TypeVar("Item")
 
 _PLAIN = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # These need no validation.
 _TEXTS = (str, bytes, bytearray, memoryview)
-_CALLING = (map, filter, starmap, filterfalse, takewhile, dropwhile, accumulate, groupby)
+_ITERATORS_WITH_CALLBACKS = (map, filter, starmap, filterfalse, takewhile, dropwhile, accumulate, groupby)
 _ONE_ROW = "for one row write `yield row`, or return [row]"
 AWAIT_IT = "define the function itself with `async def`, and await this; functools.partial() binds arguments"
 
@@ -63,7 +63,7 @@ class UserFunction(msgspec.Struct, frozen=True):
     traits: FunctionTraits = FunctionTraits()
     counted: bool = False  # It feeds Count(), so it may emit bare keys.
     is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
-    limits: CallLimits = CallLimits()  # Unless it `is_concurrent`, `call` waits for the rate limit itself.
+    limits: CallLimits = CallLimits()  # `call` enforces the rate limit itself, unless `is_concurrent`.
     label: FunctionLabel | None = None  # The name under which its time is reported. None for jobrunner's own functions.
     is_isolated: bool = False  # `call` waits for a child process, even if the function is async.
 
@@ -96,10 +96,10 @@ class UserFunction(msgspec.Struct, frozen=True):
         checked = None  # The code of a generator that is known to have no return value.
         for record in records:  # map() would mistake a StopIteration from user code for the end.
             result = call(record)
-            kind = type(result)
-            if (kind is GeneratorType and result.gi_code is checked) or kind in _PLAIN:
+            cls = type(result)
+            if (cls is GeneratorType and result.gi_code is checked) or cls in _PLAIN:
                 yield result
-            elif kind is GeneratorType and _only_yields(result.gi_code):
+            elif cls is GeneratorType and _only_yields(result.gi_code):
                 checked = result.gi_code
                 yield result
             elif result is not None:
@@ -115,7 +115,7 @@ class UserFunction(msgspec.Struct, frozen=True):
 class TimedCalls:
     """One stream of calls of a function, whose time is reported under `label`.
 
-    If the function `gives_many`, the caller iterates over each result, which may run the function's code too.
+    If `gives_many` is true, the caller iterates over each result, which may run the function's code too.
     """
 
     def __init__(
@@ -137,7 +137,7 @@ class TimedCalls:
             return self._timer.items(result)
         if type(result) is GeneratorType:
             return self._with_returned(result)
-        if isinstance(result, _CALLING):
+        if isinstance(result, _ITERATORS_WITH_CALLBACKS):
             return self._timer.items(until_exhausted(result))
         return result
 
@@ -175,7 +175,7 @@ def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[
         if _only_yields(result.gi_code):
             return result
         return _with_returned(result, part, counted)
-    if isinstance(result, _CALLING):
+    if isinstance(result, _ITERATORS_WITH_CALLBACKS):
         return until_exhausted(result)
     remedy = _remedy(result, counted=counted)
     if remedy is None:
@@ -353,7 +353,7 @@ def call_and_await(method: Callable[[], Any]) -> Any:
 
 
 def _check_slot_setup(result: object, function: object) -> None:
-    if inspect.isgenerator(result):  # Its body has not even run.
+    if inspect.isgenerator(result):  # A generator's body does not run until it is iterated.
         raise BadResult(f"{function_name(function)}: setup_slot() cannot yield; emit pairs from setup() instead")
 
 
