@@ -59,7 +59,7 @@ class GraphBuilder:
         self._schemas: dict[str, str] = {}  # By output, serialized. "" if it is unknown.
 
     def add(self, stage: Stage) -> str:
-        """Add any stage. `read`, `map` and `reduce` are shorter for the usual ones."""
+        """Add a stage. `read`, `map` and `reduce` are shortcuts for the common cases."""
         if stage.name in self._stages or stage.is_inserted:
             raise SpecError(f"a stage needs a new name without a dot, not {stage.name!r}")
         if not stage.sources and not stage.parents:
@@ -148,7 +148,7 @@ class GraphBuilder:
         return self.add(stage)
 
     def request(self, stage: str, resources: StepResources) -> None:
-        """Give the tasks of a stage other resources than those of the run."""
+        """Override the run's resource request for the tasks of one stage."""
         self._stages[stage] = replace(self._stages[stage], resources=resources)
 
     def write(
@@ -161,8 +161,8 @@ class GraphBuilder:
     ) -> None:
         """Write the results of a stage to an output. Several stages may write the same output, in the same format.
 
-        With `schema`, the stage gives record batches of exactly that schema. If all stages of the output have the same
-        one, the planner checks that the format can store it, and tasks write their batches as they arrive.
+        With `schema`, the stage must yield record batches of exactly that schema. If all stages of the output have the
+        same one, the planner checks that the format can store it, and tasks write their batches as they arrive.
         """
         self._check_known(f"output {output}", [stage])
         if self._stages[stage].stores_batches:
@@ -209,7 +209,7 @@ class GraphBuilder:
         return stages.values()
 
     def _check_kinds(self, stage: Stage) -> None:
-        """Raise SpecError unless a stage takes what its parents give."""
+        """Raise SpecError unless a stage accepts the form of data that its parents produce."""
         takes = traits_of(stage.function).takes
         if takes == "stored":
             functions = stage.functions
@@ -293,7 +293,7 @@ def _add_sampling(stages: list[Stage], reduce: Stage) -> None:
     merging = StageFunctions(reduce=merge_samples)
     stages.append(Stage(cuts, merging, parents=samples, tasks=1, label="the choice of key ranges"))
 
-    # The parents have already run a combine function. Only a built-in one can fold its rows without decoding them.
+    # The parents have already run a combine function. Only a built-in reducer can combine rows without decoding them.
     combine = None
     if isinstance(reduce.functions.combine, BuiltinReducer):
         combine = reduce.functions.combine

@@ -40,13 +40,14 @@ class IncrementalOptions(msgspec.Struct, frozen=True):
 class Source(msgspec.Struct, frozen=True):
     """One input of a job. Raises SpecError if the map function cannot take the records of the format."""
 
-    urls: "Urls"  # Not validated yet. Empty if each run names them.
+    urls: "Urls"  # Not validated yet. Empty if the URLs are passed to each run.
     format: InputFormat
     map: Callable[..., Any]
     format_name: str = ""  # Set if the format was given by name. Each such source has its own format object.
     incremental: IncrementalOptions | None = None
     on_error: BadRecordPolicy | None = None  # For records that cannot be parsed. It overrides `input.bad_records`.
-    is_for_checks: bool = False  # None of its rows reach the output, so it is never recorded and may be the output.
+    # Read only by a dataset's checks. Such a source is never recorded as loaded, and may be the output itself.
+    is_for_checks: bool = False
 
     def __post_init__(self) -> None:
         if is_batch(self.map) and self.format._one_record_per_file:
@@ -165,7 +166,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     stages: tuple[Stage, ...]  # In topological order, so the first one has sources.
     outputs: Mapping[str, OutputFormat]  # The outputs that stages write, including MAIN_OUTPUT.
     named_outputs: Mapping[str, OutputFormat] = {}  # The outputs that functions write with `named_output`.
-    schemas: Mapping[str, str] = {}  # The serialized Arrow schemas of the outputs whose stages give a known one.
+    schemas: Mapping[str, str] = {}  # The serialized Arrow schemas of the outputs whose schema is known in advance.
     expects_pairs: bool = False  # Outputs without any records are written as outputs of pairs.
     name: str = ""
     on_error: BadRecordPolicy = "fail"
@@ -185,14 +186,14 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     operations: Mapping[str, str] = {}  # For display, the dataset's operations that each stage serves.
     # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
-    logical_plan: LogicalPlan | None = None  # Set until a dataset is compiled. Meanwhile, stages only hold sources.
+    logical_plan: LogicalPlan | None = None  # Set until a dataset is compiled. Until then, stages only hold sources.
 
     def compiled(
         self, *, output: str | None = None, settings: Settings | None = None, reducers: int | None = None
     ) -> "JobGraph":
         """Return the graph with the stages for one run. Raises SpecError.
 
-        Without `output`, as in a test or a replay, a source that cannot be read counts as one without a schema.
+        Without `output`, as in a test or a replay, a source that cannot be read is treated as having no schema.
         """
         if self.logical_plan is None:
             return self
