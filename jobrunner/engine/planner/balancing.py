@@ -45,7 +45,7 @@ def _calls_user(stage: Stage) -> bool:
 def _with_sides(rule: BalancingRule, stage: Stage, *, edges: int) -> BalancingRule:
     if not (stage.sides and traits_of(stage.function).takes_headers):
         return replace(rule, sides=stage.sides)
-    # The headers of each divided edge are one more input of an attempt.
+    # Each divided edge needs an extra edge for its header rows, and an attempt has at most EDGES_MAX edges.
     sides = tuple(side for side in stage.sides if edges + len(side) <= EDGES_MAX)
     return replace(rule, sides=sides, has_headers=True)
 

@@ -60,7 +60,7 @@ _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays 
 _BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
 _BUSY_BYTES = 256 << 20  # An attempt's memory with its usual buffers. Half of any excess is `spare_bytes`.
-_SPARE_BYTES_MAX = 2 << 30  # A third of it may become one column, which has 32-bit offsets.
+_SPARE_BYTES_MAX = 2 << 30  # A third of this memory may become one Arrow column, which has 32-bit offsets.
 _BUFFER_BYTES_MIN = 65_536
 _SPECULATIVE_MIN = 10
 _WAVES_MAX = 64  # Beyond this many tasks for each slot, small blocks cost more than spilling.
@@ -260,7 +260,7 @@ class _StagePlanner:
         self._memory_bytes = min(filter(None, limits), default=0)
         self._buffer_bytes = _capped_buffer(settings.shuffle.buffer_bytes_max, self._memory_bytes)
         self._spare_bytes = 0
-        if settings.shuffle.buffer_bytes_max >= ShuffleSection().buffer_bytes_max:  # A lower setting asks for spills.
+        if settings.shuffle.buffer_bytes_max >= ShuffleSection().buffer_bytes_max:  # A lower setting forces spills.
             least_bytes = min(limit or shuffling.slot_bytes for limit in limits)
             self._spare_bytes = min(_SPARE_BYTES_MAX, max(0, least_bytes - _BUSY_BYTES) // 2)
         reducers = [stage for stage in self._graph.stages if stage.is_reduce]
@@ -320,8 +320,9 @@ class _StagePlanner:
     def _find_regrouped(self, formats: Mapping[str, OutputFormat]) -> set[str]:
         """Return the stages whose rows are regrouped. Otherwise each task would write a file to each partition.
 
-        Those are the stages that follow a shuffle by hash. With a partitioner, the user has chosen each row's part.
-        A small copy to a remote store is regrouped too, because the requests for its files cost more than its rows.
+        Regrouping applies to stages that follow a hash shuffle. With a partitioner, the user has chosen each row's
+        part. A small copy to a remote store is regrouped too, because the requests for its files cost more than its
+        rows.
         """
         hashed = set[str]()
         regrouped = set[str]()
@@ -391,7 +392,7 @@ class _StagePlanner:
         )
 
     def _side_partitions(self, stage: Stage) -> int:
-        """Return the number of tasks that write a stage's named outputs and kept records for it."""
+        """Return the number of tasks that write a stage's named outputs and kept bad records."""
         if stage.output or stage.has_builtin_reducer:
             return 0
         if self._graph.named_outputs:
@@ -461,7 +462,7 @@ def _capped_buffer(buffer_bytes: int, attempt_bytes: int) -> int:
 
 
 def with_splits(plan: JobPlan, files: list[PlannedInput], splits: Mapping[str, Sequence[list[FileRange]]]) -> JobPlan:
-    """Return a plan with other splits for each stage that reads any, and with the task counts that follow."""
+    """Return a plan with new splits for each input stage, and with task counts that match them."""
     stages = dict[str, StagePlan]()
     for stage in plan.stages:
         tasks = stage.tasks

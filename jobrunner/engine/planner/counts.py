@@ -6,9 +6,9 @@
     10 TB     512 MiB   18,627    2,329
     100 TB    512 MiB   186,265   23,284
 
-A shuffle has one block for each map and reducer, so both kinds of task grow with the input: otherwise the number of
-blocks would grow with its square. The size alone gives a plan that works on any cluster, even one without workers yet.
-Free slots only raise the number of tasks.
+A shuffle has one block for each map and reducer, so both map and reduce tasks get larger as the input grows. Otherwise
+the number of blocks would grow quadratically. The size alone gives a plan that works on any cluster, even one without
+workers yet. Free slots only raise the number of tasks.
 """
 
 from collections.abc import Callable
@@ -23,7 +23,7 @@ _SPLIT_BYTES = InputSection().split_bytes
 _LARGE_SPLIT_BYTES = 512 << 20  # A larger split would make a task too expensive to lose.
 _SMALL_SPLIT_BYTES = 4 << 20  # Python takes about a second to shuffle such a split, far longer than to start a task.
 _SMALL_INPUT_SPLITS = 4
-_LIMIT_SHARE = 4  # Splits fill only this part of limits.tasks_max, because the ends of files add further ones.
+_LIMIT_SHARE = 4  # Plan for 1/4 of limits.tasks_max, because the remainders of files add more splits.
 _REDUCER_BYTES_MIN = 1 << 30
 _SPLITS_PER_REDUCER = 8
 

@@ -190,7 +190,7 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
 
     @property
     def one_to_one(self) -> list[StageName]:
-        """The parents of which each task reads one task."""
+        """The parents that are connected to this stage by one-to-one edges."""
         return [edge.source for edge in self.edges if edge.kind is EdgeKind.ONE_TO_ONE]
 
     @property
@@ -227,7 +227,8 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     journals: tuple[tuple[str, str], ...] = ()  # Pairs of a store's URL and a file in the lineage's directory.
     # By stage and partition: an index into `journals`, and the offset and length of the task's record.
     reusable: dict[str, list[tuple[int, int, int] | None]] = msgspec.field(default_factory=dict)
-    environments: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)  # Where those tasks ran, by id.
+    # The environments in which the reusable tasks ran, by id.
+    environments: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
     # By stage: the `FinishedTask.opened` of its ancestors. A change can reorder their rows, which digests ignore.
     opened: dict[str, list[tuple[str, str]]] = msgspec.field(default_factory=dict)
     checkpoint_key: str = ""  # Signs the files in the checkpoint, unless that is a private directory.
@@ -392,7 +393,7 @@ def encode_split(split: TaskSplit) -> bytes:
 
 
 def with_own_split(plan: JobPlan, encoded: bytes) -> JobPlan:
-    """Return a worker's plan with a result of `encode_split`."""
+    """Return the plan with `own_split` decoded from the output of `encode_split`."""
     return msgspec.structs.replace(plan, own_split=msgspec.msgpack.decode(encoded, type=TaskSplit))
 
 
@@ -403,7 +404,7 @@ def encode_listing(plan: JobPlan) -> bytes:
 
 
 def with_whole_listing(plan: JobPlan, encoded: bytes) -> JobPlan:
-    """Return a worker's plan with a result of `encode_listing`. Raises as `decode_plan` does."""
+    """Return the plan with the fields from `encode_listing` restored. Raises as `decode_plan` does."""
     return _with_lists(plan, msgspec.msgpack.decode(_inflate(encoded, bytes_max=sys.maxsize), type=_ListingBlob))
 
 
@@ -423,7 +424,7 @@ def blob_hash(data: bytes) -> Hash:
 def group_inputs(files: Sequence[PlannedInput], splits: Splits) -> tuple[InputPath, ...]:
     """Group consecutive files into at most INPUT_PATHS_MAX paths, at the deepest directory level that fits.
 
-    Only external files that are in some split count, because no task needs access to the others.
+    Only external files that are in some split are included, because no task needs access to the others.
     """
     numbers = [number for number in splits.files() if is_external(files[number])]
     by_directory = groupby(numbers, key=lambda number: files[number].url.rpartition("/")[0])
@@ -452,7 +453,7 @@ def group_inputs(files: Sequence[PlannedInput], splits: Splits) -> tuple[InputPa
 
 def _common_path(urls: Sequence[str]) -> str:
     """Return the leading components that all URLs share, or the first URL if they share none."""
-    # Whatever the least and the greatest URL share, those between them share too.
+    # The common prefix of the smallest and the largest URL is common to all URLs.
     pairs = zip(min(urls).split("/"), max(urls).split("/"), strict=False)
     shared = [name for name, _ in takewhile(lambda pair: pair[0] == pair[1], pairs)]
     return "/".join(shared) or urls[0]

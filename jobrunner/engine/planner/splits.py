@@ -3,7 +3,7 @@
 How many tasks an input gets:
 
     `mappers` is given                          that many tasks, shared by the inputs
-    a class with `setup_slot()`                 ten for each slot, so that a kill loses a tenth of the work
+    a class with `setup_slot()`                 ten for each slot, so that an interruption loses little work
     items, Files(), or an async function        a multiple of the slots, however small the input
     a dataset's Parquet files                   a multiple of the slots, if each task still gets enough to read
     less than a split for each slot             one for each slot, if each gets enough to read; files count as work
@@ -17,7 +17,7 @@ Where a file may be cut:
     few row groups before a Python function     likewise
     otherwise                                   at any byte, unless its format forbids it
 
-Row groups that a dataset's filter rules out count as if they were not in their file.
+Row groups that a dataset's filter rules out are excluded from the size of their file.
 
 Each byte belongs to exactly one byte range, and ranges are in file order. Files are read only through a `FileProbe`.
 """
@@ -61,9 +61,9 @@ _SLACK_SHARE = 8  # If the number of tasks is given, a split may miss its size b
 _CUT_SHARE = 4  # If the number of tasks is given, a file of less than 1/4 of a task's bytes stays whole.
 _TINY_FILE_BYTES = 1 << 20  # Reading all of such a file takes less time than starting a task.
 _SPLIT_FACTOR_MAX = 4  # For work that is cheap for each byte, splits are up to this many times as large.
-_SMALL_SPLITS_PER_SLOT = 10  # A kill loses the running task of each slot, which is this fraction of its work.
-_SMALL_SPLITS_MAX = 1_000  # Each may write a file, so a large cluster gets fewer for each slot.
-_SMALL_SPLIT_BYTES_MIN = 32  # Smaller ones would often have no record.
+_SMALL_SPLITS_PER_SLOT = 10  # An interrupted run loses one task per slot, which is then a tenth of the work.
+_SMALL_SPLITS_MAX = 1_000  # Each split may write a file, so a large cluster gets fewer splits per slot.
+_SMALL_SPLIT_BYTES_MIN = 32  # Smaller splits would often have no record.
 _SCAN_BYTES_MIN = 4 << 20  # The minimum size of a split when a scan is spread over the slots.
 _PYTHON_ROWS_MIN = 1 << 15  # The minimum number of rows in such a split if a Python function processes them.
 _ROW_BYTES = 8  # The stored size that is assumed for a row of Parquet whose footer has not been read.
@@ -74,7 +74,7 @@ _RANGES_MAX = {"gzip": 64, "zstd": 64, "xz": 16, "bz2": 16}  # With n ranges, a 
 # it is compressed, since repetitive text such as a log shrinks a lot.
 _RATIO_MAX = 16
 _NAMED_RATIO_MAX = 4_096
-_ZSTD_RATIO_MAX = 256  # Examining such a file imports Arrow, which would delay a tiny job.
+_ZSTD_RATIO_MAX = 256  # Examining a zstd file imports Arrow, which would delay a tiny job.
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
@@ -314,7 +314,7 @@ def _task_counts(by_source: Sequence[Sequence[PlannedInput]], request: SplitRequ
 
 
 class _FileCutter:
-    """Notes in each `InputFile` how it is cut, if not by bytes, because its readers need to know."""
+    """Sets `InputFile.cut` for files that are not split by bytes, so that readers can interpret their ranges."""
 
     def __init__(self, probe: FileProbe, section: InputSection, *, slots: Callable[[], int], input_bytes: int) -> None:
         self._probe = probe
@@ -357,7 +357,7 @@ class _FileCutter:
             if position not in whole and file.bytes * 10 <= self._section.split_bytes * _SLOP_TENTHS:
                 whole.add(position)
                 ranges = round(file.bytes / task_bytes)
-                if ranges > 1 and is_built_in(format):  # Each task follows the quotes from the start of the file.
+                if ranges > 1 and is_built_in(format):  # Each task tracks quoting from the start of the file.
                     marked[position] = replace(file, cut=TextRanges(ranges, file.bytes))
         return marked, whole
 
@@ -440,7 +440,7 @@ class _FileCutter:
 
 
 def _shares_groups(workload: Workload, request: SplitRequest, tasks: int) -> bool:
-    """Return True if `tasks` should divide Parquet files by rows, although each then decodes some that it skips."""
+    """Return True if `tasks` should divide Parquet files by rows, even though each task then decodes extra rows."""
     if tasks == 1 or not (workload.calls_python and workload.may_share_records and workload.format._shares_rows):
         return False
     if workload.scan is None:
@@ -527,8 +527,9 @@ def _even_splits(
 ) -> Iterator[Split]:
     """Yield about `tasks` splits of similar size, or fewer if the files cannot be cut.
 
-    Each file adds `per_file` bytes to a split's size, for the cost of opening it. If the files `are_records`, none is
-    cut, empty files are included, and splits are balanced equally by the number and by the size of their files.
+    Each file adds `per_file` bytes to a split's size, for the cost of opening it. If each file is one record
+    (`are_records`), no file is cut, empty files are included, and splits are balanced equally by the number and by the
+    size of their files.
     """
     if are_records:
         per_file = _stored_bytes(files.values()) // max(1, len(files)) + 1
@@ -584,7 +585,7 @@ def _pieces(number: int, file: InputFile) -> list[FileRange]:
 
 
 def _in_file(piece: FileRange, file: InputFile) -> FileRange:
-    """Convert a range of a file's wanted bytes to a range of all its bytes."""
+    """Convert a range that counts only the bytes in `file.spans` to offsets in the whole file."""
     if not file.spans:
         return piece
     start = _offset_in_file(piece.start, file)
