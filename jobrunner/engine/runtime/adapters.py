@@ -3,8 +3,8 @@
     InputReader ─► records, batches ... ─► adapter ─► the function's results
 
 A stage function is called once with the whole input. For any other function, an adapter makes the calls: one for each
-record or batch, in turn or concurrently. Adapters yield iterables of results, so that single results pass only through
-iterators that run in C.
+record or batch, sequentially or concurrently. Adapters yield iterables of results, so that single results pass only
+through iterators that run in C.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -164,7 +164,7 @@ def _each_guarded(function: UserFunction, reader: InputReader, guard: ErrorGuard
 
 
 def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _Parts:
-    """Yield the results of async calls in input order, with the cursor at the record of each."""
+    """Yield the results of async calls in input order, with the cursor at the corresponding input record."""
     from jobrunner.engine.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
 
     arguments: Iterable[object]

@@ -151,7 +151,7 @@ class AsyncCalls:
         return False
 
     def _consume(self, call: _PendingCall) -> Iterator[Iterable[Any]]:
-        is_done = call.is_done  # Read before the items, so that none can follow.
+        is_done = call.is_done  # Read this first, so that no item can arrive unseen after it is True.
         items = _take_all(call.items)
         error = None
         if is_done:
@@ -282,13 +282,16 @@ class AsyncCalls:
     # --- in the thread of a blocking call ---
 
     def _call_to_end(self, argument: object) -> list[Any]:
-        """Return the items of a call. A lazy result may block too, and this thread's next call may reuse a buffer."""
+        """Call the function and exhaust its result in this thread.
+
+        Iterating over a lazy result may block too, and the thread's next call may reuse a buffer.
+        """
         items = []
         try:
             for item in self._returned(self._function(argument)):
                 items.append(item)
                 self._task.progress()
-        except StopIteration as error:  # A future cannot hold it.
+        except StopIteration as error:  # asyncio cannot set StopIteration on a future.
             raise RuntimeError("the function raised StopIteration") from error
         return items
 

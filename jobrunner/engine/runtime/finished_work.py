@@ -84,7 +84,7 @@ def _free_disk(root: str, error: BaseException) -> None:
     """Delete finished work at once if an attempt has filled its disk, so that the retry has more space."""
     cause = error if isinstance(error, OSError) else error.__cause__
     if isinstance(cause, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT):
-        with contextlib.suppress(OSError, TypeError):  # Without a path, the agent decides by the free space.
+        with contextlib.suppress(OSError, TypeError):  # If the error has no path, leave pruning to the agent.
             path = Path(cause.filename)
             if next(filter(Path.exists, path.parents)).stat().st_dev == os.stat(root).st_dev:
                 retention.prune(root, ResumeSection(bytes_max=1))
@@ -459,7 +459,7 @@ class _LocalCopy:
             if self._bytes_max is not None and self._bytes > self._bytes_max:
                 self.delete()
             if self.path:
-                with open_named(self.path, "a") as file:  # An attempt may have more files than descriptors.
+                with open_named(self.path, "a") as file:  # Reopen each time, to save file descriptors.
                     file.write(data)
         except OSError:
             self.delete()
@@ -484,7 +484,7 @@ def _values_read(done: Done, *, has_side_partitions: bool) -> tuple[str, ...]:
     asked = params.asked
     drawn = drawn_generators()
     reads = [seed for seed, is_drawn in zip(records.SEEDS, drawn, strict=False) if is_drawn]
-    if any(drawn) or params.TASK_NUMBER in asked or has_side_partitions:  # The number selects the side partition.
+    if any(drawn) or params.TASK_NUMBER in asked or has_side_partitions:  # The task number selects the side partition.
         reads.append(records.POSITION)
     if params.TASK_COUNT in asked:
         reads.append(records.TASK_COUNT)

@@ -209,7 +209,7 @@ class InputStalled(IpcMessage, frozen=True):
 class InputWanted(IpcMessage, frozen=True):
     """The attempt has fetched all that it can of a stage's output, and waits for the maps in `missing`.
 
-    `lost` lists outputs that it could not read where they should be, all for the reason `kind`.
+    `lost` lists outputs that it could not read at their recorded location, all for the reason `kind`.
     """
 
     token: Token

@@ -4,7 +4,7 @@
                                 ◄──its result, and what the call has done to the task's context──
 
 A function is isolated if it has a timeout, and in the attempt after a crash. Its proxy raises an exception for a call
-that takes too long or ends its process twice, so `on_error` and `retries` apply as to any other. Each function has its
+that takes too long or ends its process twice, so `on_error` and `retries` apply as usual. Each function has its
 own child, which makes one call at a time and serves the slot's later tasks too.
 """
 
@@ -99,7 +99,7 @@ def _functions_of(code: JobCode) -> list[object]:
 
 def _dump(pickler: pickling.RowPickler, value: object) -> bytes:
     try:
-        return pickler.dump(copy_if_table(value))  # The pickle of a slice would have all of its parent's data.
+        return pickler.dump(copy_if_table(value))  # The pickle of a slice would include the whole table.
     except BadValue as error:
         raise _cannot_isolate(f"{_MUST_PICKLE}: {error}") from None
 
@@ -128,7 +128,8 @@ class FunctionProcesses:
 
     def __init__(self, load_code: Callable[[], JobCode], private: Iterable[socket.socket]) -> None:
         self.forker = Forker(lambda connection: _FunctionServer(connection, load_code()).serve(), private)
-        self.children: dict[tuple[int, int], tuple[int, Connection]] = {}  # By function, and by its use in a task.
+        # Keyed by the function's position and its occurrence number within a task.
+        self.children: dict[tuple[int, int], tuple[int, Connection]] = {}
         self.streams = 0  # The number of the next child's sequence of random numbers in the current task.
         self._load_code = load_code
         self._uses: list[int] = []

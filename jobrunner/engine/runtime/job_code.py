@@ -118,7 +118,7 @@ class JobCode(msgspec.Struct, frozen=True):
 
 
 def load_code(code_file: str, plan_file: str) -> JobCode:
-    """Import the job's modules into this process, which has its requirements. Their errors propagate."""
+    """Import the job's modules into this process, whose requirements must be installed. Import errors propagate."""
     plan = load_plan(plan_file)
     with open(code_file, "rb") as file:
         bundle = open_code(file.read())

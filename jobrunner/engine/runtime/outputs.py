@@ -5,8 +5,8 @@
     regrouped stage  all rows ──► RowBuffer ──► batches in the block file ─► side stage ──► RowBuffer ──► staged parts
     other stages     named_output() ──► side partition of the block file ──► side stage ──► RowBuffer ──► staged parts
 
-In each case, the rows of a named output are stored together with the attempt's other results, so they count exactly
-when those do. Kept bad records are the rows of a reserved named output, BAD_RECORDS.
+In each case, the rows of a named output are stored together with the attempt's other results, so both are committed or
+discarded together. Kept bad records are the rows of a reserved named output, BAD_RECORDS.
 """
 
 import threading
@@ -52,7 +52,7 @@ _NOTHING = object()
 _NAMED_ROWS = 256  # Rows of a named output that are captured before they are converted.
 _SIDE_KEY = ""  # All rows of a side partition have the same key, so the merge keeps their order.
 
-Chunk: TypeAlias = list[dict[str, Any]] | pa.RecordBatch | SerializedRows  # The rows in a list are captured.
+Chunk: TypeAlias = list[dict[str, Any]] | pa.RecordBatch | SerializedRows  # Lists come from `capture_rows`.
 
 
 class OutputObserver:
@@ -397,7 +397,7 @@ class FinalOutputs:
                     for batch in division.batches(file.tell, writer.needs_new_file):
                         writer.write_batch(batch)
                 file.records = writer.records
-                # The first part has the types of all the attempt's parts. Reserved outputs have none to agree on.
+                # The first part has the types of all the attempt's parts. Reserved outputs need no common schema.
                 if number == 0 and name not in RESERVED_OUTPUTS:
                     file.schema = buffer.schema
                     file.types = buffer.types
@@ -425,7 +425,7 @@ class _RegroupedOutputs(FinalOutputs):
         def next_partition() -> Iterator[pa.RecordBatch]:
             for name, writers in regrouped.items():
                 with _naming(name):
-                    for serialized in next(writers):  # The number makes the digest depend on the order.
+                    for serialized in next(writers):  # Numbering makes the digest depend on the order.
                         yield _side_row(name, serialized, next(numbers))
 
         path = Path(self._run.block_file)

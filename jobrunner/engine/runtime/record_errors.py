@@ -4,7 +4,7 @@
                ▲ └─► error ─► no try left ─► "fail": raise
                └─── pause ◄────┘             "skip", "keep": BadRecords
 
-A guard holds the results of a call until it has succeeded, so a call that fails halfway leaves none. Neither the code
+A guard holds the results of a call until it has succeeded, so a failed call emits no partial results. Neither the code
 that produces the record nor the code that consumes the results runs in a guard, so their errors are not caught.
 """
 
@@ -26,7 +26,7 @@ from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
-_JITTER = 0.25  # The share by which a pause may be shorter, so that concurrent calls do not return together.
+_JITTER = 0.25  # The fraction by which a pause may be shortened, so that concurrent calls do not retry together.
 
 _jitter = random.SystemRandom()  # The global generator belongs to the user's functions, whose results depend on it.
 
@@ -34,7 +34,7 @@ Results = Callable[[Any], Iterable[Any]]  # Calls the function for a record, per
 
 
 class ErrorGuard:
-    """The policy of one function in one task. `dropped` stands for the results of a record that is skipped."""
+    """The policy of one function in one task. `dropped` is returned as the results of a skipped record."""
 
     def __init__(self, policy: ErrorPolicy, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> None:
         self.policy = policy
@@ -49,7 +49,7 @@ class ErrorGuard:
     def original(self, record: object) -> object:
         """Return a copy of the record if it may be retried or kept, because the function may modify its argument."""
         if self._needs_original:
-            return own_copy(copy_if_table(record))  # The pickle of a slice would have all of its parent's data.
+            return own_copy(copy_if_table(record))  # The pickle of a slice would include the whole table.
         return record
 
     def is_retried(self, error: BaseException, tries: int) -> bool:

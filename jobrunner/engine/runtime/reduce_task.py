@@ -115,10 +115,10 @@ class ReduceRunner:
     @contextmanager
     def locate_errors(self) -> Iterator[None]:
         """Name the function in errors about its results, and the current key in its own errors and MemoryErrors."""
-        kinds: tuple[type[Exception], ...] = (BadPair, BadValue, UnsupportedKey)
+        error_types: tuple[type[Exception], ...] = (BadPair, BadValue, UnsupportedKey)
         if self._stage.has_results:
-            kinds = (BadPair, BadOutput)
-        with name_function_in_errors(f"reduce function {function_name(self._reducer)}", *kinds):
+            error_types = (BadPair, BadOutput)
+        with name_function_in_errors(f"reduce function {function_name(self._reducer)}", *error_types):
             try:
                 yield
             except Exception as error:

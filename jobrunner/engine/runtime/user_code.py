@@ -176,7 +176,7 @@ class RecordCursor:
         return self._step
 
     def mark(self, *, is_kept: bool = True) -> CursorMark:
-        """Return a mark for the current record. Unless it `is_kept`, it is valid only until the cursor advances."""
+        """Return a mark for the current record. Without `is_kept`, it is valid only until the cursor advances."""
         if self.pinned is not None:
             return self.pinned
         if self._source is None:
@@ -250,11 +250,11 @@ def next_step(size: int, seconds: float) -> int:
 
 
 @contextmanager
-def name_function_in_errors(name: str, *kinds: type[BaseException]) -> Iterator[None]:
+def name_function_in_errors(name: str, *error_types: type[BaseException]) -> Iterator[None]:
     """Prefix the function's name to errors of the given types, which indicate invalid results."""
     try:
         yield
-    except kinds as error:
+    except error_types as error:
         fields = getattr(error, "fields", {})
         raise type(error)(f"{name}: {error}", **fields) from error.__cause__
 
@@ -320,7 +320,7 @@ def describe_failure(error: BaseException) -> FailureReport:
         position = error.position
         record = error.record
         if not record and _BLAMED in original_error(error).__dict__:
-            position = RecordPosition(position.url, -1)  # The offset is that of a batch's first row, not of this one.
+            position = RecordPosition(position.url, -1)  # Only the offset of the batch's first row is known.
     elif isinstance(error, BadInput):
         position = RecordPosition(error.fields["url"], error.fields["offset"])
         if isinstance(error, BadRecord):
