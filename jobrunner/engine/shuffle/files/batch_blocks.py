@@ -41,7 +41,7 @@ def _layout_of(schema: pa.Schema, message: bytes) -> _BatchLayout:
 
 
 def _is_flat_field(field: pa.Field) -> bool:
-    """Extension types are never flat, even in a process that has not registered them and sees their storage type."""
+    """Return whether a field is flat. An extension type never is, even if this process has not registered it."""
     return is_flat(field.type) and _EXTENSION_KEY not in (field.metadata or {})
 
 

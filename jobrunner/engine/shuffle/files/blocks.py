@@ -4,8 +4,8 @@
 
 A block is one partition of the output: pairs, stably sorted by key (see `runs.py`), or record batches (see
 `batch_blocks.py`). An empty block has length 0. The index has 12 bytes for each block: its end and its checksum. A
-reader needs only the trailer, the schemas and the entries of its own blocks, so its cost does not depend on their
-number. Only files with record batches have schemas. Numbers are little-endian.
+reader needs only the trailer, the schemas and the entries of its own blocks, so its cost does not depend on the number
+of blocks in the file. Only files with record batches have schemas. Numbers are little-endian.
 
 The path is JOB/STAGE/<partition>-<attempt>-<token>.jrb under the worker's blocks directory. This module never decodes
 rows, so agents can use it without pyarrow.
@@ -204,7 +204,7 @@ def adopt_block(copy: Path, path: Path, report: MapResult) -> int:
             reader.check(index, partition)
     if index.digest != report.digest or description.rows < report.rows:  # A report does not count header rows.
         raise CorruptData(f"{copy}: not the recorded output", path=str(copy))
-    # After a restart, `scan_blocks` deletes a file whose description names another attempt than its path does.
+    # After a restart, `scan_blocks` deletes a file whose description and path name different attempts.
     description = msgspec.structs.replace(
         description, attempt=report.attempt, token=report.token, counters=report.counters, notes=report.notes
     )

@@ -34,7 +34,7 @@ _ARROW_CODECS = {1: "lz4_raw", 2: "zstd"}
 _FRAME_BYTES_MAX = (1 << 32) - 1
 _COMPRESSED_BYTES_MIN = 512  # A smaller body gains too little.
 _COMPRESSED_BYTES_MAX = 3 << 29  # LZ4 takes less than 2 GiB.
-_SAMPLED_BYTES = 1 << 18  # A smaller body is compressed without a trial.
+_SAMPLED_BYTES = 1 << 18  # A smaller body is compressed without first testing a sample.
 _SAMPLE_BYTES = 1 << 14
 _LENGTH_BYTES = 4
 
@@ -67,12 +67,17 @@ class Frame(msgspec.Struct, frozen=True):
         return memoryview(_codec(self.header.codec).decompress(self.stored, self.header.size))
 
 
-def is_flat(kind: pa.DataType) -> bool:
+def is_flat(data_type: pa.DataType) -> bool:
     """Return True if `ColumnEncoder` supports the type."""
     types = pa.types
-    is_number = types.is_integer(kind) or types.is_floating(kind) or types.is_decimal(kind)
-    is_fixed = is_number or types.is_temporal(kind) or types.is_fixed_size_binary(kind) or types.is_boolean(kind)
-    return bool(is_fixed or kind.id in _OFFSET_TYPES)
+    is_number = types.is_integer(data_type) or types.is_floating(data_type) or types.is_decimal(data_type)
+    is_fixed = (
+        is_number
+        or types.is_temporal(data_type)
+        or types.is_fixed_size_binary(data_type)
+        or types.is_boolean(data_type)
+    )
+    return bool(is_fixed or data_type.id in _OFFSET_TYPES)
 
 
 # --- writing ---------------------------------------------------------------------------------------------------------
@@ -92,19 +97,19 @@ class ColumnEncoder:
             self._add_column(column)
 
     def _add_column(self, column: pa.Array) -> None:
-        kind = column.type
+        data_type = column.type
         buffers = column.buffers()
-        if kind.id in _OFFSET_TYPES:
-            all_offsets = np.frombuffer(buffers[1], _OFFSET_TYPES[kind.id], column.offset + len(column) + 1)
+        if data_type.id in _OFFSET_TYPES:
+            all_offsets = np.frombuffer(buffers[1], _OFFSET_TYPES[data_type.id], column.offset + len(column) + 1)
             offsets: Integers = all_offsets[column.offset :]
             lengths = (offsets[1:] - offsets[:-1]).astype(np.int32, copy=False)  # Wraps around to the same u32.
             self._add_fixed(lengths.view(np.uint8).data, width=_LENGTH_BYTES)
             self._sections.append((memoryview(buffers[2] or b""), offsets[self._bounds].tolist()))
-        elif pa.types.is_boolean(kind):
-            values = pa.Array.from_buffers(kind, len(column), [None, buffers[1]], offset=column.offset)
+        elif pa.types.is_boolean(data_type):
+            values = pa.Array.from_buffers(data_type, len(column), [None, buffers[1]], offset=column.offset)
             self._add_fixed(numbers_of(values).data, width=1)
         else:
-            width = kind.byte_width
+            width = data_type.byte_width
             self._add_fixed(memoryview(buffers[1] or b"")[column.offset * width :], width=width)
 
     def _add_fixed(self, data: memoryview, *, width: int) -> None:
@@ -201,11 +206,11 @@ def decode_columns(frames: Sequence[Frame], types: Sequence[pa.DataType]) -> lis
     reader = _SectionReader(frames)
     masks = reader.null_masks(_mask_bytes(len(types)))
     columns = []
-    for number, kind in enumerate(types):
+    for number, data_type in enumerate(types):
         validity = None
         if masks is not None:
             validity = _validity(masks, number)
-        columns.append(pa.Array.from_buffers(kind, reader.rows, [validity, *reader.buffers(kind)]))
+        columns.append(pa.Array.from_buffers(data_type, reader.rows, [validity, *reader.buffers(data_type)]))
     return columns
 
 
@@ -237,14 +242,14 @@ class _SectionReader:
         joined = b"".join([piece or bytes(count * width) for piece, count in pieces])
         return np.frombuffer(joined, np.uint8).reshape(self.rows, width)
 
-    def buffers(self, kind: pa.DataType) -> list[pa.Buffer]:
+    def buffers(self, data_type: pa.DataType) -> list[pa.Buffer]:
         """Read a column, and return its buffers except for the validity bitmap."""
-        if kind.id in _OFFSET_TYPES:
-            return self._binary_buffers(_OFFSET_TYPES[kind.id])
-        if pa.types.is_boolean(kind):
+        if data_type.id in _OFFSET_TYPES:
+            return self._binary_buffers(_OFFSET_TYPES[data_type.id])
+        if pa.types.is_boolean(data_type):
             values = np.frombuffer(self._fixed(1), np.uint8)
             return [pa.py_buffer(np.packbits(values, bitorder="little"))]
-        return [pa.py_buffer(self._fixed(kind.byte_width))]
+        return [pa.py_buffer(self._fixed(data_type.byte_width))]
 
     def _binary_buffers(self, offset_type: _OffsetType) -> list[pa.Buffer]:
         lengths = np.frombuffer(self._fixed(_LENGTH_BYTES), np.uint32)

@@ -95,7 +95,7 @@ class RowsRun:
 
 
 class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
-    """A block, or a part of a spill. Its checksum has already been verified. `batches` requires pairs."""
+    """A block, or a part of a spill. Its checksum has already been verified. `batches` works only for pairs."""
 
     schemas: bytes = b""  # The block file's schemas, if it holds record batches.
 
@@ -199,7 +199,7 @@ def join_small_runs(runs: Iterable[StoredRun], limits: ShufflePlan) -> list[Sort
         if len(group) == 1:
             joined.append(group[0])
         else:
-            joined.append(JoinedRun(group, peak=2 * size))  # The rows and their order.
+            joined.append(JoinedRun(group, peak=2 * size))  # Memory for the rows and their sort order.
     return joined
 
 

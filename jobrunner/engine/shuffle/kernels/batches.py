@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 from jobrunner.data.columns.arrow import Integers, cast_bytes, number_column, numbers_of
 from jobrunner.support.encoding.checksum import crc32
 
-_DECODED_BYTES = 1 << 22  # Dictionaries and runs are decoded in steps of about this size.
+_DECODED_BYTES = 1 << 22  # Dictionary and run-end encoded arrays are decoded in steps of about this size.
 
 
 def batch_bytes(batch: pa.RecordBatch | pa.Array) -> int:
@@ -40,14 +40,14 @@ def cut_batch(batch: pa.RecordBatch, *, rows_max: int, bytes_max: int) -> Iterat
 
 def _with_used_dictionaries(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Drop unused dictionary entries where they outnumber the rows, since every stored batch has its own dictionary."""
-    for number, kind in enumerate(batch.schema.types):
-        if not isinstance(kind, pa.DictionaryType) or kind.ordered:
+    for number, data_type in enumerate(batch.schema.types):
+        if not isinstance(data_type, pa.DictionaryType) or data_type.ordered:
             continue
         column = batch.column(number)
         if len(column.dictionary) > len(column):
             used = pc.dictionary_encode(column.indices)
             dictionary = _take(column.dictionary, numbers_of(used.dictionary))
-            column = pa.DictionaryArray.from_arrays(used.indices.cast(kind.index_type), dictionary)
+            column = pa.DictionaryArray.from_arrays(used.indices.cast(data_type.index_type), dictionary)
             batch = batch.set_column(number, batch.schema.field(number), column)
     return batch
 
@@ -102,14 +102,14 @@ class BatchDigest:
         return repr((self._types, self._rows.state())).encode()
 
 
-def _describe(kind: pa.DataType) -> str:
-    """Return a description of a type in which a dictionary or a run is the type of its values."""
-    if isinstance(kind, pa.DictionaryType | pa.RunEndEncodedType):
-        return _describe(kind.value_type)
-    if not kind.num_fields or isinstance(kind, pa.BaseExtensionType):
-        return str(kind)
-    fields = map(kind.field, range(kind.num_fields))
-    return f"{kind.id}{[(field.name, _describe(field.type)) for field in fields]}"
+def _describe(data_type: pa.DataType) -> str:
+    """Return a description of a type that ignores dictionary and run-end encoding."""
+    if isinstance(data_type, pa.DictionaryType | pa.RunEndEncodedType):
+        return _describe(data_type.value_type)
+    if not data_type.num_fields or isinstance(data_type, pa.BaseExtensionType):
+        return str(data_type)
+    fields = map(data_type.field, range(data_type.num_fields))
+    return f"{data_type.id}{[(field.name, _describe(field.type)) for field in fields]}"
 
 
 class _Checksums:
@@ -137,18 +137,18 @@ class _Checksums:
     def add(self, array: pa.Array) -> None:
         if not len(array):
             return
-        kind = array.type
-        if isinstance(kind, pa.BaseExtensionType):
+        data_type = array.type
+        if isinstance(data_type, pa.BaseExtensionType):
             self.add(array.storage)
-        elif isinstance(kind, pa.DictionaryType):
+        elif isinstance(data_type, pa.DictionaryType):
             self._add_dictionary(array)
-        elif isinstance(kind, pa.RunEndEncodedType):
+        elif isinstance(data_type, pa.RunEndEncodedType):
             ends = numbers_of(array.run_ends)
             positions = np.arange(array.offset, array.offset + len(array))
             self._add_decoded(array.values, np.searchsorted(ends, positions, side="right"))
-        elif pa.types.is_string_view(kind):
+        elif pa.types.is_string_view(data_type):
             self.add(cast_bytes(array, pa.string()))
-        elif pa.types.is_binary_view(kind):
+        elif pa.types.is_binary_view(data_type):
             self.add(cast_bytes(array, pa.binary()))
         elif array.null_count:
             is_valid = numbers_of(array.is_valid()).view(bool)
@@ -181,27 +181,27 @@ class _Checksums:
         """Add an array without nulls."""
         if not len(array):
             return
-        kind = array.type
-        if isinstance(kind, pa.StructType):
-            for number in range(kind.num_fields):
+        data_type = array.type
+        if isinstance(data_type, pa.StructType):
+            for number in range(data_type.num_fields):
                 self.child(number).add(array.field(number))
-        elif isinstance(kind, pa.UnionType):
+        elif isinstance(data_type, pa.UnionType):
             self._add_union(array)
-        elif isinstance(kind, pa.ListType | pa.LargeListType | pa.MapType):
-            start, end = self._add_lengths(array, is_large=isinstance(kind, pa.LargeListType))
+        elif isinstance(data_type, pa.ListType | pa.LargeListType | pa.MapType):
+            start, end = self._add_lengths(array, is_large=isinstance(data_type, pa.LargeListType))
             self.child(1).add(array.values.slice(start, end - start))
-        elif isinstance(kind, pa.FixedSizeListType):
+        elif isinstance(data_type, pa.FixedSizeListType):
             self.child(1).add(array.flatten())
-        elif isinstance(kind, pa.ListViewType | pa.LargeListViewType):
+        elif isinstance(data_type, pa.ListViewType | pa.LargeListViewType):
             self.child(0).add(array.sizes)
             self.child(1).add(array.flatten())
-        elif kind.id in _BINARY_IDS:
-            start, end = self._add_lengths(array, is_large=kind.id in _LARGE_BINARY_IDS)
+        elif data_type.id in _BINARY_IDS:
+            start, end = self._add_lengths(array, is_large=data_type.id in _LARGE_BINARY_IDS)
             self._add_bytes(array.buffers()[2], start, end)
-        elif pa.types.is_boolean(kind):
+        elif pa.types.is_boolean(data_type):
             self._values = crc32(numbers_of(array).data, self._values)
         else:
-            width = kind.byte_width
+            width = data_type.byte_width
             self._add_bytes(array.buffers()[1], width * array.offset, width * (array.offset + len(array)))
 
     def _add_bytes(self, buffer: pa.Buffer | None, start: int, end: int) -> None:

@@ -256,18 +256,21 @@ def _value_lists(keys: list[object], rows: pa.RecordBatch, starts: Integers, *, 
 
 
 def sorted_values(key: object, values: list[Any], is_native: bool = False) -> list[Any]:
-    """Stably sort values in the order of keys. `is_native` asserts `has_native_order`. Raises BadValue naming `key`."""
+    """Stably sort values as keys are sorted.
+
+    `is_native` skips the `has_native_order` check. Raises BadValue naming `key`.
+    """
     if is_native or has_native_order(values):
         try:
             return sorted(values)
-        except TypeError:  # Values of different kinds, such as None and numbers.
+        except TypeError:  # Values of different types, such as None and numbers.
             pass
     order = sort_order(value_ranks(key, values, Zones()))
     return list(map(values.__getitem__, order.tolist()))
 
 
 def value_ranks(key: object, values: list[object], zones: Zones) -> pa.Array:
-    """Return a binary column in the order of a key's values, after adding their zones to `zones`. Raises BadValue."""
+    """Return a binary sort key for each of a key's values, after adding their zones to `zones`. Raises BadValue."""
     zones.add_keys(values)
     if zones.are_mixed:
         values = list(map(by_instant, values))

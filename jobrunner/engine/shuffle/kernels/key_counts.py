@@ -154,19 +154,19 @@ class TextCounter:
         self._rows = 0  # Total rows in both lists.
         self._empty = 0
 
-    def add(self, texts: pa.Array) -> None:
+    def add(self, strings: pa.Array) -> None:
         """Count a non-empty pa.BinaryArray without nulls."""
-        if not self.add_short(texts):
+        if not self.add_short(strings):
             self._are_disjoint = False
-            self._add_long(texts)
-            self._group()  # User code may own the memory of `texts` and reuse it.
+            self._add_long(strings)
+            self._group()  # User code may own the memory of `strings` and reuse it.
 
-    def add_short(self, texts: pa.Array, skip: int = 0) -> bool:
+    def add_short(self, strings: pa.Array, skip: int = 0) -> bool:
         """Count the strings if most of them fit in integers, ignoring their first byte if `skip` is 1.
 
         Otherwise, count nothing and return False.
         """
-        raw, offsets = text_bytes(texts)
+        raw, offsets = text_bytes(strings)
         sizes = np.diff(offsets)
         are_mostly_long = np.count_nonzero(sizes > skip + SHORT) * 2 > len(sizes)
         if are_mostly_long or not raw.all():  # Integers cannot represent zero bytes.
@@ -174,7 +174,7 @@ class TextCounter:
         self._empty += int(np.count_nonzero(sizes == skip))
         long = load_strings(raw, offsets, self._reserve(len(sizes)), skip)
         if len(long):
-            others = texts.take(number_column(long))
+            others = strings.take(number_column(long))
             if skip:
                 others = without_tags(others)
             self._add_long(others)
@@ -191,11 +191,11 @@ class TextCounter:
         self._filled += count
         return self._integers[self._filled - count : self._filled]
 
-    def _add_long(self, texts: pa.Array) -> None:
+    def _add_long(self, strings: pa.Array) -> None:
         """Count a pa.BinaryArray of strings that do not fit in integers."""
-        if len(texts):
-            self._slices.append(texts)
-            self._slices_bytes += texts.nbytes
+        if len(strings):
+            self._slices.append(strings)
+            self._slices_bytes += strings.nbytes
         if self._slices_bytes >= _LONG_BYTES_MAX:
             self._group()
 
@@ -211,7 +211,7 @@ class TextCounter:
         self._sort()
         self._group()
         self._fold()
-        rows = [make_rows(decode_strings(texts, head), number_column(counts)) for texts, counts in self._short]
+        rows = [make_rows(decode_strings(words, head), number_column(counts)) for words, counts in self._short]
         rows += [make_rows(add_prefix(counted.column("key"), head), counted.column("value")) for counted in self._long]
         if self._empty:
             rows.append(make_rows(binary_column([head]), number_column(np.array([self._empty], np.int64))))
@@ -250,7 +250,7 @@ class TextCounter:
             self._short = [sum_runs(self._short)]
         if len(self._long) > 1:
             self._long = [_summed(self._long)]
-        self._rows = sum(len(texts) for texts, _ in self._short) + sum(map(len, self._long))
+        self._rows = sum(len(words) for words, _ in self._short) + sum(map(len, self._long))
 
 
 def _summed(rows: Sequence[pa.RecordBatch]) -> pa.RecordBatch:

@@ -38,7 +38,7 @@ _M2 = np.uint64(0x94D049BB133111EB)
 _G = np.uint64(0x9E3779B97F4A7C15)
 _MASK = np.array([(1 << (8 * i)) - 1 for i in range(8)] + [(1 << 64) - 1], dtype=np.uint64)
 _NAN = np.uint64(0x7FF8000000000000)
-_LONG = 256  # Longer rows are hashed individually; otherwise every 8 bytes of one would cost a vectorized pass.
+_LONG = 256  # Longer rows are hashed individually; otherwise every 8 bytes of a long row would cost a vectorized pass.
 
 
 def mix(x: Words) -> Words:

@@ -199,7 +199,7 @@ def sorted_chunks(
 ) -> Iterator[pa.RecordBatch]:
     """Yield `rows` in the given order, in batches of about `bytes_max` bytes. Yields nothing for an empty order.
 
-    `key_order` names other rows with the same keys. Reading one row for all keys of a group avoids cache misses.
+    If given, `key_order` is used for the key column. It points all equal keys to one row, which avoids cache misses.
     """
     if not len(order):
         return
@@ -240,7 +240,7 @@ def cut_order(keys: pa.Array, order: Integers, cuts: Sequence[bytes], *, composi
     for bit in reversed(range(len(order).bit_length())):  # A binary search for all cuts at once.
         tried = np.minimum(counts + (1 << bit), len(order))
         rows, positions = np.unique(order[tried - 1], return_inverse=True)
-        heads = pc.binary_slice(keys.take(number_column(rows)), 0, longest)  # A long key must not be copied often.
+        heads = pc.binary_slice(keys.take(number_column(rows)), 0, longest)  # Truncate long keys before copying.
         is_before = numbers_of(pc.less(heads.take(number_column(positions)), column))
         counts = np.where(is_before, tried, counts)
     return counts

@@ -149,15 +149,15 @@ def _encode_natively(column: pa.Array) -> pa.Array | None:
 
 def _plain(column: pa.Array) -> pa.Array:
     """Normalize a column's physical layout, such as dictionary encoding, without changing its values."""
-    kind = column.type
-    if pa.types.is_dictionary(kind):
+    data_type = column.type
+    if pa.types.is_dictionary(data_type):
         return _plain(column.dictionary_decode())
-    if pa.types.is_large_string(kind) or kind == pa.string_view():
+    if pa.types.is_large_string(data_type) or data_type == pa.string_view():
         return cast_bytes(column, pa.string())
-    if pa.types.is_fixed_size_binary(kind) and kind.byte_width and column.null_count == 0:
-        cells = np.frombuffer(column.buffers()[1], np.uint8).reshape(-1, kind.byte_width)
+    if pa.types.is_fixed_size_binary(data_type) and data_type.byte_width and column.null_count == 0:
+        cells = np.frombuffer(column.buffers()[1], np.uint8).reshape(-1, data_type.byte_width)
         return fixed_width(cells[column.offset : column.offset + len(column)])  # Unlike a cast, this does not copy.
-    if pa.types.is_large_binary(kind) or pa.types.is_fixed_size_binary(kind) or kind == pa.binary_view():
+    if pa.types.is_large_binary(data_type) or pa.types.is_fixed_size_binary(data_type) or data_type == pa.binary_view():
         return cast_bytes(column, pa.binary())
     return column
 
@@ -173,14 +173,14 @@ def _raw_text(keys: pa.Array) -> tuple[bytes, pa.Array | None]:
 
 def _mapped(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.Array:
     """Return the column that `partial_column` would build from these values. Raises BadValue."""
-    kind = values.type
+    data_type = values.type
     adds = isinstance(reducer, Sum | Mean | Std)
     if values.null_count == 0:
-        fits_int64 = pa.types.is_integer(kind) and kind != pa.uint64()
+        fits_int64 = pa.types.is_integer(data_type) and data_type != pa.uint64()
         # The numbers are copied, because user code may own their memory and reuse it.
-        if fits_int64 or (pa.types.is_boolean(kind) and adds):
+        if fits_int64 or (pa.types.is_boolean(data_type) and adds):
             return partial_numbers(numbers_of(values.cast(pa.int64())).copy(), reducer)
-        if pa.types.is_float64(kind):
+        if pa.types.is_float64(data_type):
             return partial_numbers(numbers_of(values).copy(), reducer)
     if not adds and (encoded := _encode_natively(values)) is not None:
         return encoded

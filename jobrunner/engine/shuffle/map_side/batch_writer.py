@@ -171,7 +171,7 @@ class BatchWriter:
         partition.held = []
 
     def _joined(self, held: list[_Sized]) -> Iterator[pa.RecordBatch]:
-        """Yield the batches, with consecutive small ones of the same schema as one."""
+        """Yield the batches, concatenating consecutive small batches that have the same schema."""
         small: list[pa.RecordBatch] = []
         small_rows = 0
         small_bytes = 0

@@ -113,16 +113,16 @@ def counted_keys(items: list[Any]) -> list[Any]:
     Raises BadPair for other two-element tuples and lists, which could be either a key or a (key, value) pair, and
     RefilledList.
     """
-    kinds = set(map(type, items))
+    types = set(map(type, items))
     unit_count = 1  # An identity test excludes True and 1.0.
-    if not any(issubclass(kind, tuple | list) for kind in kinds):
+    if not any(issubclass(cls, tuple | list) for cls in types):
         return items
-    if kinds == {tuple}:
+    if types == {tuple}:
         with suppress(ValueError):
             keys = [key for key, value in items if value is unit_count]
             if len(keys) == len(items):
                 return keys
-    check_lists(items, kinds)
+    check_lists(items, types)
     return list(map(_counted_key, items))
 
 
@@ -140,9 +140,9 @@ def _counted_key(item: object) -> object:
 
 def unzip(pairs: list[Any]) -> tuple[list[object], list[object]]:
     """Split pairs into keys and values. Raises RefilledList, or BadPair naming the first item that is not a pair."""
-    kinds = set(map(type, pairs))
-    check_lists(pairs, kinds)
-    if kinds <= _PAIR_TYPES:
+    types = set(map(type, pairs))
+    check_lists(pairs, types)
+    if types <= _PAIR_TYPES:
         try:
             return [key for key, _ in pairs], list(map(itemgetter(1), pairs))  # Unpacking checks the length.
         except ValueError:
@@ -247,7 +247,7 @@ class _PairChunk:
     def _read_scalars(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
         keys = self.keys
         values = self._scalars
-        kind = type(self._first)
+        value_type = type(self._first)
         type_ = type
         tuple_ = tuple
         for pair in pairs:
@@ -258,7 +258,7 @@ class _PairChunk:
                     key, value = _checked_pair(pair)
             except ValueError:
                 break
-            if type_(value) is not kind:
+            if type_(value) is not value_type:
                 break
             keys.append(key)
             values.append(value)
@@ -496,7 +496,7 @@ class GroupBuffer:
         return len(keys) + len(targets)
 
     def _merge_nan_groups(self, new: list[object], targets: list[list[object]]) -> None:
-        """Merge the groups of new keys into those of equal keys, in input order. A dict tells NaN objects apart.
+        """Merge the groups of new keys into those of equal keys, in input order. A dict treats NaNs as distinct.
 
         `targets` is the result of the call to `_read` that has added the keys.
         """
@@ -576,15 +576,15 @@ class GroupBuffer:
 
     def _append_copy(self, values: list[object], value: Any) -> int:
         """Append a snapshot of a value, and return its estimated size. Raises BadValue."""
-        kind = type(value)
-        if kind is str or kind is bytes:
+        value_type = type(value)
+        if value_type is str or value_type is bytes:
             values.append(value)
             return _OBJECT_BYTES + len(value)
-        snapshot, restore = self._layouts.get(kind, NO_LAYOUT)
+        snapshot, restore = self._layouts.get(value_type, NO_LAYOUT)
         copy = snapshot(value)
-        size = _FLAT_BYTES.get(kind, _TABLE_BYTES)
+        size = _FLAT_BYTES.get(value_type, _TABLE_BYTES)
         items = copy
-        if kind is dict:
+        if value_type is dict:
             items = (*copy, *copy.values())
         for item in items:
             if type(item) is str or type(item) is bytes:
@@ -630,19 +630,19 @@ def _counts_bytes(counts: pa.RecordBatch) -> int:
 
 
 def _measure_keys(keys: list[object]) -> tuple[int, bool]:
-    """Estimate the memory of new keys in a GroupBuffer, and tell whether their types have NaNs.
+    """Estimate the memory of new keys in a GroupBuffer, and return whether they may contain a NaN.
 
     Raises UnsupportedKey.
     """
     size = _GROUP_BYTES * len(keys)
     may_hold_nan = False
-    for items, kinds in levels(keys):
-        if not kinds <= KEY_TYPES:  # Other types need validation.
+    for items, types in levels(keys):
+        if not types <= KEY_TYPES:  # Other types need validation.
             return size + 4 * _OBJECT_BYTES * len(items) + column_bytes(encode_keys(keys)), True
         size += _OBJECT_BYTES * len(items)
-        if not kinds <= _SMALL:
+        if not types <= _SMALL:
             size += sum(map(length_hint, items))
-        may_hold_nan |= not kinds <= _NEVER_NAN
+        may_hold_nan |= not types <= _NEVER_NAN
     return size, may_hold_nan
 
 
@@ -663,18 +663,18 @@ class KeyBuffer:
 
     def add(self, keys: list[Any], *, are_strings: bool = False) -> None:
         """Encode and add keys. Pass `are_strings` if all are known to have the type str. Raises UnsupportedKey."""
-        kinds: set[type]
+        types: set[type]
         if are_strings or (type(keys[0]) is str and countOf(map(type, keys), str) == len(keys)):
-            kinds = {str}
+            types = {str}
         else:
-            kinds = set(map(type, keys))
-        if kinds == {str} and (joined := encode_joined(keys)) is not None:
+            types = set(map(type, keys))
+        if types == {str} and (joined := encode_joined(keys)) is not None:
             self._joined.append(joined)
             self._joined_keys += len(keys)
             self.bytes += len(joined)
             return
         self._close_strings()
-        uses_cache = self._cache_bytes > 0 and not kinds <= DECODABLE
+        uses_cache = self._cache_bytes > 0 and not types <= DECODABLE
         if uses_cache and self._add_cached(keys):
             return
         columns = key_columns(keys)

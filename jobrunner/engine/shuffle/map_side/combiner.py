@@ -41,7 +41,7 @@ from jobrunner.support.errors import TaskError
 
 Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]
 
-_TRIAL_ROWS = 100_000  # A combine function is bypassed unless it has removed half of the rows after this many.
+_TRIAL_ROWS = 100_000  # After this many rows, a combine function is bypassed unless it has halved their number.
 _SINGLES_MAX = 10_000  # Above this threshold, keys with a single value bypass the combine function.
 
 

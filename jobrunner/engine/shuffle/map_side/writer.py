@@ -148,9 +148,9 @@ class MapOutputWriter:
 
         Pass the job's reducer as `combine` if it is built in. `combine` and `partition_fn` are the user's objects; the
         writer calls their setup() and close(). Keys are partitioned by `cuts` (the encoded first key of each reducer
-        after the first) if given, otherwise by `partition_fn`, otherwise by hash. Unless the output `is_reduced`, its
-        readers see single pairs, so each pair keeps its own key even if an earlier key is equal. `groups` calls a
-        combine function, and can report its progress. With `has_headers`, rows with the key None go to every reducer.
+        after the first) if given, otherwise by `partition_fn`, otherwise by hash. If `is_reduced` is false, readers see
+        single pairs, so each pair keeps its own key even if an earlier key is equal. `groups` calls a combine function,
+        and can report its progress. With `has_headers`, rows with the key None go to every reducer.
         """
         assert cuts is None or len(cuts) == reducers - 1
         self._scratch = Path(scratch_dir)
@@ -239,7 +239,7 @@ class MapOutputWriter:
         for rows in batches:
             self._hold(rows)
             # Only the rows decide when to fold or spill, never the clock or the free memory. A rerun would otherwise
-            # add up floats in other groups, get another digest, and be taken for a map that is not deterministic.
+            # group its float additions differently, get a different digest, and appear nondeterministic.
             if self._held_bytes < self._held_max:
                 continue
             reducer = self._combiner.reducer
@@ -489,7 +489,7 @@ def write_partitions(
 ) -> BlockSummary:
     """Write a block file, given the sorted batches of each partition. `tally` is called after the last batch.
 
-    `side_partitions` come last, and have no part in the digest and the weights. `keys` are the heaviest keys.
+    `side_partitions` come last, and are excluded from the digest and the weights. `keys` are the heaviest keys.
     """
     make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
     digest = OutputDigest()

@@ -97,7 +97,7 @@ class MissingOutputs(msgspec.Struct, frozen=True):
 
 
 class OutputTracker(msgspec.Struct, frozen=True):
-    """A reducer's access to newer locations than those that it started with."""
+    """Callbacks through which a reducer learns the new locations of map outputs."""
 
     wait: Callable[[MissingOutputs], MapOutputs]  # Blocks until a retry may succeed, and returns the new locations.
     moved: Callable[[ExpectedOwners], list[int]]  # Returns the maps whose output has moved, without blocking.
@@ -195,7 +195,7 @@ def ordered_runs(by_map: Sequence[MapRuns | None]) -> list[BytesRun | FileRun]:
 
 
 def _fetch_from_workers(fetch: PartitionFetch, numbers: list[int]) -> None:
-    """Fetch those of the outputs that are on a worker, into `fetch.runs` and `fetch.lost`."""
+    """Fetch the outputs that are on a worker, into `fetch.runs` and `fetch.lost`."""
     outputs = fetch.outputs
     remote: dict[int, list[int]] = {}
     for number in numbers:
@@ -228,7 +228,7 @@ def _wait_for_more(fetch: PartitionFetch, missing: list[int]) -> None:
 
 
 def _fetch_from_checkpoint(fetch: PartitionFetch, numbers: list[int], open_copy: OpenCopy) -> None:
-    """Fetch those of the outputs whose worker is lost, or has failed to serve them."""
+    """Fetch the outputs whose worker is lost, or has failed to serve them."""
     outputs = fetch.outputs
     wanted = []
     for number in numbers:
@@ -283,7 +283,7 @@ def _copy_block(
 def _verified_pieces(
     copy: BlockCopy, index: BlockIndex, position: int, progress: Callable[[], None]
 ) -> Iterator[bytes]:
-    """Yield a block in pieces. After the last one, raise CorruptData if they are not that block."""
+    """Yield a block in pieces. After the last one, raise CorruptData if the checksum does not match."""
     end = index.offsets[position] + index.lengths[position]
     checksum = 0
     for start in range(index.offsets[position], end, _RANGE_BYTES_MAX):
@@ -327,7 +327,7 @@ def local_runs(path: Path | str, partitions: range, digest: int, budget: _Memory
 T = TypeVar("T")
 _STREAMS_MAX = 4  # Workers fetched from concurrently.
 _BACKOFF = Backoff(first_s=0.05, max_s=1.0)
-_SILENT_S = 0.5  # After this long without data from a worker, a reducer asks whether it still has its outputs.
+_SILENT_S = 0.5  # After this long without data from a worker, a reducer asks whether the outputs have moved.
 _CONNECT_SHARE = 0.4  # The share of shuffle.fetch_timeout_ms for connecting, which detects dropped packets.
 _DAMAGED_MAX = 2  # Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
 
@@ -368,7 +368,7 @@ def _abandon_lost(fetch: PartitionFetch, sources: list["_WorkerFetcher"]) -> Non
 def _visiting_order(fetch: PartitionFetch, owners: list[int]) -> list[int]:
     """Return the owners in an order that differs between reducers, so that a few workers do not serve all at once.
 
-    Those with an idle connection come first, before new connections displace it.
+    Owners with an idle connection come first, so that it is used before new connections evict it.
     """
     shuffled = random.Random(fetch.partitions.start).sample(owners, len(owners))
     return sorted(shuffled, key=lambda owner: not idle_connections.has(_peer_of(fetch, owner)))
@@ -404,7 +404,7 @@ class _WorkerFetcher:
         return self._heard_at is not None and time.monotonic() - self._heard_at >= _SILENT_S
 
     def abandon(self) -> None:
-        """Make `fetch` return without blaming the worker. Only the opening of a connection is not interrupted."""
+        """Make `fetch` return without blaming the worker. A connection attempt is not interrupted."""
         with self._lock, suppress(OSError):  # The worker may have reset the connection.
             self._is_abandoned = True
             if self._socket is not None:
@@ -444,7 +444,7 @@ class _WorkerFetcher:
         self._fetch.progress()
 
     def _watch(self, connected: socket.socket | None) -> None:
-        """Set the socket that `abandon` shuts down. It gets a duplicate, which has no TLS state and stays open."""
+        """Set the socket that `abandon` shuts down. A duplicate is stored, which has no TLS state and stays open."""
         with self._lock:
             if self._socket is not None:
                 self._socket.close()
