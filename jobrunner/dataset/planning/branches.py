@@ -40,7 +40,7 @@ from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.traits import Takes
 from jobrunner.engine.graph.builder import GraphBuilder
-from jobrunner.engine.graph.limits import StepResources
+from jobrunner.engine.graph.limits import StepResources, stage_request
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.protocol.client import EDGES_MAX
 from jobrunner.protocol.values import ResourceRequest
@@ -78,7 +78,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     notes: tuple[str, ...] = ()  # Lines for `explain`.
     steps: tuple[FieldStep, ...] = ()
     tracks_fields: bool = False  # A later operation needs the fields that the `steps` give.
-    resources: StepResources | None = None  # The request of its user functions, or None if it has none yet.
+    resources: tuple[StepResources, ...] = ()  # The distinct requests of its user functions.
     knows_splits: bool = False  # It restores the `task().split` of an earlier stage.
 
     def then(self, operator: Operator, call: CallSite | None = None) -> "Branch":
@@ -185,9 +185,9 @@ class Stages:
 
     def close(self, branch: Branch) -> str:
         name = self._add(branch)
-        if branch.resources is not None:
+        if branch.resources:
             self.builder.request(name, branch.resources)
-            if requested := str(branch.resources.with_defaults(ResourceRequest())):
+            if requested := str(stage_request(branch.resources, ResourceRequest())):
                 self.notes[name] += (f"each task: {requested}",)
         return name
 
@@ -242,7 +242,7 @@ class Stages:
 
     def ready_for(self, branch: Branch, resources: StepResources) -> Branch:
         """Return a branch that a function with this request can continue, closing `branch` if its request differs."""
-        if branch.resources in (None, resources):
+        if branch.resources in ((), (resources,)):
             return branch
         if branch.source is not None or branch.knows_splits:
             return self._stored_with_splits(branch)

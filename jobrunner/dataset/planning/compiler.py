@@ -220,7 +220,7 @@ class Compiler:
                 self._set_branches(source, ready)
         self._compile(node)
         marked = [
-            msgspec.structs.replace(branch, resources=resources.covering(branch.resources))
+            msgspec.structs.replace(branch, resources=tuple(dict.fromkeys([*branch.resources, resources])))
             for branch in self._branches_of(node)
         ]
         self._set_branches(node, marked)

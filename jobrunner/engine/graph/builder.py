@@ -147,7 +147,7 @@ class GraphBuilder:
         )
         return self.add(stage)
 
-    def request(self, stage: str, resources: StepResources) -> None:
+    def request(self, stage: str, resources: tuple[StepResources, ...]) -> None:
         """Override the run's resource request for the tasks of one stage."""
         self._stages[stage] = replace(self._stages[stage], resources=resources)
 

@@ -43,16 +43,16 @@ class StepResources(msgspec.Struct, frozen=True):
         milli_gpus = None if gpus is None else _milli_gpus(gpus)
         return cls(_milli_cpus(cpus) or None, _memory_bytes(memory) or None, milli_gpus)
 
-    def covering(self, other: "StepResources | None") -> "StepResources":
-        """Return the request of a task that runs the functions of both steps."""
-        if other is None or other == self:
-            return self
-        pairs = zip(msgspec.structs.astuple(self), msgspec.structs.astuple(other), strict=True)
-        return StepResources(*(max(left or 0, right or 0) or None for left, right in pairs))
-
     def with_defaults(self, defaults: ResourceRequest) -> ResourceRequest:
         given = {name: amount for name, amount in msgspec.structs.asdict(self).items() if amount is not None}
         return msgspec.structs.replace(defaults, **given)
+
+
+def stage_request(steps: Sequence[StepResources], defaults: ResourceRequest) -> ResourceRequest:
+    """Return the request of a task that runs all of these steps: the largest amount of each resource."""
+    requests = [step.with_defaults(defaults) for step in steps] or [defaults]
+    largest = {name: max(getattr(request, name) for request in requests) for name in StepResources.__struct_fields__}
+    return msgspec.structs.replace(defaults, **largest)
 
 
 def _milli_cpus(cpus: object) -> int:

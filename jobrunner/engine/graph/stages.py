@@ -112,7 +112,7 @@ class Stage(msgspec.Struct, frozen=True):
     sides: tuple[tuple[int, ...], ...] = ()
     output: str = ""  # The output that it writes, or "" if other stages read it.
     label: str = ""  # The user's functions that it runs, for display.
-    resources: StepResources = StepResources()
+    resources: tuple[StepResources, ...] = ()  # The requests of its steps.
 
     @property
     def is_reduce(self) -> bool:

@@ -17,6 +17,7 @@ from jobrunner.data.formats.textual.text import HadoopText, Lines, Text
 from jobrunner.data.storage.mounts import is_on_overlay
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.functions.traits import user_functions
+from jobrunner.engine.graph.limits import stage_request
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.engine.planner.balancing import balancing_rules, stages_with_headers
 from jobrunner.engine.planner.counts import STAGE_TASKS
@@ -256,7 +257,7 @@ class _StagePlanner:
         self._keeps_unread_records = request.graph.keeps_unreadable_records(division.section.bad_records)
         self._is_in_memory = 0 <= division.bytes * _IN_MEMORY_FACTOR < shuffling.host_bytes
         self._resources = _default_resources(request.graph, settings)
-        limits = [stage.resources.with_defaults(self._resources).memory_bytes for stage in self._graph.stages]
+        limits = [stage_request(stage.resources, self._resources).memory_bytes for stage in self._graph.stages]
         self._memory_bytes = min(filter(None, limits), default=0)
         self._buffer_bytes = _capped_buffer(settings.shuffle.buffer_bytes_max, self._memory_bytes)
         self._spare_bytes = 0
@@ -359,7 +360,7 @@ class _StagePlanner:
             final=self._is_final(stage),
             edges=tuple(edges),
             output=stage.output or MAIN_OUTPUT,
-            resources=stage.resources.with_defaults(self._resources),
+            resources=stage_request(stage.resources, self._resources),
             shuffle=self._shuffle_of(stage),
             side_partitions=self._side_partitions(stage),
             regroup_bytes=self._settings.output.regroup_bytes if stage.name in self._regrouped else 0,

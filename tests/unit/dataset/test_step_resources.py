@@ -7,6 +7,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.engine.graph.limits import ResourceRequest, stage_request
 
 
 def same(value):
@@ -17,19 +18,26 @@ def whole_group(key, rows):
     return rows
 
 
-def gpus_by_stage(dataset: jr.Dataset) -> list[int | None]:
-    return [stage.resources.milli_gpus for stage in dataset.to_job("jsonl")._graph.compiled().stages]
+def gpus_by_stage(dataset: jr.Dataset, *, default: int = 0) -> list[int]:
+    stages = dataset.to_job("jsonl")._graph.compiled().stages
+    return [stage_request(stage.resources, ResourceRequest(milli_gpus=default)).milli_gpus for stage in stages]
 
 
 def test_only_functions_with_different_requests_are_separated() -> None:
     rows = jr.from_items([{"id": 1}])
     on_gpu = rows.map(same, gpus=1)
     assert gpus_by_stage(on_gpu.filter(jr.col("id") > 0).map_batches(same, gpus=1)) == [1000]
-    assert gpus_by_stage(rows.map(same).flat_map(same, gpus=0.5).filter(same)) == [None, 500, None]
+    assert gpus_by_stage(rows.map(same).flat_map(same, gpus=0.5).filter(same)) == [0, 500, 0]
     assert gpus_by_stage(on_gpu.groupby("id").map_groups(whole_group, gpus=2)) == [1000, 2000]
-    assert gpus_by_stage(on_gpu.groupby(len).map_groups(whole_group)) == [1000, None, None]
-    assert gpus_by_stage(on_gpu.map(same).limit(3)) == [1000, None], "the model must not get all records"
+    assert gpus_by_stage(on_gpu.groupby(len).map_groups(whole_group)) == [1000, 0, 0]
+    assert gpus_by_stage(on_gpu.map(same).limit(3)) == [1000, 0], "the model must not get all records"
     assert "each task: 1 gpu" in on_gpu.explain()
+
+
+def test_steps_before_a_limit_get_the_largest_request_including_the_default() -> None:
+    on_cpu = jr.from_items([{"id": 1}]).map(same, gpus=0)
+    assert gpus_by_stage(on_cpu.map(same, gpus=0.5).map(same).limit(3), default=2000)[0] == 2000
+    assert gpus_by_stage(on_cpu.map(same, gpus=0, cpus=2).limit(3), default=2000)[0] == 0
 
 
 @pytest.mark.parametrize("method", ["map", "map_batches"])
