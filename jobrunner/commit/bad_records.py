@@ -1,4 +1,4 @@
-"""`open_output(url, name="bad_records")`: the records that committed jobs have kept."""
+"""`open_output(url, name="bad_records")`: the records that committed jobs stored because of `on_error="keep"`."""
 
 import json
 from collections.abc import Iterator, Sequence

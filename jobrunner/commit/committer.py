@@ -62,7 +62,7 @@ class OutputCommitter(ABC):
 
     @classmethod
     def supports(cls, url: str) -> bool:
-        """Return whether the committer handles this kind of URL, or False if a format selects it. Does no I/O."""
+        """Return whether this URL selects the committer, without I/O. Table committers are selected by format."""
         return False
 
     @classmethod
@@ -82,14 +82,15 @@ class OutputCommitter(ABC):
     @classmethod
     @abstractmethod
     def locate(cls, request: OutputRequest) -> str:
-        """Return the URL that `validate` would, whether or not the output can be written. Raises SpecError."""
+        """Return the output's canonical URL, without checking that it can be written. Raises SpecError."""
 
     @classmethod
     @abstractmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
         """Return the job that has committed this key to the output, or None. Raises SpecError or OSError.
 
-        Unless the output `needs_lock`, first finish any decided commit with the key, even if its cluster still runs.
+        Unless `request.needs_lock` is set, first finish any commit with this key that the masters have decided on, even
+        if its cluster is still running.
         """
 
     def check_resumable(self, earlier: Iterable[JobId]) -> None:  # noqa: B027 - only appends need it
@@ -213,7 +214,7 @@ def own_commit(manifest: Manifest | None, plan: CommitPlan) -> Commit | None:
 def find_in_directory(location: "ManifestLocation", request: OutputRequest, *, url: str, key: str) -> Commit | None:
     """Implement `find_commit` for an output that has a _SUCCESS."""
     if not request.needs_lock:
-        # Running the job again is always safe, and the run then reports the files that are left.
+        # Errors are ignored: it is always safe to run the job again, and that run reports any leftover files.
         with suppress(CorruptData, StorageFailed, OSError):
             location.finish_key(key)
     manifest = location.manifest()
@@ -227,7 +228,7 @@ def trial_refusal() -> str:
 
 
 def already_appended(job: JobId, table: str) -> SpecError:
-    """Return the error of `check_resumable`."""
+    """Return the error that `check_resumable` raises."""
     return SpecError(
         f"job {job} was interrupted after it had appended its rows to {table}, so there is nothing to resume; "
         f"a run without {option('resume', True)} would append them again"

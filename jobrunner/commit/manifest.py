@@ -91,7 +91,7 @@ class RowSchema(msgspec.Struct, frozen=True):
     """The fields of an output of rows in their order, including partition columns, with their column types."""
 
     output: str
-    columns: str  # A JSON object, in a string for the same reason as `FormatEntry.options`.
+    columns: str  # A JSON object, kept as a string because any `name` or `path` key in a manifest denotes a file.
 
 
 class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -185,7 +185,7 @@ def commit_of(manifest: Manifest, output: str, table_version: int | None = None)
 
 
 def refuse_same_key(record: CommitRecord, current: Manifest | None) -> None:
-    """Raise CommitRefused if the output that a job would replace is that of another run with its key."""
+    """Raise CommitRefused if the output that a job would replace was written by another run with the same key."""
     if current is not None and is_same_key(record.key, current.key):
         message = f"job {current.job} has committed the same job_id to {shown_url(record.output)}"
         raise CommitRefused(message, url=record.output)
@@ -216,7 +216,8 @@ def with_all_files(record: CommitRecord, read_listing: Callable[[Winner], bytes]
 def partitions_of(files: Iterable[tuple[str, str]]) -> dict[tuple[str, str], str]:
     """Return the partitions among (output, part name) pairs.
 
-    A key is an output and a directory below the output's own, such as "day=1/". Its value is the whole directory.
+    Each key is an output name and a partition path, such as ("main", "day=1/"). Its value is the partition's path from
+    the root, which may start with the output's subdirectory.
     """
     partitions = {}
     for output, name in files:
@@ -356,7 +357,7 @@ def listed_names(data: bytes) -> set[str]:
             values += value
     formats = manifest.get("formats", ())
     outputs = set()
-    if len(formats) > 1:  # Each of several outputs has a directory, even if it has no parts.
+    if len(formats) > 1:  # With several outputs, each has a directory even if it has no parts.
         outputs = {f"{entry['output']}/" for entry in formats}
     return names | outputs | directories_of(names | outputs)
 

@@ -43,7 +43,7 @@ def _describe_output(url: str) -> str:
 def _describe_table(url: str, child: str) -> str:
     if not is_hidden(child) and list_names(f"{url}/_delta_log"):  # A vacuum skips hidden directories.
         return f"a Delta table; {_TABLE_FIX.format('Delta')}"
-    # An unrelated directory named metadata may be large, so it is listed only beside what could be a table's data.
+    # An unrelated directory named metadata may be large, so list it only if `child` looks like table data.
     is_data = child == "data" or "=" in child
     if is_data and any(name.endswith(".metadata.json") for name in list_names(f"{url}/metadata")):
         return f"an Iceberg table; {_TABLE_FIX.format('Iceberg')}"

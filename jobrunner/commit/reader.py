@@ -299,9 +299,9 @@ def _with_partitions(dataset: "ds.Dataset", parts: list[Part], columns: dict[str
 
     types = partition_types(parts[0].name, columns)
     schema = dataset.schema
-    for name, kind in types.items():
+    for name, arrow_type in types.items():
         if name not in schema.names:
-            schema = schema.append(pyarrow.field(name, kind))
+            schema = schema.append(pyarrow.field(name, arrow_type))
 
     def condition(name: str, value: object) -> "ds.Expression":
         field = pyarrow.dataset.field(name)
@@ -392,7 +392,7 @@ def _decompressing(filesystem: "fsspec.AbstractFileSystem", name: str) -> "pa.fs
 
 
 def _arrow_schema(paths: list[str], options: dict[str, object], columns: dict[str, ColumnType]) -> "pa.Schema":
-    """Return a unified schema for all parts, whose column types may differ. `columns` are those of rows, if any."""
+    """Return a unified schema for all parts, whose column types may differ. `columns` is empty for pairs."""
     import pyarrow.dataset
 
     if isinstance(options["format"], pyarrow.dataset.CsvFileFormat):
@@ -410,24 +410,26 @@ def _arrow_schema(paths: list[str], options: dict[str, object], columns: dict[st
     return pyarrow.unify_schemas(list(map(schema_of, paths)), promote_options="permissive")
 
 
-def _written_type(inferred: "pa.DataType", kind: ColumnType) -> "pa.DataType":
+def _written_type(inferred: "pa.DataType", recorded: ColumnType) -> "pa.DataType":
     """Correct the type that Arrow has inferred from JSON, given the column type that the tasks recorded.
 
-    Arrow takes text for a timestamp if it looks like one, drops the time zone of a real one, and rounds large integers.
+    Arrow parses strings that look like timestamps, drops the time zones of real timestamps, and rounds large integers.
     """
     if pa.types.is_struct(inferred):
-        if isinstance(kind, dict):
-            kinds = kind
+        if isinstance(recorded, dict):
+            field_types = recorded
         else:
-            kinds = dict.fromkeys((field.name for field in inferred), kind)
-        return pa.struct([field.with_type(_written_type(field.type, kinds.get(field.name))) for field in inferred])
+            field_types = dict.fromkeys((field.name for field in inferred), recorded)
+        return pa.struct(
+            [field.with_type(_written_type(field.type, field_types.get(field.name))) for field in inferred]
+        )
     if pa.types.is_list(inferred):
-        if isinstance(kind, list) and len(kind) > 1:
-            kind = kind[1]  # The type of the items.
-        return pa.list_(_written_type(inferred.value_type, kind))
-    name = str(kind).split()[0]
+        if isinstance(recorded, list) and len(recorded) > 1:
+            recorded = recorded[1]  # The type of the items.
+        return pa.list_(_written_type(inferred.value_type, recorded))
+    name = str(recorded).split()[0]
     if name in ("str", "datetime") and (pa.types.is_timestamp(inferred) or inferred in (pa.string(), pa.null())):
-        return row_values.arrow_type(kind)
+        return row_values.arrow_type(recorded)
     if name in ("int", "uint", "bigint") and pa.types.is_floating(inferred):
         return row_values.arrow_type("bigint")
     if pa.types.is_timestamp(inferred) and name != "date":
@@ -506,7 +508,8 @@ def _names_in(path: str) -> list[str]:
         return any(entry["type"] != "directory" for entry in filesystem.find(directory, detail=True).values())
 
     names = (entry["name"] for entry in entries if entry["type"] != "directory" or has_files(entry["name"]))
-    return sorted(name.rstrip("/").rpartition("/")[2] for name in names if name != f"{root}/")  # A folder marker.
+    # Skip the store's marker object for the directory itself.
+    return sorted(name.rstrip("/").rpartition("/")[2] for name in names if name != f"{root}/")
 
 
 def _manifest_problems(manifest: Manifest) -> Iterator[str]:

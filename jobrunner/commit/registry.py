@@ -12,7 +12,7 @@ BUILT_IN = ("directory", "rename", "multipart", "move", "manifest")  # A URL's d
 TABLE = "table"  # For Delta and Iceberg. The output format selects it.
 DATABASE = "database"  # For PostgreSQL and SQLite. The output format selects it too.
 
-# The module and class of each committer that a job with a local output does not need.
+# The module and class of each committer that is imported on demand. Local outputs need none of them.
 _ON_DEMAND = {
     "rename": ("directory.hdfs_committer", "RenameCommitter"),
     "multipart": ("object_store.committer", "ObjectStoreCommitter"),

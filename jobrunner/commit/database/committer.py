@@ -187,7 +187,7 @@ class DatabaseAttempt(AttemptFiles):
             self._sink.close()
         job = self._job
         size = _staging_request(job, lambda: job.staging().size(self._token))
-        if size != sum(file.bytes for file in files):  # After the seal, such a loss would fail the whole job.
+        if size != sum(file.bytes for file in files):  # If detected later, the loss would fail the whole job.
             raise StorageFailed(f"{job.staging().location} has lost rows, as after a crash", url=job.address.url)
         self._is_sealed = True
         failpoint("database.attempt.written")
@@ -205,7 +205,7 @@ def _delete_part(job: DatabaseJob, token: int) -> None:
 
 
 def _staging_request(job: DatabaseJob, request: Callable[[], T]) -> T:
-    """Send a request of an attempt, with retries. Raises StageGone, StorageFailed or OSError."""
+    """Send a request to the staging area, with retries. Raises StageGone, StorageFailed or OSError."""
     try:
         return job.retrying("stage rows for", lambda wait_s: request())
     except FileNotFoundError:

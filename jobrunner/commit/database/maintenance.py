@@ -1,4 +1,4 @@
-"""`recover` and `gc` for a database. A commit is a single transaction, so `recover` never has to finish one."""
+"""`recover` and `gc` for a database. A commit is a single transaction, so `recover` only has to clean up."""
 
 from jobrunner.commit.database.protocol import DatabaseJob, JobRowState, is_created, opened, resolve_table
 from jobrunner.commit.database.session import JOBS

@@ -17,7 +17,7 @@ from jobrunner.support.failpoints import failpoint
 
 
 def key_terms(session: DatabaseSession, rule: MergeRule) -> list[str]:
-    """Return the SQL for the columns of the key, as its index compares them. Raises SpecError."""
+    """Return an SQL expression for each key column, with the collation of the unique index. Raises SpecError."""
     for index in session.unique_indexes():
         if index.keys() == set(rule.on):
             return [index[name] for name in rule.on]
@@ -59,8 +59,10 @@ class SqlMerge:
         """Leave one new row for each key. Raises SpecError if the choice would depend on their order."""
         session = self._session
         key = self._key("given")
-        texts = ", ".join(f"min(CAST(given.{term} AS text))" for term in self._keys)
-        repeated = session.run(f"SELECT {texts} FROM {self._rows} AS given GROUP BY {key} HAVING count(*) > 1 LIMIT 1")
+        key_as_text = ", ".join(f"min(CAST(given.{term} AS text))" for term in self._keys)
+        repeated = session.run(
+            f"SELECT {key_as_text} FROM {self._rows} AS given GROUP BY {key} HAVING count(*) > 1 LIMIT 1"
+        )
         if not repeated:
             return
         if self._rule.sequence_by is None:
@@ -72,7 +74,7 @@ class SqlMerge:
             FROM {self._rows} AS given
             WINDOW by_key AS (PARTITION BY {key} ORDER BY {self._sequence("given")} DESC NULLS LAST)) AS ranked"""
         tied = session.run(f"""
-            SELECT {texts} FROM {self._rows} AS given JOIN {ranked} ON given.{row_id} = ranked.own
+            SELECT {key_as_text} FROM {self._rows} AS given JOIN {ranked} ON given.{row_id} = ranked.own
                 JOIN {self._rows} AS best ON best.{row_id} = ranked.winner
             WHERE ranked.place = 1 AND ranked.own <> ranked.winner
                 AND ({self._differs_from("best")} OR {self._deletes("given")} <> {self._deletes("best")})
@@ -85,7 +87,7 @@ class SqlMerge:
         session.run(f"DELETE FROM {self._rows} WHERE {row_id} IN (SELECT own FROM {ranked} WHERE own <> winner)")
 
     def _check_spellings(self) -> None:
-        """Raise SpecError if a key seems new only because another program has spelled its time or UUID differently."""
+        """Raise SpecError if a key seems new only because the table stores its time or UUID in another text format."""
         session = self._session
         columns = {column.name: column for column in self._columns}
         terms = list(map(session.canonical_term, self._keys, (columns[name] for name in self._rule.on)))
@@ -93,15 +95,15 @@ class SqlMerge:
             return
         table = session.table.sql
         canonical = ", ".join(terms)
-        texts = ", ".join(f"CAST({term} AS text)" for term in self._keys)
-        missed = session.run(f"""
-            SELECT {texts} FROM {table} WHERE ({canonical}) IN (
+        key_as_text = ", ".join(f"CAST({term} AS text)" for term in self._keys)
+        unmatched = session.run(f"""
+            SELECT {key_as_text} FROM {table} WHERE ({canonical}) IN (
                 SELECT {canonical} FROM {self._rows} AS given
                 WHERE NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {self._matches}))
             LIMIT 1""")
-        if missed:
+        if unmatched:
             raise SpecError(
-                f"{session.table} has the key {self._shown(missed[0])}, and a new row has that value in another "
+                f"{session.table} has the key {self._shown(unmatched[0])}, and a new row has that value in another "
                 "spelling, which would not match; convert the new values to the table's spelling"
             )
 

@@ -35,7 +35,7 @@ from jobrunner.support.ids import JobId
 _CHUNK_BYTES = 1 << 22
 _STAGING = f"{OWN_PREFIX}staging_"
 # Two sessions that create the same table may get any of these errors, even with IF NOT EXISTS.
-_LOST_RACE = (psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable, psycopg.errors.DuplicateObject)
+_CREATE_CONFLICTS = (psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable, psycopg.errors.DuplicateObject)
 
 _SCHEMA = """
 SELECT coalesce(
@@ -60,7 +60,7 @@ SELECT DISTINCT ON (attnum) attname,
         AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND NOT tgisinternal)
 FROM step JOIN pg_attribute USING (attnum) JOIN pg_type base ON base.oid = type JOIN pg_type own ON own.oid = atttypid
 WHERE attrelid = to_regclass($1) ORDER BY attnum, depth DESC"""
-_ABILITIES = """
+_TABLE_PERMISSIONS = """
 SELECT relkind IN ('r', 'p'), row_security_active(oid), has_any_column_privilege(oid, 'INSERT'),
     has_table_privilege(oid, 'DELETE'),
     has_any_column_privilege(oid, 'SELECT') AND has_table_privilege(oid, 'UPDATE')
@@ -76,16 +76,16 @@ GROUP BY indexrelid"""
 _RULES = """
 SELECT rulename FROM pg_rewrite WHERE ev_class = to_regclass($1) AND ev_enabled IN ('O', 'A') AND (ev_type <> '4' OR $2)
 """
-# A DELETE also reaches partitions and the tables that inherit.
-_FAMILY = """
+# A DELETE also affects the table's partitions and child tables.
+_WITH_DESCENDANTS = """
 WITH RECURSIVE family AS (
     SELECT to_regclass($1)::oid AS member UNION SELECT inhrelid FROM pg_inherits JOIN family ON inhparent = member
 )"""
-_CASCADING = f"""{_FAMILY}
+_CASCADING = f"""{_WITH_DESCENDANTS}
 SELECT conrelid::regclass::text FROM pg_constraint JOIN family ON confrelid = member
 WHERE conrelid <> to_regclass($1) AND confdeltype NOT IN ('a', 'r')"""
 # A partition may be published under the name of an ancestor.
-_WITHOUT_IDENTITY = f"""{_FAMILY}
+_WITHOUT_IDENTITY = f"""{_WITH_DESCENDANTS}
 SELECT member::regclass::text, pubname
 FROM family JOIN pg_class own ON own.oid = member, pg_publication JOIN pg_publication_tables USING (pubname)
 WHERE pubdelete AND relkind = 'r' AND relreplident <> 'f' AND pg_get_replica_identity_index(member) IS NULL
@@ -123,7 +123,7 @@ class PostgresSession(DatabaseSession):
         return self.run(self.statement(template), *values)
 
     def run(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
-        """Run a statement in the open transaction, or else in one of its own, and return its rows."""
+        """Run a statement in the open transaction, or else in a new transaction, and return its rows."""
         is_idle = self.connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
         with self.transaction() if is_idle else contextlib.nullcontext():
             cursor = psycopg.RawCursor(self.connection)
@@ -149,7 +149,7 @@ class PostgresSession(DatabaseSession):
             yield
 
     def default_schema(self) -> str:
-        """Return the schema in which a table without one is found, or else would be created."""
+        """Return the schema that an unqualified table name resolves to, or in which the table would be created."""
         [(schema,)] = self.execute(_SCHEMA, self.table.sql)
         if schema is None:
             raise SpecError(f"the search_path has no schema for the table {self.table}; name one, as SCHEMA.NAME")
@@ -168,8 +168,8 @@ class PostgresSession(DatabaseSession):
     def create_jobs(self) -> None:
         if self.table.schema not in self.schemas_with_jobs():
             self.check_replication()
-            # In one message, so that a paused client cannot hold up the jobs of other tables.
-            with contextlib.suppress(*_LOST_RACE):
+            # Use autocommit, so that a client that pauses in a transaction cannot block the jobs of other tables.
+            with contextlib.suppress(*_CREATE_CONFLICTS):
                 self.connection.execute(self.statement(CREATE_JOBS).encode())
 
     def exists(self, table: TableName) -> bool:
@@ -182,7 +182,7 @@ class PostgresSession(DatabaseSession):
 
     def check_writable(self, target: DatabaseTarget) -> None:
         deletes = target.mode == "overwrite"
-        [(is_table, has_policies, may_insert, may_delete, may_merge)] = self.execute(_ABILITIES, self.table.sql)
+        [(is_table, has_policies, may_insert, may_delete, may_merge)] = self.execute(_TABLE_PERMISSIONS, self.table.sql)
         if not is_table:
             raise SpecError(f"{self.table} is a view or another kind of relation; name a table")
         if has_policies:
@@ -228,7 +228,8 @@ class PostgresSession(DatabaseSession):
     def lock(self, *, excludes_writers: bool) -> tuple[TargetColumn, ...] | None:
         if not self.exists(self.table):
             return None
-        # A weaker lock would admit SELECT FOR UPDATE but not its UPDATE, and we would then wait for that row.
+        # With a weaker lock, another session could lock a row with SELECT FOR UPDATE and then block on its UPDATE.
+        # Waiting for that row would deadlock.
         mode = "EXCLUSIVE" if excludes_writers else "ROW EXCLUSIVE"
         self.run(f"LOCK TABLE {self.table.sql} IN {mode} MODE")
         return self.columns()
@@ -237,9 +238,9 @@ class PostgresSession(DatabaseSession):
         self.check_replication()
         try:
             self.run(f"CREATE TABLE {self.table.sql} ({definition(columns, key)})")
-        except _LOST_RACE as error:
+        except _CREATE_CONFLICTS as error:
             raise DatabaseError(f"cannot create {self.table}: its name is in use", is_transient=True) from error
-        if not key:  # Otherwise the table refuses DELETE once it is published.
+        if not key:  # A replicated table rejects DELETE unless it has a replica identity.
             self.execute("ALTER TABLE {table} REPLICA IDENTITY FULL")
 
     def has_rows(self) -> bool:
@@ -247,7 +248,7 @@ class PostgresSession(DatabaseSession):
         return bool(may_select) and super().has_rows()
 
     def insert(self, table: TableName, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None:
-        # One statement, because foreign keys and triggers act at the end of each.
+        # Use a single COPY, because foreign keys are checked and triggers fire at the end of each statement.
         statement = f"COPY {table.sql} ({names(columns)}) FROM STDIN (FORMAT csv)"
         with contextlib.closing(_ByteSpool()) as spool:
             for block in blocks:
@@ -273,11 +274,12 @@ class PostgresSession(DatabaseSession):
         return value
 
     def difference(self, left: Sequence[str], right: Sequence[str]) -> str:
-        # This operator compares the stored bytes, so it also takes types without equality, such as json.
+        # This operator compares the stored bytes, so it also supports types without equality, such as json.
         return f"(ROW({', '.join(left)})::record *<> ROW({', '.join(right)})::record)"
 
     def change(self, statements: MergeSteps[str]) -> MergeSteps[int]:
-        # One statement, because foreign keys are checked at the end of each. A step runs when its rows are counted.
+        # Use a single statement, because foreign keys are checked at the end of each statement. The steps run in the
+        # order in which the final SELECT counts their rows.
         steps = []
         counts = []
         for number, statement in enumerate(statements):
@@ -359,7 +361,7 @@ class TableStaging:
 
 
 class _ByteSpool:
-    """A buffer for bytes that wait for a connection. It spills to a temporary file."""
+    """A buffer that holds data until the connection is available. It spills to a temporary file."""
 
     def __init__(self) -> None:
         self._file = tempfile.SpooledTemporaryFile(_CHUNK_BYTES)  # noqa: SIM115

@@ -3,8 +3,8 @@
     the job's row:  running ──publish──► committed   stays, with the job's key and report
                        └─────abort─────► aborted     deleted after the staging area
 
-Publishing and aborting both start by changing the state "running", so the row's lock puts them in order, and only the
-first has an effect. The rows of the table are added in the same transaction. After any error, even one of COMMIT
+Publishing and aborting both start by updating the job's row if its state is "running". The row lock serializes them, so
+only the first has an effect. The rows of the table are added in the same transaction. After any error, even in COMMIT
 itself, the next try reads the outcome from the row.
 """
 
@@ -90,7 +90,7 @@ def is_created(address: DatabaseAddress) -> bool:
 
 
 def resolve_table(address: DatabaseAddress, table: TableName) -> TableName:
-    """Return the table with the schema in which it is, or would be created. Raises SpecError."""
+    """Return the table's name, qualified with its existing or default schema. Raises SpecError."""
     if address.kind == "postgresql":
         with opened(address, table, f"find {table}") as session:
             return TableName(table.schema or cast("PostgresSession", session).default_schema(), table.name)
@@ -117,7 +117,7 @@ def commit_of_key(session: DatabaseSession, key: str) -> Commit | None:
 
 
 class DatabaseJob:
-    """A job's row and staging area. Any process may repeat any method at any time. They raise SpecError and OSError."""
+    """A job's row and staging area. Methods are safe to repeat from any process, and raise SpecError or OSError."""
 
     def __init__(self, address: DatabaseAddress, table: TableName, job: JobId, settings: OutputSection) -> None:
         self.address = address
@@ -137,7 +137,7 @@ class DatabaseJob:
     def retrying(self, action: str, run: Callable[[float], T]) -> T:
         """Call `run` with the seconds that it may wait for a lock, and repeat it after transient errors."""
         pause_s = self._settings.retry_ms / 1000
-        # The limit doubles, so that two slow but live publishers cannot keep ending each other's transactions.
+        # The lock timeout doubles, so that two slow but live publishers cannot keep ending each other's transactions.
         waits = Backoff(first_s=pause_s, max_s=WAIT_S)
         for attempt in range(1, self._settings.publish_attempts_max):
             try:
@@ -360,7 +360,10 @@ class DatabaseJob:
         return self.retrying("abort the job for", run)
 
     def clean_up(self) -> bool:
-        """Delete the staging area, and return whether it existed. An uncommitted job is aborted and loses its row."""
+        """Delete the staging area, and return whether it existed.
+
+        An uncommitted job is aborted, and its row is deleted.
+        """
         is_staged = self.retrying("clean up after", lambda wait_s: self.staging(wait_s).exists())
         is_committed = self.abort_unless_committed()
         failpoint("database.cleanup.settled")
@@ -379,7 +382,7 @@ class DatabaseJob:
 
 
 def _failing_column(error: SpecError) -> str:
-    """Return the column of a value that PostgreSQL has refused, which its message does not name."""
+    """Return a suffix such as " (column price)" for a rejected value, since PostgreSQL's message omits the column."""
     diagnostic = getattr(error.__cause__, "diag", None)
     if match := _COPIED_COLUMN.search(getattr(diagnostic, "context", None) or ""):
         return f" (column {match[1]})"

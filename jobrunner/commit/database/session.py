@@ -62,7 +62,7 @@ class StagingArea(Protocol):
 
 
 class DatabaseSession(ABC):
-    """A connection for the work on one table. It waits for a lock for a limited time."""
+    """A connection that operates on one table, with a timeout for locks."""
 
     temporary: ClassVar[TableName]  # A name for a table that only this connection sees.
     row_id: ClassVar[str]  # The hidden column that identifies a row of that table.
@@ -75,11 +75,11 @@ class DatabaseSession(ABC):
 
     @abstractmethod
     def execute(self, template: str, *values: object) -> list[tuple[Any, ...]]:
-        """Run a statement and return its rows. It may have `{table}`, `{jobs}`, and parameters such as `$1`."""
+        """Run a statement and return its rows. It may contain `{table}`, `{jobs}`, and parameters such as `$1`."""
 
     @abstractmethod
     def run(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
-        """Like `execute`, for a statement in the database's own syntax."""
+        """Like `execute`, but send the statement unchanged instead of treating it as a template."""
 
     def statement(self, template: str) -> str:
         return template.format(table=self.table.sql, jobs=TableName(self.table.schema, JOBS).sql)
@@ -120,7 +120,7 @@ class DatabaseSession(ABC):
     def lock(self, *, excludes_writers: bool) -> tuple[TargetColumn, ...] | None:
         """Return the table's columns, and lock them against changes until the transaction ends. Readers can continue.
 
-        Return None if there was no table to lock. If one has appeared since, `create` raises a transient error.
+        Return None if there was no table to lock. If the table has appeared since, `create` raises a transient error.
         """
 
     @abstractmethod
@@ -131,7 +131,7 @@ class DatabaseSession(ABC):
 
     @abstractmethod
     def unique_indexes(self) -> list[dict[str, str]]:
-        """Return the columns of each unique index that is not partial, with the SQL by which it compares them."""
+        """For each non-partial unique index, map its column names to SQL expressions with the index's collation."""
 
     def indexed_rows(self) -> str:
         """Return SQL for the rows that the table's indexes cover, which excludes the rows of child tables."""
@@ -142,7 +142,7 @@ class DatabaseSession(ABC):
         """Return SQL that orders the values of a column as a dataset does, with null for NaN."""
 
     def canonical_term(self, value: str, column: TargetColumn) -> str:
-        """Return SQL that is equal for all spellings of a value, which an index may treat as different values."""
+        """Return SQL that normalizes a value with several text formats, such as a UUID or a timestamp."""
         return value
 
     @abstractmethod

@@ -36,12 +36,12 @@ _INFIX = "-jobrunner-"
 # The text forms in which jobrunner writes UUIDs and times.
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d|(\d{4}-\d\d-\d\d )?\d\d:\d\d:\d\d(\.\d+)?(\+00:00)?")
-_KIND = "SELECT type FROM sqlite_master WHERE name = $1 COLLATE NOCASE AND type IN ('table', 'view')"
+_RELATION_TYPE = "SELECT type FROM sqlite_master WHERE name = $1 COLLATE NOCASE AND type IN ('table', 'view')"
 _CASCADING = """
 SELECT other.name FROM sqlite_master AS other, pragma_foreign_key_list(other.name) AS key
 WHERE other.type = 'table' AND key."table" = $1 COLLATE NOCASE AND other.name <> $1 COLLATE NOCASE
     AND key.on_delete NOT IN ('NO ACTION', 'RESTRICT')"""
-_CASCADING_WITHIN = """
+_SELF_CASCADING = """
 SELECT 1 FROM pragma_foreign_key_list($1) WHERE "table" = $1 COLLATE NOCASE AND on_delete = 'CASCADE'"""
 
 
@@ -83,10 +83,11 @@ class SqliteSession(DatabaseSession):
         return DirectoryStaging(self._address, job)
 
     def schemas_with_jobs(self) -> list[str]:
-        return ["" for _ in self.execute(_KIND, JOBS)]
+        return ["" for _ in self.execute(_RELATION_TYPE, JOBS)]
 
     def create_jobs(self) -> None:
-        self.execute(CREATE_JOBS.replace("table_name text", "table_name text COLLATE NOCASE"))  # Like SQLite's names.
+        # Table names are case-insensitive in SQLite.
+        self.execute(CREATE_JOBS.replace("table_name text", "table_name text COLLATE NOCASE"))
 
     def columns(self) -> tuple[TargetColumn, ...] | None:
         query = 'SELECT name, type, hidden, "notnull" AND dflt_value IS NULL AND NOT pk FROM pragma_table_xinfo($1)'
@@ -99,7 +100,7 @@ class SqliteSession(DatabaseSession):
 
     def check_writable(self, target: DatabaseTarget) -> None:
         deletes = target.mode == "overwrite"
-        if self.execute(_KIND, self.table.name) == [("view",)]:
+        if self.execute(_RELATION_TYPE, self.table.name) == [("view",)]:
             raise SpecError(f"{self.table} is a view; name a table")
         if deletes and (others := self.execute(_CASCADING, self.table.name)):
             raise self.cascade_error(others[0][0])
@@ -142,8 +143,10 @@ class SqliteSession(DatabaseSession):
         if not (_TIME.fullmatch(str(example)) or column.type.upper().startswith(("TIMESTAMP", "DATETIME"))):
             return value
         are_numbers = f"SELECT DISTINCT CAST({name} AS NUMERIC) = {name} FROM "
-        kinds = (f"{are_numbers}{table.sql} WHERE {name} NOT IN (0, '')" for table in (self.table, self.temporary))
-        if len(self.run(" UNION ".join(kinds))) > 1:  # A number may count seconds, milliseconds or days.
+        type_queries = (
+            f"{are_numbers}{table.sql} WHERE {name} NOT IN (0, '')" for table in (self.table, self.temporary)
+        )
+        if len(self.run(" UNION ".join(type_queries))) > 1:  # A numeric time may be in seconds, milliseconds or days.
             raise SpecError(f"{column.name!r} would have times as both numbers and text; convert them to one spelling")
         return f"jobrunner_time({value})"
 
@@ -153,7 +156,7 @@ class SqliteSession(DatabaseSession):
 
     def change(self, statements: MergeSteps[str]) -> MergeSteps[int]:
         order = list(statements)
-        if self.execute(_CASCADING_WITHIN, self.table.name):  # Move child rows before their old parent is deleted.
+        if self.execute(_SELF_CASCADING, self.table.name):  # Move child rows before their old parent is deleted.
             order = [statements.update, statements.delete, statements.insert]
         counts = {statement: self._connection.execute(statement).rowcount for statement in order if statement}
         return MergeSteps(*(counts.get(statement, 0) for statement in statements))
@@ -164,7 +167,7 @@ def _compare_decimals(left: str, right: str) -> int:
 
 
 def _sortable_time(value: Any) -> Any:
-    """Give all forms of ISO 8601 one spelling, since other programs write a T or an offset."""
+    """Normalize an ISO 8601 time to UTC, since other programs may write a "T" separator or an offset."""
     with contextlib.suppress(TypeError, ValueError):
         is_time_of_day = value[2:3] == ":"
         time = datetime.fromisoformat(f"2000-01-01 {value}" if is_time_of_day else value)

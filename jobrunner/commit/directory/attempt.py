@@ -125,7 +125,7 @@ class OutputWriter:
 
 @contextlib.contextmanager
 def finishing_in_background() -> Iterator[Callable[[OutputWriter], None]]:
-    """Yield a function that finishes a file while the next ones are written. The exit waits for all. Raises OSError."""
+    """Yield a function that syncs and closes a file in a thread. Wait for all files on exit. Raises OSError."""
     pending = deque[tuple[Future[None], int]]()
 
     def has_room(file: OutputWriter) -> bool:
@@ -150,7 +150,7 @@ class AttemptFiles(ABC):
     """The output files of one attempt. Leaving the context discards them unless they were sealed."""
 
     def __init__(self) -> None:
-        self._writers: dict[str, tuple[str, OutputWriter]] = {}  # Each with the name of its output, by file name.
+        self._writers: dict[str, tuple[str, OutputWriter]] = {}  # Maps a file name to its output name and writer.
         self._is_sealed = False
 
     @abstractmethod

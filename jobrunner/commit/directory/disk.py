@@ -218,9 +218,9 @@ def is_directory(status: os.stat_result | None) -> bool:
 def make_parents(disk: Disk, path: str, list_some: Callable[[str], list[str]]) -> None:
     """Create `path` and any missing parents, syncing each new entry before creating its children.
 
-    An existing directory that is empty, or contains only such a directory, may not be durable yet, because its creator
-    may sync it later or never. Such entries are synced too. `list_some` may stop after two names
-    that are not sentinels.
+    An existing directory that is empty, or contains only such a directory, may not be durable yet, because the process
+    that created it may not have synced it. Such entries are synced too. `list_some` may stop after two names that are
+    not sentinels.
     """
     missing = []
     while disk.stat(path) is None:
@@ -237,7 +237,7 @@ def make_parents(disk: Disk, path: str, list_some: Callable[[str], list[str]]) -
 
 
 def _holds_only(list_some: Callable[[str], list[str]], path: str, names: list[str]) -> bool:
-    """Return whether a directory has exactly these entries apart from sentinels, such as that of the job itself."""
+    """Return whether a directory has exactly these entries, ignoring sentinels."""
     try:
         return [name for name in list_some(path) if not is_sentinel(name)] == names
     except PermissionError:

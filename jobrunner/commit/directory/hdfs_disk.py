@@ -44,7 +44,7 @@ class RenameDisk:
         self._tree.make(path)
 
     def claim(self, path: str) -> None:
-        """Create a directory exclusively by renaming a uniquely named one, since only one such rename can succeed."""
+        """Create a directory exclusively by renaming a temporary directory to `path`. Only one rename can succeed."""
         self._require_parent(path)
         unique_name = uuid.uuid4().hex
         candidate = f"{posixpath.dirname(path)}/.{unique_name}"

@@ -59,7 +59,8 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
 
     def delete_if_over(self, job: JobId) -> bool:
         paths = staging_paths_at(self.path, job)
-        # In a shared directory, anyone can create these names, and a cleanup would restore what they hold.
+        # In a shared directory, another user could plant these directories, and a cleanup would restore their content
+        # as the output.
         if isinstance(self.disk, PosixDisk) and (other_owner(paths.staging) or other_owner(paths.trash)):
             return False
         was_cleaning_up = self.disk.stat(paths.staging) is None and self._is_published(paths)
@@ -82,7 +83,7 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
         return inspect_output(self.path, self.disk).manifest
 
     def _decided_key(self, paths: StagingPaths) -> str | None:
-        if isinstance(self.disk, PosixDisk) and other_owner(paths.staging):  # Anyone can create such a name.
+        if isinstance(self.disk, PosixDisk) and other_owner(paths.staging):  # Another user may have planted it.
             return None
         try:
             return text_of(decode_record(self.disk.read(paths.record), where=paths.record).key)

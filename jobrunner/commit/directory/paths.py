@@ -32,7 +32,8 @@ from jobrunner.support.ids import JOB_ID_PATTERN, JobId, parse_job_id
 SUCCESS = "_SUCCESS"
 PLACEHOLDER = "nothing-was-replaced"  # Occupies old/output if there was no output to move there.
 HIDDEN_SUFFIX = ".jr"
-_SEPARATOR = "~"  # Replaces the slash in staged names. Only partitions contain it, so staged names cannot collide.
+# Replaces the slash in staged names. Only partition values may contain it, so staged names cannot collide.
+_SEPARATOR = "~"
 NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
 
 _STAGING_NAME = re.compile(rf"\.(?P<name>.+)\.jr-(?P<job>{JOB_ID_PATTERN})(?:-trash|-check)?", re.DOTALL)
@@ -157,7 +158,7 @@ def is_part_name(name: str) -> bool:
 
 
 def is_inside(path: str) -> bool:
-    """Return True for a relative path that cannot lead out of its directory, also as the end of an fsspec URL."""
+    """Return True for a relative path that cannot escape its directory, even when appended to an fsspec URL."""
     return "\0" not in path and "::" not in path and all(part not in ("", ".", "..") for part in path.split("/"))
 
 
@@ -174,7 +175,7 @@ def is_sentinel(name: str) -> bool:
 def hidden_name(name: str) -> str:
     """Return a slash-free name for an output file that `*.parquet`, `*.csv*` and `part-*` do not match."""
     directory, _, file = name.rpartition("/")
-    if "=" in directory:  # It may be too long, and may differ from another only in the characters replaced below.
+    if "=" in directory:  # Partition paths may be too long, or collide after the replacements below.
         directory_hash = hashlib.sha256(directory.encode()).hexdigest()[:32]
         name = f"{directory_hash}/{file}"
     flat_name = name.replace("/", _SEPARATOR).replace(".", "_")

@@ -3,8 +3,8 @@
     COMMIT.json ──► winners' files into final/ ──► _SUCCESS ──► (old output moved away) ──► rename(final, output)
 
 Any process may run or repeat any step after an arbitrary pause. This is safe because each operation either touches only
-paths private to this job, or is one of two renames that can succeed only once: that of the output to old/output, and
-that of `final` to the output.
+paths private to this job, or is one of two renames that can succeed only once: output → old/output, and `final` →
+output.
 
 Many files or directories are handled concurrently, but one step ends before the next begins. Within a step, the order
 does not matter: a crash leaves some operations done and others not, just as a concurrent publisher does.
@@ -63,7 +63,7 @@ _ROUNDS_MAX = 20  # A round is retried only if another process made progress, so
 class OutputState(msgspec.Struct, frozen=True):
     """The state of an output path.
 
-    `is_free` means that the path is absent or an empty directory. `manifest` is that of the job whose output is there.
+    `is_free` means that the path is absent or an empty directory. `manifest` is set if a job's output is there.
     Neither is set if anything else occupies the path.
     """
 
@@ -148,7 +148,7 @@ class Publisher:
         self._disk.sync_directory(self._paths.parent)
         if self._record.mode != "error":
             # This must follow the sync. If a power failure undid the rename, a retraction would restore an old output
-            # whose files had lost their names.
+            # whose files had hidden names.
             hide_replaced_output(self._paths, self._disk)
         failpoint("commit.publish.reported")
 
@@ -170,8 +170,8 @@ class Publisher:
         self._read_listings(instance)
         if current.manifest is not None:
             refuse_dropped_partitions(self._record, current.manifest.files)
-        # The record precedes every move. If the whole cluster is lost while the old output is moved away, `recover`
-        # needs the list of winners to put the new one in its place.
+        # Write COMMIT.json before moving anything. If the whole cluster is lost while the old output is moved away,
+        # `recover` needs the list of winners to put the new output in its place.
         self._write_record()
         self._fill_final(instance)
         if self._record.mode != "error" and not self._move_old_output(current, instance):
@@ -253,7 +253,7 @@ class Publisher:
         failpoint("commit.move.one")
 
     def _directories(self, instance: InstanceDirectory) -> list[str]:
-        """Return the subdirectories of final/, parents first. Each of several outputs has one, even if it is empty."""
+        """Return the subdirectories of final/, parents first. With several outputs, even empty outputs get one."""
         names = directories_of(file.file for winner in self._record.winners for file in winner.files)
         if len(self._record.formats) > 1:
             names |= {entry.output for entry in self._record.formats}
@@ -299,10 +299,10 @@ class Publisher:
             return True
         # A paused publisher may have seen an old output that has since been deleted. If old/output stayed free, that
         # publisher would wake up and move this job's own output there. A rename replaces an empty directory, so the
-        # occupant needs an entry.
-        occupant = self._make_temporary()
-        self._disk.mkdir(os.path.join(occupant, PLACEHOLDER))
-        rename_unless_occupied(self._disk, occupant, instance.old)
+        # placeholder directory must not be empty.
+        placeholder = self._make_temporary()
+        self._disk.mkdir(os.path.join(placeholder, PLACEHOLDER))
+        rename_unless_occupied(self._disk, placeholder, instance.old)
         return True
 
     def _refuse_if_still_there(self, job: JobId) -> None:
@@ -343,7 +343,8 @@ def retract(paths: StagingPaths, disk: Disk, prove_access: Callable[[], None] = 
         is_published = _retract_once(paths, disk)
         prove_access()
     if disk.stat(paths.parent) is not None:
-        # The masters end the job on this answer, so a power failure must undo neither the fence nor the publication.
+        # The masters end the job based on this result, so a power failure must undo neither the fence nor the
+        # publication.
         disk.sync_directory(paths.parent)
     hide_withdrawn_output(paths, disk)
     failpoint("commit.retract.after")

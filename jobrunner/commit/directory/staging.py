@@ -90,7 +90,7 @@ def staging_gone(paths: StagingPaths, disk: Disk) -> StageGone:
 
 
 def find_instance(paths: StagingPaths, disk: Disk) -> InstanceDirectory | None:
-    """Return the current instance, or None if the staging directory is gone."""
+    """Return the `commit/<instance>/` directory, or None if the staging directory is gone."""
     try:
         names = disk.list(paths.commit)
     except (FileNotFoundError, NotADirectoryError):
@@ -120,7 +120,7 @@ def clean_up(paths: StagingPaths, disk: Disk) -> bool:
             disk.remove_tree(paths.trash)
         if disk.stat(paths.staging) is None and disk.stat(paths.trash) is None:
             failpoint("commit.cleanup.after")
-            # The sentinel goes last, because a worker that repeats an interrupted cleanup needs it as proof of access.
+            # Delete the sentinel last: a worker that repeats an interrupted cleanup needs it as proof of access.
             return delete_sentinel(paths, disk)
     raise OSError(errno.EBUSY, "another process keeps recreating it", paths.staging)
 
@@ -144,7 +144,7 @@ def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
             continue
         is_unpublished = True
         if isinstance(disk, PosixDisk) and _has_link(instance.old, below=paths.parent):
-            continue  # A publisher creates no links, and this one would make us move somebody else's directory.
+            continue  # Publishers create no symlinks. Following this link could move another user's directory.
         is_occupied = bool(disk.list(os.path.dirname(instance.old)))
         if is_occupied and disk.list(instance.old) not in ([], [PLACEHOLDER]):
             if not rename_unless_occupied(disk, instance.old, paths.output):

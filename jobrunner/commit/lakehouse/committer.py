@@ -203,7 +203,7 @@ class LakehouseCommitter(OutputCommitter):
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> "LakehouseAttempt":
         job = self._job
-        if is_local(self._directory.url):  # A claim would create the directories of a missing mount.
+        if is_local(self._directory.url):  # If the mount is missing, the claim must not create its directories.
             job.check_gate()
         claim = f"{job.staging}/attempts/{token}"
         is_new = self._directory.claim(claim)
@@ -231,7 +231,7 @@ class LakehouseCommitter(OutputCommitter):
         return commit.report
 
     def _is_empty_first_load(self, report: RunReport) -> bool:
-        """Return True if a first incremental load has no rows or schema for the new table. The next run tries again."""
+        """Return True if a first incremental load has neither rows nor a schema, and so cannot create the table."""
         has_columns = self._target.layout is not None or self._target.rows is not None
         has_records = bool(report.rows_inserted or report.rows_rejected)
         return self._plan.output.new_files is not None and not has_columns and not has_records
@@ -321,10 +321,11 @@ def _input_locations(request: OutputRequest) -> Iterator[str]:
 
 
 def _check_location(address: TableAddress, location: str, request: OutputRequest, *, is_new: bool) -> None:
-    """Check that files can be written there, and that a new Delta table does not adopt a directory with other files."""
-    names = []  # The entries that a new table would adopt.
+    """Check that `location` is writable, and that the directory of a new Delta table has no unrelated files."""
+    names = []  # The existing entries in the directory of a new table.
     if is_local(location):
-        if is_new or not exists(location):  # With write.metadata.path, only data files create it.
+        # An Iceberg table with write.metadata.path has no directory until its first data file is written.
+        if is_new or not exists(location):
             check_placement(location, request.inputs)
         elif not os.access(location, os.W_OK | os.X_OK):
             raise SpecError(f"output: no permission to write in {location}")

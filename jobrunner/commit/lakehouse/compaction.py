@@ -2,8 +2,8 @@
 
     group the small files of each partition ─► write one file for each group ─► commit the groups that are unchanged
 
-pyiceberg has no compaction, and deltalake's deletes expired log entries even if told not to, after which a delayed
-commit could be applied again (findings/delta_compaction_ignores_options.sh).
+pyiceberg has no compaction, and deltalake's compaction deletes expired log entries regardless of its options, after
+which a delayed commit could be applied again (findings/delta_compaction_ignores_options.sh).
 """
 
 import logging
@@ -120,8 +120,8 @@ class _Compaction:
         self._directory = open_directory(self._snapshot.location)
         id = new_job_id(wall_ms(), secrets.randbits(80))
         self._job = TableJob(self._directory, address, id, OutputSection())
-        self._written: list[tuple[DataFile, list[ScanFile]]] = []  # Each new file, with those that it replaces.
-        self._sent: set[str] = set()  # The files of all attempted commits, since one that fails may still apply.
+        self._written: list[tuple[DataFile, list[ScanFile]]] = []  # Each new file, with the files it replaces.
+        self._sent: set[str] = set()  # The files of all attempted commits, since a failed commit may still apply.
         self._transactions: list[UUID] = []
         self._change = TableChange("append", [])  # The change that was tried last.
 
@@ -133,7 +133,8 @@ class _Compaction:
             logger.warning("%s: another engine must compact %d files with %s", self._address, unsupported, limits)
         groups = list(_groups(scan.files, partitions))
         copied = replace(scan, files=[file for files in groups for file in files])
-        if problems := file_problems(self._directory.url, copied):  # `verify` would not find the damage in a copy.
+        # Once corrupt data is rewritten, `verify` can no longer detect it.
+        if problems := file_problems(self._directory.url, copied):
             raise CorruptData(f"cannot compact {self._address}: {problems[0]}", url=self._directory.url)
         try:
             for files in groups:
@@ -197,7 +198,7 @@ def _codec(files: Iterable[ScanFile]) -> Compression:
 
 
 def _groups(files: Iterable[ScanFile], partitions: Mapping[str, FilePartition]) -> Iterator[list[ScanFile]]:
-    """Yield the files to combine. They stay in order, so that the statistics of ascending keys still rule out files."""
+    """Yield the files to combine. Order is preserved, so that min/max statistics on sorted keys stay selective."""
     groups: dict[FilePartition, list[ScanFile]] = {}
     sizes: dict[FilePartition, int] = {}
     for file in files:

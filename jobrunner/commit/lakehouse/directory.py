@@ -30,7 +30,7 @@ class TableDirectory(Protocol):
         ...
 
     def put_new(self, path: str, data: bytes) -> None:
-        """Like `put`, unless the file exists. Of concurrent calls, any may win."""
+        """Like `put`, but do nothing if the file exists. If calls race, any of them may win."""
         ...
 
     def claim(self, path: str) -> bool:
@@ -51,7 +51,7 @@ class TableDirectory(Protocol):
         ...
 
     def delete(self, *paths: str) -> None:
-        """Delete those of the files that exist, in any order."""
+        """Delete the files in any order, ignoring missing files."""
         ...
 
     def prune(self, directory: str) -> None:
@@ -66,7 +66,7 @@ def open_directory(url: str) -> TableDirectory:
 
 
 class _LocalDirectory:
-    """Others may write to a table, so no symbolic link in it is followed to create, list or delete files."""
+    """A local table directory. Other users may write to it, so creating, listing and deleting reject symlinks."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -102,7 +102,7 @@ class _LocalDirectory:
         return self._create(path, self._disk.open_new)
 
     def _create(self, path: str, create: Callable[[str], T]) -> T:
-        """Create a file and its parents, which another job may prune in between."""
+        """Create a file and its parents. Retry if another job prunes the empty parents concurrently."""
         self._refuse_links(os.path.dirname(path))
         full = f"{self.url}/{path}"
         for _ in range(_CREATE_TRIES):

@@ -1,7 +1,8 @@
 """The keys of the jobs that a table has committed.
 
 The transaction that adds a job's rows also stores a named version (an integer in the table's metadata) for its key, so
-a key is never committed twice or forgotten. It holds the low bits of the job's id, which locate the job's manifest.
+a key is never committed twice or forgotten. The integer is the low bits of the job's id, which locate the job's
+manifest.
 """
 
 import hashlib
@@ -15,7 +16,7 @@ _NUMBER_MASK = 2**63 - 1  # A version is a signed 64-bit integer.
 
 
 def key_name(text: str) -> str:
-    """Return the name of a key's version. It is a hash, because catalogs limit the names of properties."""
+    """Return the metadata name under which a key is stored. It is a hash, because catalogs restrict property names."""
     return f"key.{hashlib.sha256(text.encode()).hexdigest()[:32]}"
 
 
@@ -24,7 +25,7 @@ def key_number(job: JobId) -> int:
 
 
 def key_versions(job: JobId, key: JobKey | None) -> dict[str, int]:
-    """Return the versions that the transaction of a job sets."""
+    """Return the named versions that the transaction of a job sets."""
     if key is None:
         return {}
     return {key_name(key.text): key_number(job)}

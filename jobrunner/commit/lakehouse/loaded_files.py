@@ -2,14 +2,14 @@
 
     the table's versions ──► loaded/RECORD/SEGMENT ──► older segments, each more than twice as large as the next
 
-Segments are immutable. A publisher writes a new one, and its transaction then names that segment as the newest, so the
-record changes together with the rows. The new segment absorbs the small ones before it. A record of n files therefore
-has at most log2(n) + 1 segments, and a file is rewritten only O(log n) times.
+Segments are immutable. A publisher writes a new segment, and its transaction then marks that segment as the newest, so
+the record changes together with the rows. The new segment absorbs any small segments before it. A record of n files
+therefore has at most log2(n) + 1 segments, and a file is rewritten only O(log n) times.
 
 A segment's number has its generation in the high bits, and random low bits, since several publishers may try to write
-the same generation. Once the table has reached a generation, unreferenced segments of that or earlier ones are garbage.
+the same generation. Once the table has reached a generation, unreferenced segments up to that generation are garbage.
 
-RECORD is a number that the first load chooses. It tells apart tables that have had the same directory.
+RECORD is a number that the first load chooses. It distinguishes successive tables in the same directory.
 
 Source: Bentley and Saxe, Decomposable searching problems I: static-to-dynamic transformation, 1980.
 """
@@ -58,10 +58,10 @@ class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
     bytes: int
     mtime_ns: int
     etag: str
-    links: tuple[str, ...] = ()  # The paths as written, if symbolic links make them differ from the resolved one.
+    links: tuple[str, ...] = ()  # The paths as written, if they lead to the file through symbolic links.
 
     def change_in(self, file: "InputFile | FileVersion") -> str:
-        """Describe how a file differs from this version, or return "". What the store does not report is ignored."""
+        """Describe how a file differs from this version, or return "". Unavailable metadata is ignored."""
         if file.bytes != self.bytes and UNSIZED not in (file.bytes, self.bytes):
             return f"it had {self.bytes} bytes and has {file.bytes}"
         if file.etag and self.etag:
@@ -82,8 +82,8 @@ class _Segment(msgspec.Struct, frozen=True):
     files: int
     blocks: list[bytes]  # Each is a compressed dict of versions by `file_key`.
     older: list[_SegmentLink]  # All other segments of the record, from the oldest.
-    tables: dict[str, TablePosition]  # All source tables, by id. Only the newest segment counts.
-    commit: tuple[JobId, int]  # The job that wrote it, and the version of the table that it committed on.
+    tables: dict[str, TablePosition]  # All source tables, by id. Read only from the newest segment.
+    commit: tuple[JobId, int]  # The job that wrote the segment, and the base version of its commit.
 
     def links(self) -> list[_SegmentLink]:
         """Return the older segments and this one."""
@@ -158,7 +158,7 @@ def read_loaded_files(address: TableAddress, snapshot: TableSnapshot | None) -> 
                 return record.read()
             except _DamagedRecordError as error:
                 # A concurrent job may have absorbed and deleted a segment while we read. The record is damaged only if
-                # the table still names the same one.
+                # the table still points to the same newest segment.
                 snapshot = open_table(address).load()
                 if snapshot is not None and snapshot.version_of(_SEGMENT) == record.segment:
                     raise _damaged(address, error) from None
@@ -202,10 +202,10 @@ def _loaded_meanwhile(source: str, address: TableAddress) -> SpecError:
 def write_segment(
     location: str, snapshot: TableSnapshot | None, job: JobId, new_files: NewFiles, *, replaces: bool
 ) -> dict[str, int]:
-    """Store the record with the new files, or with only those if it `replaces` the old one.
+    """Write a segment that adds the new files to the record. With `replaces`, earlier files are dropped from it.
 
-    Return the versions with which a commit on `snapshot` makes it the table's record. Raises an exception other than
-    JobrunnerError if a later commit has deleted a segment, like any commit that loses a race.
+    Return the named versions that a commit on `snapshot` must set to activate the segment. If a later commit has
+    deleted an older segment, the exception is not a JobrunnerError, so the caller retries it as a conflict.
     """
     record_id = _record_id_of(job)
     generation = 1
@@ -236,7 +236,7 @@ def write_segment(
 
 
 def record_positions(new_files: NewFiles, snapshot: TableSnapshot | None, mark: JobMark) -> None:
-    """Commit the versions of source tables without any rows, unless the record has changed since it was read."""
+    """Commit the positions reached in source tables, adding no rows. Do nothing if the record has changed."""
     if snapshot is not None and snapshot.version_of(_SEGMENT) == new_files.base:
         snapshot.layout("append")  # Refuses a table that we must not write.
         versions = write_segment(snapshot.location, snapshot, mark.job, new_files, replaces=False)
@@ -244,7 +244,7 @@ def record_positions(new_files: NewFiles, snapshot: TableSnapshot | None, mark: 
 
 
 def delete_unused_segments(address: TableAddress, job: JobId) -> None:
-    """Delete unused segments after a job has ended. An error only leaves them to the next job."""
+    """Delete unused segments after a job has ended. Errors are only logged, since the next job tries again."""
     try:
         with table_errors("clean up the record of loaded files of", address):
             snapshot = open_table(address).load()
@@ -264,7 +264,7 @@ def _generation_of(segment: int) -> int:
 
 
 class _RecordFiles:
-    """The files of the record that one version of a table names. The methods raise _DamagedRecordError and OSError."""
+    """The segment files that one version of a table refers to. Methods raise _DamagedRecordError and OSError."""
 
     def __init__(self, snapshot: TableSnapshot) -> None:
         self.id = snapshot.version_of(_RECORD)

@@ -89,7 +89,7 @@ def _submitted_address(directory: TableDirectory, sentinel: str) -> TableAddress
 
 
 def location_of(url: str, format: object = None) -> str:
-    """Return the directory of the table that the user calls `url`. With `format`, it need not exist yet."""
+    """Resolve a path or an identifier to the table's directory. With `format`, the table need not exist yet."""
     table_format = _table_format(format)
     if not is_identifier(url):
         return canonical_url(url)
@@ -134,9 +134,9 @@ class TableLocation:
     def discard(self, job: JobId) -> None:
         if self.delete_if_over(job):
             return
-        dead = self._job(job)
-        if dead.record() is None or not self._directory.exists(dead.gate):
-            dead.clean_up()
+        abandoned = self._job(job)
+        if abandoned.record() is None or not self._directory.exists(abandoned.gate):
+            abandoned.clean_up()
 
     def delete_if_over(self, job: JobId) -> bool:
         staging = f"{STAGING}/{job}"
@@ -176,7 +176,7 @@ class TableLocation:
             number = snapshot.version_of(key_name(key))
         if number is None:
             return None
-        # List the staging first. A job that finishes between the two listings would otherwise appear in neither.
+        # List the staging directory first, or a job that finishes between the two listings would appear in neither.
         files = [*self._directory.names(STAGING), *self._directory.names(COMMITS)]
         names = filter(_JOB_ID.fullmatch, (file.removesuffix(".json") for file in files))
         for id in map(JobId, names):
@@ -290,7 +290,10 @@ class TableOutput(Output, frozen=True, kw_only=True):
 
 
 def open_table_output(url: str, given_format: object = None) -> TableOutput | None:
-    """Open the table at `url`, or return None if none is given by a format or detected. Raises SpecError or OSError."""
+    """Open the table at `url`. Return None if no format is given and no table is found.
+
+    Raises SpecError or OSError.
+    """
     format = _table_format(given_format)
     address = _address_of(url, format)
     if address is None:
@@ -305,7 +308,7 @@ def open_table_output(url: str, given_format: object = None) -> TableOutput | No
 
 
 def open_kept_records(url: str, given_format: object = None) -> KeptRecords | None:
-    """Like `open_table_output`, for the records that all committed jobs have kept."""
+    """Like `open_table_output`, but open the bad records of all committed jobs."""
     address = _address_of(url, _table_format(given_format))
     if address is None:
         return None

@@ -1,7 +1,7 @@
 """The committer's part of a merge: the files that its tasks search, and its conflicts with other writers.
 
-A merge reads one version of the table, and may commit on a later one if it would have had the same result there. That
-is so if the files that hold its keys are unchanged, and no file that is new or changed can hold any of its keys.
+A merge reads one version of the table, and may commit on a later version if the result would be the same. This is the
+case if the files that hold its keys are unchanged, and no file that is new or changed can hold any of its keys.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def combine_footprints(files: Iterable[bytes]) -> Footprint:
         for footprint in footprints:
             replaced += footprint.replaced
             kept += footprint.kept
-            if footprint.keys is not None:  # Only one task reports them.
+            if footprint.keys is not None:  # Only one task reports the keys.
                 keys = footprint.keys
     return Footprint(keys, replaced, kept)
 

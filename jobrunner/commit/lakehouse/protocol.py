@@ -1,15 +1,16 @@
 """The transactions that publish or abort a job in a table, and the cleanup afterwards.
 
-A job commits at most one transaction, which leaves its mark in the table: "committed" or "aborted". Every process looks
-for the mark and commits on the very version in which it looked, so of two racing processes only one succeeds. After any
-error it loads the table and looks again, which is also how a successor continues after a crash.
+A job commits at most one transaction, which leaves its mark in the table: "committed" or "aborted". Every process
+checks a version for the mark and bases its commit on that same version, so only one of two racing processes succeeds.
+After any error, a process reloads the table and checks again, which is also how a successor continues after a crash.
 
     publish:  load ─► no mark? ─► check the files ─► write COMMIT.json ─► GATE exists? ─► commit files and mark
     abort:    delete GATE ─► COMMIT.json exists? ─► load ─► no mark? ─► commit only the mark ─► delete the files
 
 An error never proves that a commit was not applied, or will not be: a gateway may have sent the request twice. So no
 file that a transaction refers to is deleted before the table has the job's mark. The commit of the mark "aborted" is
-called the fence. A catalog may reject the fence too, so each transaction records a state that says what is safe then:
+called the fence. A catalog may reject the fence too, so each transaction records a state that determines the outcome in
+that case:
 
     ended      nothing can happen     the job fails, and its files are deleted
     rejected   a copy may be applied  the job fails, and keeps its files
@@ -79,7 +80,7 @@ STAGING = f"{ROOT}/table/staging"
 COMMITS = f"{ROOT}/table/commits"
 KEPT = f"{ROOT}/table/bad_records"  # Vacuuming and the removal of orphan files leave hidden directories alone.
 
-_CONFLICTS_MAX = 200  # Commits that other writers may win before a job gives up.
+_CONFLICTS_MAX = 200  # A job gives up after this many conflicts with other writers.
 _BACKOFF = Backoff(first_s=0.02, max_s=2.0)
 _STATE_FILE = re.compile(r"/(?P<transaction>[0-9a-f-]{36})\.(?P<state>open|rejected|ended)$")
 
@@ -109,7 +110,7 @@ class TableManifest(msgspec.Struct, frozen=True):
 
 
 def read_json(directory: TableDirectory, path: str, kind: type[T]) -> T | None:
-    """Return one of our files, or None if it does not exist. Raises CorruptData."""
+    """Read and decode a JSON file. Return None if it does not exist. Raises CorruptData."""
     try:
         if is_local(directory.url) and not directory.exists(path):  # This refreshes the cache of an NFS client.
             return None
@@ -140,7 +141,7 @@ class TableJob:
         else:
             self.data = job
         self.kept = f"{KEPT}/{job}"
-        # A host that has its own file at the path of a SQLite catalog would commit to that one.
+        # This sentinel detects a host that has a different SQLite catalog at the same path.
         self._catalog_sentinel = address.catalog_file and f"{address.catalog_file}.{job}"
 
     def data_path(self, name: str, token: int) -> str:
@@ -171,7 +172,7 @@ class TableJob:
         return self.directory.exists(self.manifest_path)
 
     def stored_commit(self) -> Commit | None:
-        """Return what the job's manifest says, or None if there is none. Raises CorruptData."""
+        """Return the commit in the job's manifest, or None if there is no manifest. Raises CorruptData."""
         stored = read_json(self.directory, self.manifest_path, TableManifest)
         if stored is None:
             return None
@@ -205,9 +206,10 @@ class TableJob:
     # --- publishing ---
 
     def publish(self, target: LakehouseTarget, record: CommitRecord, base: int | None = None) -> Commit | None:
-        """Commit the winners' files unless that has happened. Return the commit if this call has made it.
+        """Commit the winners' files unless they are already committed. Return the commit if this call has made it.
 
-        `base` is a version from before the submission. Raises CommitRefused, CorruptData, StorageFailed.
+        `base` is a table version from before the submission, which therefore cannot have the job's mark. Raises
+        CommitRefused, CorruptData, StorageFailed.
         """
         if not is_object_store(self.address.name):  # A catalog must not be opened without proof of access.
             return self._publish(target, record, loading=None)
@@ -278,7 +280,7 @@ class TableJob:
     def _write_loaded_files(
         self, target: LakehouseTarget, record: CommitRecord, snapshot: TableSnapshot | None
     ) -> dict[str, int]:
-        """Return the versions that add the job's incremental input to the table's record of loaded files."""
+        """Return the named versions that add the job's incremental input to the table's record of loaded files."""
         if record.new_files is None:
             return {}
         replaces = target.mode == "overwrite"
@@ -328,7 +330,7 @@ class TableJob:
 
     def _write_manifest(self, manifest: Manifest, version: int | None = None) -> None:
         """Write the manifest of a committed job. Only the process that made the commit knows its `version`."""
-        if self.address.kind == "iceberg":  # A Delta table needs no more than its directory.
+        if self.address.kind == "iceberg":  # A Delta table is identified by its directory alone.
             self.directory.put(ADDRESS_FILE, msgspec.json.encode(self.address))
         if version is None:
             if self._has_manifest():
@@ -365,7 +367,7 @@ class TableJob:
         return layout, list(map_urls(inspect, manifest.parts, urls=[self.directory.url]))
 
     def _footprint(self, record: CommitRecord) -> Footprint:
-        """Read what the winners of a merge have reported. Raises CorruptData, OSError."""
+        """Read and combine the footprints of a merge's winning attempts. Raises CorruptData, OSError."""
         sizes = {}
         for winner in record.winners:
             for file in winner.files:
@@ -387,10 +389,10 @@ class TableJob:
         loading: _Loading | None = None,
     ) -> JobOutcome:
         """Call `commit` on the latest version until the table has a mark of the job, and return that mark."""
-        forget_results()  # A submitter that finishes an earlier job must plan on the result.
+        forget_results()  # A submitter that finishes an earlier job must not plan with a stale cached snapshot.
         failures = conflicts = 0
         error: Exception | None = None
-        tried: int | None = None
+        tried_version: int | None = None
         transactions: list[uuid.UUID] = []
         while True:
             try:
@@ -398,17 +400,18 @@ class TableJob:
                 # was applied, and repeating it would append the rows twice.
                 snapshot, marked = loading.result() if loading and error is None else self._load()
                 if snapshot is not None and marked:
-                    if transactions and not self.directory.exists(self.sentinel):  # Cleanup has missed their files.
+                    # Cleanup has already run, so it missed the files of these transactions.
+                    if transactions and not self.directory.exists(self.sentinel):
                         snapshot.delete_unapplied(self.job, transactions)
                         self._delete_staging()
                     return marked
                 version = _version_of(snapshot)
                 if isinstance(error, JobrunnerError):  # No other process has left a mark, so the refusal is final.
                     break
-                if error is not None and version != tried and conflicts < _CONFLICTS_MAX:
+                if error is not None and version != tried_version and conflicts < _CONFLICTS_MAX:
                     failures -= 1  # Another writer has committed, so the error was a lost race.
                     conflicts += 1
-                tried = version
+                tried_version = version
                 transactions.append(uuid.uuid4())
                 commit(snapshot, JobMark(self.job, outcome, transactions[-1]))
                 return outcome
@@ -459,7 +462,7 @@ class TableJob:
         def fence(snapshot: TableSnapshot | None, mark: JobMark) -> None:
             self.prove_access()
             table_id = snapshot.table_id if snapshot else ""
-            if stored.layout.table_id not in ("", table_id):  # Under another name, the table may have the job's files.
+            if stored.layout.table_id not in ("", table_id):  # A renamed table may still use the job's files.
                 raise SpecError(
                     f"{self.address} was renamed, dropped or replaced during the commit: give it its name back, or "
                     f"if it is gone, delete {shown_url(self.directory.url)}/{self.record_path}"
@@ -502,11 +505,11 @@ class TableJob:
         url = self.directory.url
         close_gate = partial(self.directory.delete, self.gate)
         has_sentinel = partial(self.directory.exists, self.sentinel)
-        early = [] if self._catalog_sentinel else [close_gate]  # A host with another catalog must change nothing.
-        had_sentinel, has_manifest, *_ = concurrently(url, has_sentinel, self._has_manifest, *early)
+        early_steps = [] if self._catalog_sentinel else [close_gate]  # A host with another catalog must change nothing.
+        had_sentinel, has_manifest, *_ = concurrently(url, has_sentinel, self._has_manifest, *early_steps)
         # Nothing is deleted until the outcome is final, or a delayed commit would add missing files to the table.
         if has_manifest:
-            if not early:
+            if not early_steps:
                 close_gate()
             outcome = JobOutcome.COMMITTED
         else:
@@ -545,7 +548,7 @@ class TableJob:
                 snapshot.delete_unapplied(self.job, transactions)
 
     def _delete_staging(self) -> None:
-        # The sentinel goes last. A publisher that wakes up late takes its absence to mean that cleanup is over.
+        # Delete the sentinel last. A publisher that wakes up late takes its absence to mean that cleanup is over.
         directory = self.directory
         directory.delete(*(path for path in directory.files(self.staging) if path != self.sentinel))
         concurrently(directory.url, lambda: directory.delete(self.sentinel), lambda: directory.prune(self.staging))
@@ -561,7 +564,7 @@ class TableJob:
         return self.directory.exists(self.record_path) and self._mark() == JobOutcome.COMMITTED
 
     def committed_manifest(self) -> TableManifest | None:
-        """Return the job's manifest if it has committed, even if its publisher died before storing that."""
+        """Return the job's manifest if it has committed, even if its publisher died before writing the manifest."""
         unfinished = self.record()  # Read first, because cleanup writes the manifest before it deletes the record.
         stored = read_json(self.directory, self.manifest_path, TableManifest)
         if stored is None and unfinished is not None and self._mark() == JobOutcome.COMMITTED:
@@ -587,7 +590,10 @@ class TableJob:
             return self._load()[1]
 
     def _load(self, *, unmarked_version: int | None = None) -> tuple[TableSnapshot | None, JobOutcome | None]:
-        """Return the latest version, and the job's mark in it. To look for that, deltalake reads the log again."""
+        """Return the latest snapshot and the job's mark in it.
+
+        The search for the mark is skipped in `unmarked_version`, because it makes deltalake read the log again.
+        """
         snapshot = open_table(self.address).load()
         if snapshot is None or snapshot.version == unmarked_version:
             return snapshot, None
@@ -599,7 +605,10 @@ def _version_of(snapshot: TableSnapshot | None) -> int | None:
 
 
 def check_creatable(address: TableAddress, layout: TableLayout) -> None:
-    """Raise SpecError if the library rejects a new table's layout. Found later, that error would also block aborts."""
+    """Raise SpecError if the library rejects a new table's layout.
+
+    This is checked early because an abort may have to create the table too, and would fail in the same way.
+    """
     if not layout.table_id:
         with table_errors("create", address):
             open_table(address).check_new(layout)
@@ -613,7 +622,7 @@ def check_table(
     job: JobId,
     footprint: Footprint,
 ) -> TableLayout | None:
-    """Raise SpecError unless the job's files still belong in this version of the table. Return its new layout."""
+    """Raise SpecError unless the job's files can be committed on this snapshot. Return the table's new layout."""
     from jobrunner.data.formats.lakehouse.evolution import next_layout
 
     address = target.address

@@ -1,9 +1,10 @@
-"""The output files of one attempt on an object store: durable, but not yet released. Runs in slot processes.
+"""The output files of one attempt on an object store: durable, but not yet visible. Runs in slot processes.
 
     open_store_attempt ──► create(file) ──► write ... ──► seal() ──► [OutputFile]   durable; a publisher releases them
                                              <n>.begun    sealed.json
 
-Attempts never release their own files, so a losing attempt's files never become visible.
+To release a file is to move it to its final path. Only publishers do that, so a losing attempt's files never become
+visible.
 """
 
 import threading
@@ -117,14 +118,14 @@ def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, at
     """Delete the files of a losing or crashed attempt. Idempotent. Must not be called for a winner."""
     identity = {"partition": partition, "attempt": attempt, "token": token}
     markers = store.list_files(paths.attempt(**identity))
-    # The markers go last. If they went first, a crash would leave uploads that no retry of this step could find.
+    # Delete the markers last. Otherwise a crash would leave uploads that no retry of this step could find.
     withdraw_begun(paths, store, markers)
     store.delete_many(store.list_files(paths.data(**identity)))
     store.delete_many(markers)
 
 
 def is_inside_output(paths: StorePaths, store: ObjectStore, staged: StagedObject) -> bool:
-    """Return whether a handle that was read from the store, which others may write to, stays inside the output."""
+    """Return whether a staged object's paths are inside the output. They are untrusted, as others may write there."""
     is_upload = staged.source != staged.target and (store.kind == "multipart" or scheme_of(paths.url) == "s3")
     if is_upload:
         named = [staged.target]
@@ -145,7 +146,7 @@ def withdraw_begun(paths: StorePaths, store: ObjectStore, markers: list[str]) ->
 
     batches = map_urls(read, [path for path in markers if path.endswith(".begun")], urls=[paths.url])
     own = [staged for batch in batches for staged in batch if is_inside_output(paths, store, staged)]
-    pending = [staged for staged in own if staged.target != staged.source]  # Others may be committed files.
+    pending = [staged for staged in own if staged.target != staged.source]  # Files staged in place may be committed.
     concurrently(paths.url, *(partial(store.withdraw, staged) for staged in pending))
 
 

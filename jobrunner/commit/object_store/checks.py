@@ -83,14 +83,14 @@ def probe_location(probe: Callable[[ObjectStore, str], T], url: str, inputs: Ite
 def caveats(store: StoreCapabilities) -> list[str]:
     """Return user-facing descriptions of the guarantees that outputs on this store lack."""
     if store.kind == "manifest":
-        texts = ["files are not renamed to their part names: read the output with jobrunner.open_output"]
+        descriptions = ["files are not renamed to their part names: read the output with jobrunner.open_output"]
     else:
-        texts = ["part files appear one by one before _SUCCESS does: wait for it, or use jobrunner.open_output"]
+        descriptions = ["part files appear one by one before _SUCCESS does: wait for it, or use jobrunner.open_output"]
     if not store.create:
-        texts.append("the store ignores conditional requests: two clusters writing the same output can conflict")
+        descriptions.append("the store ignores conditional requests: two clusters writing the same output can conflict")
     if not store.swap:
-        texts.append(_NO_REPLACE)
-    return texts
+        descriptions.append(_NO_REPLACE)
+    return descriptions
 
 
 def check_tree_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> OutputTarget | None:

@@ -200,7 +200,7 @@ class StorePublisher:
         paths = self._paths
         store = self._store
         reserved = read_reservation(paths, store)
-        if reserved:  # Without a reservation nothing is released, and _SUCCESS alone decides.
+        if reserved:  # Without a reservation, no files are released, so the lock is not needed.
             lock_output(paths, store)
         current = inspect_store_output(paths, store)
         if current.job == paths.job:
@@ -208,7 +208,7 @@ class StorePublisher:
             return True
         if not current.is_free:
             # Read STAGE.json after the output. Otherwise a publisher could pause between the reads until its job is
-            # over, and then take the output of a later job for the one that it is meant to replace.
+            # over, and then mistake a later job's output for the output that it should replace.
             reserved = read_reservation(paths, store)
         if reserved is None:
             # Another worker may have published the job and cleaned up between the two reads above.
@@ -221,7 +221,7 @@ class StorePublisher:
             return False
         refuse_dropped_partitions(self._record, current.parts)
         failpoint("commit.record.temp")
-        # The record precedes every visible change, so that `recover` can finish the job if its cluster is lost.
+        # Write COMMIT.json before any visible change, so that `recover` can finish the job if its cluster is lost.
         _, staged, files, present = concurrently(
             paths.url,
             lambda: store.put(paths.record, encode_record(self._record)),
@@ -237,8 +237,8 @@ class StorePublisher:
             if is_reservation_gone:  # This job can no longer publish, so keep the old output.
                 return self._refuse_unless_published()
             # Save the old manifest first: after a crash, a retraction restores it from this copy. Then delete it before
-            # any part is overwritten, or readers would take a mixture of two jobs for a complete output. The delete
-            # names a version, so a publisher that wakes up late cannot remove a newer _SUCCESS.
+            # any part is overwritten, or readers would mistake a mixture of two jobs for a complete output. The delete
+            # is conditional on the version, so a publisher that wakes up late cannot remove a newer _SUCCESS.
             store.put(paths.replaced, current.data)
             if not self._is_manifest and not store.delete_version(paths.success, current.version):
                 return False
@@ -246,8 +246,8 @@ class StorePublisher:
         self._release_winners(files, present)
         failpoint("commit.move.all")
         if not self._is_manifest and self._record.mode != "error":
-            # This cannot wait for cleanup. A reader that lists the directory once _SUCCESS is there would take the old
-            # parts for results.
+            # This cannot wait for cleanup. A reader that lists the directory once _SUCCESS is there would mistake the
+            # old parts for results.
             self._delete_replaced()
         if is_reservation_gone:
             return self._refuse_unless_published()
@@ -286,7 +286,7 @@ class StorePublisher:
             raise CommitRefused(f"{url} exists (the output of {current.job})", url=self._paths.url)
 
     def _confirm_published(self) -> bool:
-        """Return whether the output is this job's. Every publication ends here, so also delete records written late."""
+        """Return whether the output belongs to this job, and delete any records written after its cleanup."""
         inspect = partial(inspect_store_output, self._paths, self._store)
         current, _ = concurrently(self._paths.url, inspect, self._delete_late_records)
         return current.job == self._paths.job
@@ -362,8 +362,8 @@ class StorePublisher:
             released = set(compress(free, results))
             sizes = self._store.list_sizes(self._paths.output)
             confirmed = {target: size for target, size in sizes.items() if target in released}
-        others = [target for target, entry in files.items() if confirmed.get(target) != entry.file.bytes]
-        concurrently(url, *(partial(self._release_file, target, *files[target]) for target in others))
+        unconfirmed = [target for target, entry in files.items() if confirmed.get(target) != entry.file.bytes]
+        concurrently(url, *(partial(self._release_file, target, *files[target]) for target in unconfirmed))
 
     def _release(self, staged: StagedObject | None) -> bool:
         """Release a file. Return False if its source is gone."""
@@ -380,7 +380,8 @@ class StorePublisher:
             self._refuse_foreign(head, target)
             self._release(staged)
             # A missing source may mean that another publisher has released the file, or that it was withdrawn. Only the
-            # metadata of the target tells which, since a part of the old output may have the same name and size.
+            # metadata of the target distinguishes the two cases, since a part of the old output may have the same name
+            # and size.
             head = self._store.head(target)
             if not self._is_written_by(head, winner):
                 head = None
@@ -480,9 +481,11 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
     withdrawals = []
     if current.job == paths.job:
         kept |= {paths.part(part.path) for part in current.parts if part.path}
-        # These are found only through the staging files, so they are deleted first, or a crash would orphan them.
+        # Unpublished and replaced files can be found only through the staging files. Delete them first, or a crash
+        # would orphan them.
         withdrawals = [partial(withdraw_unpublished, paths, store), partial(delete_replaced, paths, store)]
-        if store.kind == "manifest":  # A replacement has not consumed the reservation, which only the marker names.
+        # Replacing _SUCCESS leaves the reservation unused. Withdraw it while STAGE.json still records it.
+        if store.kind == "manifest":
             withdraw_success(paths, store, reserved)
         else:
             withdrawals.append(partial(withdraw_success, paths, store, reserved))

@@ -40,9 +40,9 @@ _decoder = msgspec.json.Decoder(Marker)
 
 
 def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prove_access: Callable[[], None]) -> None:
-    """Reserve _SUCCESS if the store can withdraw that, and write STAGE.json.
+    """Reserve _SUCCESS if the store can withdraw reservations, and write STAGE.json.
 
-    Raises CommitRefused if the plan relies on conditional requests, and the store ignores those of this worker.
+    Raises CommitRefused if the plan relies on conditional requests, and the store ignores this worker's conditions.
     """
     reserved = ""
 
@@ -72,7 +72,8 @@ def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prov
             store.delete(paths.sentinel)
 
     failpoint("commit.setup.before")
-    # An extra upload is harmless, so it can start early. Any other reservation has one path that all setups share.
+    # A redundant multipart upload is harmless, so it can start before the checks. Other stores must wait, because all
+    # setups reserve the same path.
     early = [reserve] if store.kind == "multipart" else []
     try:
         _, marker, *_ = concurrently(paths.url, prove_access, lambda: store.head(paths.marker), *early)
@@ -145,7 +146,7 @@ def withdraw_success(paths: StorePaths, store: ObjectStore, reserved: str | None
 
 
 def withdraw_unpublished(paths: StorePaths, store: ObjectStore) -> None:
-    """Withdraw what a published job has not released: the files of losers, and those that the record omits."""
+    """Withdraw a published job's unreleased files, which losing attempts wrote or COMMIT.json omits."""
 
     def read_winners() -> Sequence[Winner]:
         try:
