@@ -28,7 +28,7 @@ _call_numbers = itertools.count()
 
 
 class _Layer:
-    """The options of one call of `configure`. They apply to the whole program unless a `with` statement enters them."""
+    """The options of one call of `configure`. They apply to the whole program unless used in a `with` statement."""
 
     def __init__(self, options: Mapping[str, object]) -> None:
         self.options = options
@@ -110,7 +110,7 @@ def configured_options() -> DefaultOptions:
     """Return the defaults that apply to the current thread or task."""
     layers = _program_layers.copy()
     for layer in layers:
-        # Another thread may be between its call of `configure` and the `with` statement that makes the layer its own.
+        # Another thread may be between its call of `configure` and the `with` statement that makes the layer local.
         if layer.thread != threading.get_ident():
             layer.scope_known.wait(_ENTER_TIMEOUT_S)
             layer.scope_known.set()
@@ -126,7 +126,7 @@ def configured_options() -> DefaultOptions:
 
 
 def with_defaults(group: type[Group], given: Mapping[str, object]) -> Group:
-    """Return the options of a call, completed by those of `configure`. Raises TypeError for an unknown name."""
+    """Return the options of a call, with defaults from `configure`. Raises TypeError for an unknown name."""
     check_names(group, given)
     return select_options(group, _override(configured_options(), given))
 

@@ -168,7 +168,7 @@ def _calling_module() -> str:
 class Job(JobDefinition):
     r"""A job definition: a map and a reduce function, or several steps. Constructing a Job does not start it.
 
-    An argument that is left `UNSET` takes its value from `configure`, if that sets one.
+    An argument that is left `UNSET` takes its value from `configure`, if it is set there.
 
     Args:
         map: `map(record)` yields (key, value) pairs, or rows if it is the last function. `Step` has the details of this
@@ -194,7 +194,7 @@ class Job(JobDefinition):
             Relative paths are resolved against the current directory or the job file's directory.
         archives: Like `files`, but each is extracted into a directory named after the archive.
         requirements: Path of a uv.lock, pylock.toml or requirements.txt, or a list of lines. Workers install them once.
-        check_versions: By default, another version of an imported package on a worker fails the job. False only warns.
+        check_versions: Fail if a worker has a different version of an imported package (default). False only warns.
         depends_on: Files, directories, globs or URLs that the functions read through native code or other programs. A
             run with `resume` reuses no task after one of them has changed. They are not shipped.
         cpus: CPUs for each task. Defaults to one slot's share; a task that requests more occupies several slots.
@@ -203,16 +203,16 @@ class Job(JobDefinition):
         on_error: Action when `map` raises for a record: "fail" fails the job, "skip" counts and skips the record, and
             "keep" also stores it, for `open_output(url, name="bad_records")`. The job still fails if every call fails,
             or more calls than `max_error_rate` allows (by default, the setting `input.bad_records_max`).
-        retries: How often a call of `map` that raises is repeated.
+        retries: How many times a call of `map` that raises is repeated.
         retry_delay: Seconds before the first retry. Each further pause is twice as long, up to 60 s. Defaults to 1.
-        timeout: Seconds for one call of `map`, which then runs in a child process. A call that takes longer counts as
-            one that raised, and so does any call that ends its process twice. Inline runs ignore it.
+        timeout: Time limit in seconds for each call of `map`, which then runs in a child process. A call that times
+            out, or that crashes its process twice, is treated as if it had raised. Inline runs ignore it.
         reuse_processes: Allow one process to run several tasks of this job even if the functions keep state, such as a
             model in a `functools.cache`. The output must not depend on which tasks ran earlier in the process. A class
             with a `setup_slot` method implies this.
         concurrency: As in `Step`, for all async map functions, or for the job's only map function if none is async.
         rate_limit: Calls per second in the whole job, including retries and speculative attempts. It limits all async
-            map functions together, or all map functions if none is async. A Step can have its own instead.
+            map functions together, or all map functions if none is async. A Step can set its own limit instead.
 
     Raises:
         SpecError: An argument is invalid, or the arguments are incompatible.
@@ -335,7 +335,7 @@ class Job(JobDefinition):
         for job_input in self.inputs:
             step = first
             if job_input.map is not None:
-                step = replace(first, map=job_input.map)  # Validates this function against the step's other ones.
+                step = replace(first, map=job_input.map)  # Validates this function against the rest of the step.
             source = _source(job_input.urls, job_input.format, step.map)
             if job_input.incremental:
                 source = msgspec.structs.replace(source, incremental=IncrementalOptions(job_input.on_changed))
@@ -469,7 +469,7 @@ class GraphJob(Job):
         if self.inputs:
             raise SpecError("inputs= cannot be used for a dataset, which reads its own sources")
         maps = [stage.functions.map for stage in self.given_graph.stages if not stage.is_reduce]
-        if not any(map(is_fused, maps)):  # Streaming and mrjob get the messages for @whole_split functions.
+        if not any(map(is_fused, maps)):  # Streaming and mrjob are validated as @whole_split functions.
             self._check_maps(maps)
         for name in ("concurrency", "rate_limit", "retry_delay"):
             if getattr(self, name) is not None:
@@ -494,7 +494,7 @@ def job_from_graph(graph: JobGraph, *, module: str | None = None, **arguments: A
 
 
 def changed_job(job: Job, **changes: Any) -> Job:
-    """Return a job with other arguments, which still counts as defined in the original's module. Raises SpecError."""
+    """Return a copy of a job with changed arguments, keeping its defining module. Raises SpecError."""
     if not changes:
         return job
     changed = replace(job, **changes)

@@ -114,7 +114,10 @@ class LocalJob:
     def _run_stages(
         self, run: Callable[..., MapResult | OutputResult], tasks_of: Callable[[StageName], int], plan: JobPlan
     ) -> None:
-        """As on a cluster, a table is rewritten if a later task widens the schema (see master/apply/transitions.py)."""
+        """Run the stages in order.
+
+        As on a cluster, a task runs again if a later task widens the output schema (see master/apply/transitions.py).
+        """
         schemas = dict[str, str]()
 
         def run_and_seal(attempt: AttemptId) -> MapResult | OutputResult:
@@ -212,7 +215,7 @@ def run_planned(built: BuiltJob, settings: Settings) -> JobStatus:
 
 @contextmanager
 def _sample_isolated(job: JobGraph) -> Iterator[None]:
-    """Treat the planning as a task if it calls the map function on a sample, since the tasks would see its changes."""
+    """Isolate planning like a task if it calls the map function on a sample, so that no state leaks into the tasks."""
     if not job.samples_input or job.keeps_processes:
         yield
         return

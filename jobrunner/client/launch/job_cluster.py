@@ -1,4 +1,4 @@
-"""A job on an embedded cluster, which runs no other job meanwhile.
+"""Running a job on an embedded cluster, which serves one job at a time.
 
 Ctrl-C kills the job before the cluster stops, so that the job's files are cleaned up.
 """
@@ -128,7 +128,7 @@ def _send_and_follow(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: O
             if any(worker.slots and worker.state == WorkerState.LIVE for worker in client.cluster().workers):
                 return True
             with contextlib.suppress(JobrunnerError, OSError):  # The next run to this output reports what is left.
-                committer_for(built.plan).clean_up()  # Ray may have no capacity for hours.
+                committer_for(built.plan).clean_up()  # Waiting for a worker on Ray could take hours.
             return False
 
         cluster.on_crash_loop(abort)

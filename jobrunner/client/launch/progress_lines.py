@@ -1,4 +1,4 @@
-"""A job's progress as lines of text, for logs and for terminals that cannot draw."""
+"""A job's progress as lines of text, for logs and for terminals that cannot show progress bars."""
 
 import time
 from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""The files of `jobrunner replay`: the plan and code that workers keep of a failed job, and the attempt's output."""
+"""The files of `jobrunner replay`: the plan and code that workers keep for a failed job, and the attempt's output."""
 
 import hashlib
 import shutil

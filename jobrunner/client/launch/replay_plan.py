@@ -21,7 +21,7 @@ from jobrunner.support.spec.plan_values import InputPlan
 def plan_replay(
     plan: JobPlan, code: bytes, attempt: AttemptId, stores: Iterable[WorkStore], job: JobGraph | None
 ) -> tuple[JobPlan, bytes]:
-    """Return the plan and the code bundle for a replay, which keeps no work itself.
+    """Return the plan and the code bundle for a replay. The replay does not store its own finished work.
 
     With `job`, its functions replace the submitted ones. Raises SpecError if it does not fit the plan.
     """

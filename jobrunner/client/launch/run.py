@@ -62,7 +62,8 @@ atexit.register(skip_last_collection)  # Garbage collection at exit would take a
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
     """A job to run, and the place to run it."""
 
-    options: LaunchOptions  # Only those given. `load_settings` replaces `settings`, and `connect` replaces `cluster`.
+    # The options that the user passed. `load_settings` and `connect` are used instead of `settings` and `cluster`.
+    options: LaunchOptions
     load_settings: Callable[[], Settings]
     connect: "Callable[[], AbstractContextManager[Client]] | None"  # Set to use a running cluster and its settings.
     load_job: "Callable[[], JobRequest]"
@@ -75,8 +76,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 def run_job(launch: Launch, progress: Progress) -> Outcome:
     """Run a job until it has committed, failed or been killed.
 
-    Ctrl-C kills the job and stops its cluster, but on a running cluster it only ends the wait, unless the output is
-    temporary.
+    Ctrl-C kills the job and stops its embedded cluster. On an existing cluster, Ctrl-C only stops waiting and the job
+    continues, unless its output is temporary.
 
     Raises SpecError if the job or the options are invalid, and Unavailable or Unknown if no master responds.
     """
@@ -127,9 +128,9 @@ def run_query(
 def expecting_run(
     given: Mapping[str, object], preload: Sequence[str] = (), *, urls: Sequence[object] = ()
 ) -> Iterator[None]:
-    """Begin to start the embedded cluster of a `Job.run` with these options, while the block prepares the job.
+    """Start the fork server for a `Job.run` with these options in the background, while the block prepares the job.
 
-    `urls` are its other inputs and outputs, as the user gave them. They are only a hint for what to import early.
+    `urls` are the job's other inputs and outputs, as the user gave them. They are only a hint for what to import early.
     """
     if any("s3://" in str(url) for url in (given.get("input"), given.get("output"), *urls)):
         preload = [*preload, *_S3_MODULES]
@@ -200,7 +201,7 @@ def _result(outcome: Outcome) -> "JobResult":
 def follow_on_cluster(
     handle: "JobHandle", on_status: OnStatus | None, *, cluster_options: str, timeout_s: float | None = None
 ) -> Outcome:
-    """Wait for a job on a running cluster. Raises Unavailable at the timeout. Neither that nor Ctrl-C stops the job."""
+    """Wait for a job on a running cluster. A timeout (which raises Unavailable) or Ctrl-C leaves the job running."""
     from jobrunner.client.remote.handle import wait_for_end
     from jobrunner.protocol.status import limit_note_of
 
@@ -282,7 +283,7 @@ def _run_embedded(
 
 @contextmanager
 def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple[EmbeddedCluster, ClusterRecipe]]":
-    """Yield the kept cluster if it fits, or else a new one. Afterwards, keep it or stop it."""
+    """Yield the idle cluster if its configuration matches, or else a new cluster. On exit, keep it idle or stop it."""
     from jobrunner.cluster.embedded import prefork_embedded
     from jobrunner.cluster.idle_cluster import ClusterRecipe, keeper
     from jobrunner.cluster.prefork import next_inheritance
@@ -334,7 +335,7 @@ def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple
 
 
 def _needs_own_hash_seed(job: "JobGraph") -> bool:
-    """Return whether tasks must be forks of this program, because they may compare their `hash()` with its values.
+    """Return whether tasks must be forks of this program, so that `hash()` returns the same values in both.
 
     Otherwise they start from a fresh interpreter, as on any cluster, so that their work can be resumed.
     """

@@ -7,7 +7,7 @@ locks, kv, sessions     named locks and the key-value store, and the sessions th
 lease                   how long a client may rely on its locks
 worker_files            the logs and code that workers serve
 work_collector          `gc` for the finished work of failed jobs
-cluster_connection      the blocking connection to the masters that all of these use
+cluster_connection      the blocking connection to the masters that all of these modules use
 
 All calls block, except those of AsyncClient. A call whose outcome is indeterminate raises Unknown and can be retried.
 """

@@ -190,7 +190,7 @@ class Client:
     def job(self, id: str) -> JobHandle:
         """Return a handle for a previously submitted job, without contacting the masters.
 
-        `id` is that of a run, as in `JobHandle.id`. Raises SpecError if it is malformed.
+        `id` identifies a run, as in `JobHandle.id`. Raises SpecError if it is malformed.
         """
         try:
             return JobHandle(self._connection, parse_job_id(id))

@@ -43,7 +43,7 @@ class ClusterConnection:
     """A thread-safe, blocking connection to the masters."""
 
     def __init__(self, connect: Callable[[], "MasterClient"], limits: LimitsSection, options: str = "") -> None:
-        """Create a connection. `options` holds the equivalent CLI options for hints, such as "--dir .jobrunner"."""
+        """Create a connection. `options` selects the cluster in suggested commands, as in "--dir .jobrunner"."""
         self.options = options
         self._connect = connect
         self._limits = limits

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
-CLEAN_UP_S = 10.0  # How long to wait for a cleanup that no worker is busy with.
+CLEAN_UP_S = 10.0  # How long to wait for a cleanup that no worker is running.
 _CLEAN_UP_INTERVALS_MAX = 360
 _CLEAN_UP_ATTEMPTS_MAX = 2
 _NO_VERSION = (1 << 63) - 1  # Higher than any real version, so WaitJob returns early only if the job finishes.
@@ -340,7 +340,7 @@ def bad_input_lines(status: JobStatus, *, output_stays: bool) -> Iterator[str]:
 
 
 def job_warnings(status: JobStatus) -> Iterator[str]:
-    """Yield the warnings about a successful job's parameters and constructors, and those of its tasks."""
+    """Yield a successful job's warnings: unused parameters, slow setups, and warnings from its tasks."""
     yield from unread_warnings(status.notes.params_read, status.notes.params_unset)
     for warning in status.notes.warnings:
         yield f"on a worker: {warning}"
@@ -355,7 +355,7 @@ def job_warnings(status: JobStatus) -> Iterator[str]:
 
 
 def add_resume_note(error: BaseException, command: str = "") -> None:
-    """Note how to resume a job, given the command that submitted it as `status` shows it."""
+    """Add a note to `error` on how to resume the job. `command` is the submitting command, as `status` shows it."""
     if not command.startswith(("jobrunner streaming ", "jobrunner mrjob ")):  # They have no --resume.
         error.add_note(_resume_note(command))
 
@@ -363,15 +363,15 @@ def add_resume_note(error: BaseException, command: str = "") -> None:
 def _resume_note(command: str) -> str:
     if not command.startswith("jobrunner "):
         return "to reuse its finished tasks, run it again with resume=True"
-    if command.endswith("...") or HIDDEN in command:  # If pasted, it would run with other arguments.
+    if command.endswith("...") or HIDDEN in command:  # A truncated or masked command cannot be pasted.
         return "to reuse its finished tasks, run it again with --resume"
     words = shlex.split(command)
     if "--" in words:
         end = words.index("--")
     else:
         end = len(words)
-    kept = [word for word in words[:end] if word != "--resume"]
-    return f"to resume it: {shlex.join([*kept, '--resume', *words[end:]])}"
+    options = [word for word in words[:end] if word != "--resume"]
+    return f"to resume it: {shlex.join([*options, '--resume', *words[end:]])}"
 
 
 def reuse_report(status: JobStatus) -> Iterator[str]:
@@ -411,7 +411,7 @@ def _explain(error: JobrunnerError, status: JobStatus, cluster: str, *, is_resum
 
 
 def add_failure_notes(error: JobrunnerError, status: JobStatus, cluster: str) -> None:
-    """Note the failing record, where its stage is defined if there is no traceback, and how to replay the attempt."""
+    """Add notes to `error`: the failing record, the stage's label if there is no traceback, and the replay command."""
     reason = status.error
     if reason is None:
         return
@@ -419,7 +419,7 @@ def add_failure_notes(error: JobrunnerError, status: JobStatus, cluster: str) ->
         error.add_note(f"the record was {escape_controls(reason.record)}")
     if reason.message.startswith("bdb.BdbQuit"):
         error.add_note("a worker has no terminal: for breakpoint(), run the job with --inline, or inline=True")
-    for stage in status.stages:  # These exclude the commit tasks, which run no user code.
+    for stage in status.stages:  # Commit tasks run no user code and have no stage here, so they get no notes.
         if stage.label and f"/{stage.name}/" in (reason.task or "") and not reason.traceback:
             error.add_note(f"stage {stage.name} runs {stage.label}")
         if f"/{stage.name}/" in (reason.attempt or ""):
@@ -456,7 +456,7 @@ def output_lines(status: JobStatus) -> Iterator[str]:
     writer = status.id
     if status.report is not None and status.report.committed_by is not None:
         writer = status.report.committed_by
-    if output.job != writer and output.manifest.commit != "table":  # A table has no lines, as `lines` explains.
+    if output.job != writer and output.manifest.commit != "table":  # For a table, `lines` raises a clearer error.
         message = f"{status.output} is now the output of job {output.job}: that of job {writer} was replaced"
         raise CorruptData(message, url=status.output)
     return output.lines()

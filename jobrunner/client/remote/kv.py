@@ -129,9 +129,9 @@ class Kv:
     def transact(
         self, compares: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep] = ()
     ) -> TransactionResult:
-        """Atomically apply `then` if all `compares` hold, and `otherwise` if not. Each step is a Get, Put or Delete.
+        """Atomically apply `then` if all `compares` are true, or else `otherwise`. Each step is a Get, Put or Delete.
 
-        The result's `succeeded` field is True if the comparisons held. Raises Refused if the masters reject the
+        The result's `succeeded` field is True if `then` was applied. Raises Refused if the masters reject the
         transaction. After LockLost or Unknown, it may or may not have been applied.
         """
         return self._run(self._requests.transact(compares, then, otherwise))
@@ -180,7 +180,7 @@ class AsyncKv:
     async def transact(
         self, compares: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep] = ()
     ) -> TransactionResult:
-        """Atomically apply `then` if all `compares` hold, and `otherwise` if not. See `Kv.transact`."""
+        """Atomically apply `then` if all `compares` are true, or else `otherwise`. See `Kv.transact`."""
         return await self._awaited(self._requests.transact(compares, then, otherwise))
 
     async def watch(self, prefix: str = "", *, revision: int | None = None) -> AsyncIterator[KeyChange]:

@@ -136,7 +136,8 @@ class LockSession:
         """Ensure that no abandoned request is applied after the next request.
 
         Otherwise a delayed Acquire could follow its own Release and orphan the lock. The masters reject sequence
-        numbers below the lowest open one; higher ones are consumed with an empty transaction.
+        numbers below that of the oldest open request. Higher abandoned numbers are used up by sending an empty
+        transaction.
         """
         for earlier in sorted(self._unacknowledged - self._open_requests):
             if earlier > min(self._open_requests):
@@ -185,7 +186,7 @@ class LockSession:
     # --- background tasks --------------------------------------------------------------------------------------------
 
     async def _send_keepalives(self, sent_at: float) -> None:
-        """Send keepalives until the session is closed or lost. `sent_at` is when it was requested."""
+        """Send keepalives until the session is closed or lost. `sent_at` is when the session was requested."""
         await self._wait_for_next_keepalive(sent_at)
         while self.state is not LeaseState.LOST:
             sent_at = lease_now()
@@ -202,7 +203,7 @@ class LockSession:
                 await self._wait_for_next_keepalive(sent_at)
 
     async def _wait_for_next_keepalive(self, sent_at: float) -> None:
-        """Measure from the last request, as the lease does, because a slow response has used up much of the lease."""
+        """Sleep until the next keepalive is due. Like the lease, the interval starts when the last request was sent."""
         await asyncio.sleep(sent_at + self._lease.keepalive_s - lease_now())
 
     def _revoke(self, tokens: list[Token]) -> None:

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_CHUNK_BYTES = 1 << 18  # The part of a blob in one log entry.
+_CHUNK_BYTES = 1 << 18  # Blobs are uploaded in chunks of this size, one per log entry.
 _SMALL_BLOB_BYTES = _CHUNK_BYTES // 16  # Blobs up to this size are sent with the job, which saves a round trip.
 _SUBMIT_TRIES = 3
 
@@ -61,7 +61,7 @@ class Destination(Protocol):
 
 
 def submit(cluster: Destination, request: JobRequest) -> JobHandle:
-    """Submit a job to a cluster, or return its run that is in progress there. Raises as `prepare` and `send` do."""
+    """Submit a job to a cluster, or return a run of it that is in progress. Raises as `prepare` and `send` do."""
 
     def is_active(other: JobId) -> bool:
         try:

@@ -30,7 +30,7 @@ class WorkCollector:
         self._running = set[str]()
 
     def add_cluster(self, client: Client) -> None:
-        """Also search a cluster's workers, and spare its running jobs. Raises Denied or Unavailable."""
+        """Also search a cluster's workers, but keep the work of its running jobs. Raises Denied or Unavailable."""
         if client.grant is not None:
             client.grant.require(AccessRole.SUBMIT)
             self._users.add(client.grant.user)
@@ -41,7 +41,7 @@ class WorkCollector:
         self._stores += stores_in_cluster_directory(directory)
 
     def collect(self, *, delete: bool, warn: Callable[[str], None]) -> Iterator[str]:
-        """Yield a line about the work of each job. Only an error of the checkpoint is raised, as SpecError."""
+        """Yield a line about the work of each job. Checkpoint errors raise SpecError; other errors go to `warn`."""
         for store, user in product([*self._stores, *self._checkpoints], sorted(self._users)):
             try:
                 for lineage in store.lineages(scope_of(user, self._output)):

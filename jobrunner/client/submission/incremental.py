@@ -1,4 +1,4 @@
-"""The choice of the files that a run's incremental sources read: those that its table has not loaded.
+"""Selection of the files that incremental sources read: the files not yet loaded into the output table.
 
     list the sources ─► drop the files in the table's record ─► drop those that filters rule out ─► NewFiles
 
@@ -158,7 +158,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     if graph.logical_plan is not None:
         graph = graph.logical_plan.with_wanted_files(graph, settings)
     recorded = [source for source in graph.sources if source.incremental and not source.is_for_checks]
-    if not recorded:  # Files that only checks read are not recorded as loaded.
+    if not recorded:  # Files that are read only for data checks are not recorded as loaded.
         return replace(request, graph=graph)
     new = [file for source in recorded if source.incremental for file in source.incremental.files]
     increments = [table for source in recorded if source.incremental for table in source.incremental.tables]
@@ -245,7 +245,7 @@ def _compare(listing: Listing, loaded: LoadedFiles, links: Mapping[str, set[str]
 
 
 def _moved(files: Iterable[InputFile], loaded: LoadedFiles, links: Mapping[str, set[str]]) -> set[str]:
-    """Return the URLs of the files that were loaded under the same path while a symbolic link resolved it elsewhere."""
+    """Return the URLs of loaded files that only seem new because a symbolic link in their path has changed."""
     by_path = {path: file for file in files if is_local(file.url) for path in (file.url, *links.get(file.url, ()))}
     moved = set[str]()
     if not by_path:

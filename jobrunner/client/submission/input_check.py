@@ -144,7 +144,7 @@ def _errors_of(format: InputFormat) -> Iterator[None]:
 #     an unfinished output              lacks some of its files
 #     a jobrunner output                must match its manifest
 #
-# Marker entries identify the kind of directory. The listing already has the entries of the directories it walked, so
+# Marker entries identify the type of directory. The listing already has the entries of the directories it walked, so
 # ordinary input needs few extra requests. For a partition, the parent directories up to the table root are checked too.
 
 
@@ -152,7 +152,7 @@ _WARNINGS_MAX = 5
 _CHECKSUM_BYTES_MAX = 64 << 20  # Per output. `jobrunner verify` has no limit.
 _OVERRIDE = "to read the files as they are, use --set input.directory_checks=warn"
 
-# Each named group matches the marker entry of one kind of directory.
+# Each named group matches the marker entry of one type of directory.
 _MARKER = re.compile(
     r"(?P<delta>_delta_log)|(?P<hudi>\.hoodie(_partition_metadata.*)?)|(?P<stream>_spark_metadata)"
     r"|(?P<acid>(delete_)?delta_\d{7,}_\d{7,}(_\w+)?|_orc_acid_version)|(?P<iceberg>metadata)|(?P<paimon>snapshot)"
@@ -194,7 +194,7 @@ class _Finding(msgspec.Struct, frozen=True):
 def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) -> Listing:
     """Check the input directories and return the listing, adjusted to the manifests of jobrunner outputs.
 
-    That adds parts that only a manifest lists and the types of partition columns, and removes named outputs.
+    The adjustment adds the types of partition columns and any parts under hidden paths, and removes named outputs.
 
     With `refuses`, a problem raises SpecError. Otherwise it is logged if `warns` is true. Individually named files only
     cause warnings, unless they cover their whole directories: a shell has then probably expanded a glob, so they are
@@ -310,7 +310,7 @@ class _Checker:
             if directory.has_input:
                 findings += self._tables(directory, markers)
             if markers.keys() & {"delta", "iceberg"} and findings:
-                markers.pop("ours", None)  # Our directory in a table does not indicate an unfinished output.
+                markers.pop("ours", None)  # A _jobrunner directory in a table does not indicate an unfinished output.
             findings += _unfinished(directory, names, markers)
             if "success" in markers and (directory.pattern or directory.named):
                 findings += self._output(directory, names, hidden_parts)

@@ -39,7 +39,7 @@ SAMPLE_BYTES = 16_384
 SAMPLE_ROWS_MAX = 2_000  # Records per sample, unless there are few samples for many reducers.
 _KEYS_MAX = 200_000  # With many reducers, the limit grows to `_PART_KEYS` for each reducer.
 _PART_KEYS = 2 * PART_KEYS
-_KEY_BYTES_MAX = 256 << 20  # For all keys, which are thinned evenly to fit.
+_KEY_BYTES_MAX = 256 << 20  # The total size of the sampled keys. Larger samples are downsampled evenly.
 _KEY_OVERHEAD_BYTES = 48
 # An unsplittable file is costly to open, so its sample serves this many partitions.
 _PARTS_PER_FILE = SAMPLE_ROWS_MAX // _PART_KEYS
@@ -143,7 +143,7 @@ class _SampledInput(MapInput):
         self._rows_max = rows_max
         self._task = task
         self.bad = bad
-        if ranges:  # For setup() and close(). A wrong file name can only skew the partition sizes.
+        if ranges:  # setup() may read `task.split`. A wrong file name can at worst skew the partition sizes.
             task.split = split_info(files, ranges[0])
 
     def readers(self, *, batches: bool) -> Iterator[RecordReader]:

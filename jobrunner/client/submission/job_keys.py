@@ -15,7 +15,7 @@ from jobrunner.support.spec.job_key import JobKey
 
 
 def make_key(text: str, request: JobRequest) -> JobKey:
-    """Return the key of a request. It reads no input, since that may be gone when the job is repeated."""
+    """Return the key of a request. The input is not read, since it may be gone when the job is repeated."""
     inputs = sorted({name for urls, format in request.sources() for name in _input_names(urls, format._underlying)})
     params = sorted((name, str(value)) for name, value in request.params.items())
     return JobKey(

@@ -32,7 +32,7 @@ def clean_up_leftovers(
     *,
     format: object = None,
 ) -> None:
-    """Clean up an output location for `job`. The jobs for which `is_active` holds clean up after themselves.
+    """Clean up an output location for `job`. Jobs for which `is_active` returns True are left alone.
 
     Leftovers never block a job, so errors are ignored here and reported by output validation.
     """

@@ -1,7 +1,7 @@
 """Input that can be read only once: standard input, process substitution and named pipes.
 
 It is copied to a large blob at submission, and then planned and read like any other file. A dataset needs the
-columns earlier, so it reads the pipe ahead, and the next submission takes that copy.
+columns earlier, so it reads the pipe ahead, and the next submission uses that copy.
 """
 
 import logging

@@ -13,12 +13,13 @@ from contextlib import contextmanager
 logger = logging.getLogger(__name__)
 
 _QUIET_S = 10.0
-_locks: "dict[int, threading.RLock]" = {}  # By pid, because a fork lacks the thread that may hold its parent's lock.
+# Keyed by pid, because a forked child could inherit a lock that none of its threads will release.
+_locks: "dict[int, threading.RLock]" = {}
 
 
 @contextmanager
 def exclusive() -> Iterator[None]:
-    """Wait until no other thread is in such a block. It is reentrant, and can be used as a decorator."""
+    """Hold the process-wide planning lock. It is reentrant, and can be used as a decorator."""
     lock = _locks.setdefault(os.getpid(), threading.RLock())
     if not lock.acquire(timeout=_QUIET_S):
         logger.warning("waiting for another thread of this process, which is planning a job or running one inline")

@@ -1,4 +1,4 @@
-"""The steps from a job and its options to a plan that the masters accept. Each builds one value from the previous ones.
+"""The steps from a job and its options to a plan that the masters accept. Each step uses earlier results.
 
     make_request   job, options ─► JobRequest
     prepare        JobRequest ─► OutputTarget ─► InputDivision ─► ShippedCode ─► JobPlan ─► BuiltJob
@@ -76,7 +76,7 @@ logger = logging.getLogger(__name__)
 
 _REDUCERS_MAX = 1_000_000
 _NAME = re.compile(r"[^\x00-\x1f\x7f]{1,200}")
-_machine_bytes = cache(machine_bytes)  # Reading the cgroup limits would be a tenth of a small submission.
+_machine_bytes = cache(machine_bytes)  # Reading the cgroup limits takes 10% of the time to submit a small job.
 
 
 def make_request(job: JobDefinition, *, command: str | None = None, **given: Unpack[SubmitOptions]) -> JobRequest:
@@ -133,7 +133,8 @@ def prepare(
 
     `slots` returns the cluster's slot count and is called only if the plan depends on it. `one_host` means that all
     workers run on this machine. `kept` returns the cluster's finished work for a user and an output, to resume from.
-    A `target` replaces the output, which is then not accessed. With `in_place`, tasks get no copy of package data.
+    A `target` replaces the output, which is then not accessed. With `in_place`, tasks read package data from its
+    original location.
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
@@ -169,7 +170,7 @@ def prepare(
         reducers = resumption.planned_reducers(input_bytes, slots=planned_slots(), tasks_max=settings.limits.tasks_max)
     cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
     shuffling = ShuffleParameters(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
-    if graph.has_reduce and in_place and not is_small_query:  # The workers have these settings too.
+    if graph.has_reduce and in_place and not is_small_query:  # Local workers use the same settings.
         shuffling = msgspec.structs.replace(shuffling, slot_bytes=_slot_bytes(settings, slots()))
     if graph.has_reduce and not request.options["reducers"]:
         shuffling = msgspec.structs.replace(shuffling, slots=planned_slots())
@@ -192,7 +193,7 @@ def prepare(
 
 
 def _slot_bytes(settings: Settings, slots: int) -> int:
-    from jobrunner.worker.resources import memory_share  # A small query imports nothing of the worker.
+    from jobrunner.worker.resources import memory_share  # A small query must not import the worker package.
 
     return memory_share(settings.worker.memory_bytes, slots=max(1, slots))
 
@@ -298,7 +299,7 @@ def _dataset_name(graph: JobGraph, output: str) -> str:
 
 
 def _job_name(graph: JobGraph, given: str) -> str:
-    """Return the job's own name, or else the `given` one, or else that of its map function. Raises SpecError."""
+    """Return the job's own name, falling back to `given` and then to its map function's name. Raises SpecError."""
     function = graph.first_map
     function_name = getattr(function, "__name__", None) or type(function).__name__
     name = graph.name or given or str(function_name).strip("<>")
@@ -379,7 +380,7 @@ def _check_table_is_alone(graph: JobGraph, settings: Settings) -> None:
 
 
 def _check_partitioning(graph: JobGraph, url: str) -> None:
-    """Refuse to replace partitions that the job cannot write again. The publisher checks their values."""
+    """Refuse to overwrite an output that is partitioned by other columns. The publisher checks partition values."""
     from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
 
     try:
@@ -399,7 +400,8 @@ def _check_partitioning(graph: JobGraph, url: str) -> None:
 def sentinel(plan: "JobPlan") -> Iterator[None]:
     """Write the sentinel with which workers verify that they see the same output (see commit/directory/paths.py).
 
-    Job cleanup deletes the sentinel, unless the body raises a definite rejection. Raises SpecError if writing fails.
+    If the block raises an error that proves the job was not accepted, the sentinel is deleted here. Otherwise the job's
+    cleanup deletes it. Raises SpecError if writing fails.
     """
     from jobrunner.commit.registry import committer_for
 
@@ -526,7 +528,7 @@ def _sample_cuts(request: JobRequest, division: InputDivision, bundle: bytes, re
     graph = request.graph
     if not graph.samples_input:
         return None
-    if request.limit:  # A sample would pass further records to the map function. One reducer gets all keys instead.
+    if request.limit:  # Sampling would map records beyond the limit, so send all keys to one reducer instead.
         return cut_points((), reducers)
     from jobrunner.client.submission.input_sampler import sample_cuts
     from jobrunner.engine.planner.build import input_plans

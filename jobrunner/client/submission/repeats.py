@@ -62,7 +62,7 @@ def _begin_requests(request: JobRequest, settings: Settings, stack: ExitStack) -
         stack.enter_context(BackgroundCall(call))
     for urls, format in request.sources():
         if isinstance(format, FileInputFormat) and all(map(is_object_store, urls)):
-            # Not joined, so that an error elsewhere is reported without waiting for the listing.
+            # Do not wait for this call on exit, so that a slow listing cannot delay an error.
             BackgroundCall(partial(list_inputs, urls, as_records=format._shows_file_names))
 
 

@@ -16,7 +16,7 @@ from jobrunner.support.spec.plan_values import TablePosition
 def find_increments(
     source: Source, loaded: Mapping[str, TablePosition], output: TableSnapshot | None
 ) -> list[TableIncrement]:
-    """Return what is new in each table of a source. `loaded` is the output's record. Raises SpecError."""
+    """Return the new data in each table of a source, given the positions already `loaded`. Raises SpecError."""
     format = source.format
     assert isinstance(format, LakehouseFormat) and source.incremental is not None
     increments = []

@@ -1,7 +1,7 @@
 """Trial runs with the option `limit`, which read only the first records of each source.
 
-A trial has the splits of a full run, up to the one with the last record. The submitter finds that split by counting
-records. So functions see the same files in the same tasks as they will later.
+A trial has the splits of a full run, up to the split in which the limit is reached. The submitter finds that split by
+counting records. Functions therefore see the same files in the same tasks as in a full run.
 """
 
 from collections.abc import Sequence
