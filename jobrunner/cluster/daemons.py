@@ -61,7 +61,7 @@ def start_logging() -> None:
 
 
 def import_http() -> None:
-    """Import what a daemon needs for HTTP now, to spare its first request the wait."""
+    """Import the HTTP modules now, so that a daemon's first request is not delayed."""
     with gc_paused():
         import jobrunner.protocol.rpc.http  # noqa: F401
 
@@ -335,7 +335,7 @@ def _claim_number(directory: ClusterDir, wanted: int | None) -> int:
     Unless a number is `wanted`, prefer directories with map output, so that the output is reused or deleted.
     """
     if wanted is not None:
-        _claim(directory, wanted)  # The agent reports it if the directory is in use.
+        _claim(directory, wanted)  # If the directory is in use, the agent reports the error.
         return wanted
     first = len(directory.file.workers)  # Lower numbers are reserved for `cluster up`.
     homes = {path.parent.parent for path in directory.path.glob("worker-*/blocks/*")}

@@ -102,7 +102,7 @@ class ClusterFile(msgspec.Struct, omit_defaults=True):
     slots: int  # Per worker, unless `worker.slots` is set. If 0, each worker counts its machine's CPUs.
     ray: RayClusterRef | None = None  # None unless the masters run on Ray.
     reserved: ReservedSlot | None = None  # Set in the copy of this file that an elastic worker gets.
-    consensus: str = "raft"  # This field and the next never change.
+    consensus: str = "raft"  # `consensus` and `commit_quorum` are fixed when the cluster is created.
     commit_quorum: int = 0
 
     @classmethod
@@ -165,7 +165,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
 
     @property
     def local_host(self) -> str:
-        """The host for a daemon that a command adds on this machine, which is that of the first master."""
+        """The first master's host, which is also used for daemons added on this machine."""
         host, _, _ = self.file.masters[0].address.rpartition(":")
         return host
 
@@ -426,7 +426,7 @@ def renew_master(directory: ClusterDir, daemon: Daemon) -> None:
 
 
 def make_directory(directory: ClusterDir, daemon: Daemon) -> None:
-    """Create a master's directory, recording the member in cluster.json before and the creation after."""
+    """Record the member in cluster.json, create its directory, and then record that the directory exists."""
     directory.write()
     directory.init_master(daemon.id)
     directory.write()
@@ -494,7 +494,8 @@ def _reserve_port(host: str, port: int) -> bool:
         except OSError:
             return False
         with suppress(OSError):  # A firewall may block the connection, but the port is still free.
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Linux requires it of both sockets.
+            # On Linux, a server can reuse the port only if this socket also sets SO_REUSEADDR.
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.settimeout(_RESERVE_S)
             probe.listen()
             with socket.create_connection((host, port), _RESERVE_S):

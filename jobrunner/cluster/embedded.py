@@ -57,7 +57,8 @@ _CHECK_S = 1.0  # Interval for checking that the cluster directory still exists.
 _LISTEN_S = 0.5
 _LISTEN_POLL_S = 0.004
 _JOBS_MAX = 100  # A cluster is replaced after this many jobs, because each job leaves records and logs.
-_FORKED_BYTES_MAX = 1 << 30  # Larger programs do not fork the supervisor, which would pin memory that they free.
+# Larger programs spawn the supervisor instead of forking it, because a fork would retain memory that they later free.
+_FORKED_BYTES_MAX = 1 << 30
 _RESTARTS_MAX = 100
 _EARLY_EXITS_MAX = 5  # This many consecutive early exits are a crash loop.
 _EARLY_EXIT_S = 10.0  # An exit within this time of starting is early.
@@ -127,7 +128,7 @@ class EmbeddedCluster:
         return self._cluster.settings()
 
     def web_ui_line(self) -> str:
-        """Say how to open the web UI."""
+        """Return a message that explains how to open the web UI."""
         from jobrunner.cluster.web.access.run_link import run_link
 
         section = self.settings.cluster
@@ -136,11 +137,11 @@ class EmbeddedCluster:
         return f"web UI: {run_link(self.addresses[0], self.token, 0)}"
 
     def job_committed(self, lineage: str) -> None:
-        """Note that the finished work of this lineage, and of earlier ones with the same output, is obsolete."""
+        """Mark the finished work of this lineage, and of earlier lineages with the same output, as obsolete."""
         self._committed_lineage = lineage
 
     def job_cleaned_up(self) -> None:
-        """Note that the job has committed, and that the cluster has nothing left to do for it."""
+        """Record that the job has committed, and that the cluster has nothing left to do for it."""
         self._is_between_jobs = True
 
     def keep(self) -> None:
@@ -157,7 +158,7 @@ class EmbeddedCluster:
         threading.Thread(target=_delete_killed_runs, args=(self._limits,), name="killed-runs", daemon=True).start()
 
     def wait_for_masters(self) -> None:
-        """Wait briefly until the masters listen. A client that dials earlier would back off for longer than that."""
+        """Wait briefly until the masters listen, which is faster than letting the client fail and back off."""
         deadline = time.monotonic() + _LISTEN_S
         for address in self.addresses:
             while not _is_listening(address) and time.monotonic() < deadline:
@@ -221,7 +222,8 @@ class EmbeddedCluster:
         if self._stopped:
             return
         self._stopped = True
-        with signal_handler(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # Ctrl-C must not end this.
+        # Signals must not interrupt the shutdown.
+        with signal_handler(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if self.ray_workers is not None:
                 self.ray_workers.stop()
             _end_supervisor(self._supervisor, self._pids)
@@ -321,7 +323,8 @@ def prefork_embedded(*, forks_tasks: bool, has_workers: bool = True) -> Embedded
         with gc_paused(freezes=False):
             import_for_all()
             _import_for_rpc()
-            if next(_launches):  # A program that runs many jobs should not import these for each.
+            # From the second cluster on, import here so that later supervisors inherit the modules.
+            if next(_launches):
                 _import_for_daemons()
     command_end, supervisor_end = socket.socketpair()
     main = partial(run_child, partial(_supervisor_main, supervisor_end, fork_server, forks_tasks, os.getpid()))
@@ -487,7 +490,7 @@ class _Supervisor:
                     self._fork(child)
 
     def _wait(self, sockets: list[socket.socket], timeout_s: float | None) -> list[socket.socket]:
-        """Return those of `sockets` that are readable. The death of a child makes `_wake` readable once."""
+        """Wait for and return the readable sockets. `_wake` becomes readable when a child exits."""
         ready, _, _ = select.select(sockets, [], [], timeout_s)
         with contextlib.suppress(BlockingIOError):
             self._wake.recv(4096)

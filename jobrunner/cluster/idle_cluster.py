@@ -4,7 +4,7 @@
                            └─► stopped: by any other run, after `cluster.idle_ms`, or at exit
 
 A cluster serves one run at a time, so a run that fails or is interrupted can stop it and keep its directory. Runs in
-other threads start their own.
+other threads start their own clusters.
 """
 
 import atexit
@@ -22,18 +22,18 @@ if TYPE_CHECKING:
 
 
 class ClusterRecipe(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that determines an embedded cluster."""
+    """The configuration of an embedded cluster. A cluster is reused only for an equal recipe."""
 
     inheritance: InheritedState | None  # None for a cluster that must be new, and that serves one run.
     settings: Settings
     masters: int | None
     workers: int
     slots: int
-    ray: str | None = None  # The address of the Ray that runs its workers, or "" for the default one.
+    ray: str | None = None  # The address of the Ray cluster that runs its workers, or "" for the default.
 
     @property
     def may_be_kept(self) -> bool:
-        has_fixed_port = bool(self.settings.web.listen)  # Another program may need it next.
+        has_fixed_port = bool(self.settings.web.listen)  # Another program may need the port.
         return self.inheritance is not None and self.settings.cluster.idle_ms > 0 and not has_fixed_port
 
 
@@ -91,7 +91,7 @@ class ClusterKeeper:
                 self.stop()
 
     def reset_after_fork(self) -> None:
-        """Leave the cluster to the parent."""
+        """Forget the idle cluster in a forked child, since the parent still owns it."""
         self._lock = threading.RLock()
         if self._idle is not None:
             self._idle.cluster.close_descriptors()

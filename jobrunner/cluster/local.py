@@ -106,12 +106,12 @@ def ignored_options(cluster: ClusterDir, settings: Settings, *, workers: int | N
     for section, values in msgspec.to_builtins(current).items():
         for key, value in values.items():
             given = requested[section].get(key, value)  # The request need not name every queue and sink.
-            if given != value and (section, key) not in _COUNTS:
+            if given != value and (section, key) not in _COUNT_SETTINGS:
                 lines.append(f"{section}.{key}: stays {value}, not {given}; {remedy}")
     return lines
 
 
-_COUNTS = {("cluster", "masters"), ("cluster", "workers"), ("worker", "slots")}  # Stored in cluster.json.
+_COUNT_SETTINGS = {("cluster", "masters"), ("cluster", "workers"), ("worker", "slots")}  # Stored in cluster.json.
 
 
 def _add_workers(cluster: ClusterDir, workers: int) -> None:
@@ -291,9 +291,9 @@ def start_error(cluster: ClusterDir, role: str, daemon: Daemon) -> JobrunnerErro
     text = f"{role} {daemon.id} exited during startup (status {status}): {message}"
     if role == "master" and status == CorruptData.exit_status and "masters add --replace" not in text:
         text += f"; to replace it: jobrunner masters add --replace {daemon.id} --dir {cluster.path}"
-    for kind in (SpecError, CorruptData, StorageFailed, LogTooNew):
-        if kind.exit_status == status:
-            return kind(text)
+    for error_class in (SpecError, CorruptData, StorageFailed, LogTooNew):
+        if error_class.exit_status == status:
+            return error_class(text)
     return Unavailable(text)
 
 
@@ -334,7 +334,7 @@ def cluster_down(directory: Path) -> list[str]:
 
 
 def stop_daemons(daemons: list[Daemon]) -> None:
-    """Stop daemons without draining them, and with SIGKILL after a grace period."""
+    """Stop daemons without draining them. Send SIGKILL after a grace period."""
     for daemon in daemons:
         _signal(daemon, signal.SIGTERM)  # A daemon that is still starting may ignore SIGINT.
         _signal(daemon, signal.SIGINT)

@@ -1,7 +1,7 @@
 """An early start for the fork server of an embedded cluster.
 
-The fork server has the most to import. It depends on neither the job nor the settings, so it can do that on another
-core while the command line is parsed or a dataset is planned.
+The fork server has the most to import. It depends on neither the job nor the settings, so its imports can run on
+another core while the command line is parsed or a dataset is planned.
 """
 
 import contextlib
@@ -20,11 +20,11 @@ from jobrunner.support.system import portability
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
-_INSTALLED = ("-info", ".pth", ".egg-link")  # An installer writes such an entry for each package.
+_INSTALLED = ("-info", ".pth", ".egg-link")  # Each installed package has such an entry.
 
 
 class InheritedState(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of this process that a cluster gets at its start, and whose later changes it would miss."""
+    """The process state that a cluster inherits at startup. If it changes, the cluster cannot be reused."""
 
     environment: dict[str, str]
     directory: tuple[str, int] | None  # The working directory, with its inode in case it is recreated.
@@ -47,7 +47,7 @@ class InheritedState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _installed_in(path: str) -> dict[str, int] | None:
-    """Return when each package was installed. The directory's own time is useless, since job outputs change it too."""
+    """Return when each package was installed. The directory's mtime is not used, since outputs change it too."""
     try:
         if os.path.isfile(path):
             return {path: os.stat(path).st_ctime_ns}
@@ -81,7 +81,7 @@ def head_start(
 
 
 def next_inheritance() -> InheritedState:
-    """Return the state that the next fork server inherits, which is an earlier state if it has already started."""
+    """Return the state that the pre-forked server inherited, or the current state if there is no such server."""
     waiting = _waiting.get()
     if waiting is None or waiting.inheritance is None:
         return InheritedState.read()

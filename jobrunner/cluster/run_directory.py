@@ -39,7 +39,8 @@ _RESULT_PREFIX = f"{PREFIX}result-"
 TEMPORARY = "temporary"
 _ENDING_S = 10.0  # A killed run's processes briefly outlive the command.
 _POLL_S = 0.05
-_KEPT_S = 30 * 86_400  # Retention of an object store job's record, awaiting another run to the same output.
+# How long to keep the record of a killed job on an object store, so that a later run to the same output can clean up.
+_KEPT_S = 30 * 86_400
 
 
 class RunJob(msgspec.Struct, frozen=True):
@@ -234,7 +235,10 @@ def temporary_output() -> Iterator[str]:
 
 @cache
 def _delete_killed_results() -> None:
-    """Delete the temporary outputs of killed processes, once. An inline run starts no cluster that would do so."""
+    """Delete the temporary outputs of killed processes, once per process.
+
+    Embedded clusters do this too, but inline runs have no cluster.
+    """
     for path in killed_runs(_RESULT_PREFIX):
         delete_killed_run(path)
 

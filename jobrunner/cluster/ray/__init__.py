@@ -1,6 +1,6 @@
 """Elastic workers on Ray, for one program's jobs (`ray=`) or for a long-running cluster (`cluster up --ray`).
 
-    masters ──how many tasks could run──► scaler ──► reservations: one idle actor for each task that runs at once
+    masters ──how many tasks could run──► scaler ──► reservations: one idle actor for each concurrent task
             ◄──the slots of each worker──        └─► workers: on the nodes where Ray has placed reservations
 
 Only reservations hold Ray's resources. A worker can therefore give back all its CPUs and still serve its map output.

@@ -258,7 +258,7 @@ class WorkerActor:
         return self._daemon.status()
 
     async def wait(self) -> str:
-        """Wait until the worker has ended, and say why."""
+        """Wait until the worker has exited, and return the reason."""
         return await asyncio.shield(asyncio.wrap_future(self._daemon.ended))
 
     async def stop(self, wants_logs: bool = False) -> dict[str, bytes]:

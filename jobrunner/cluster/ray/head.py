@@ -102,7 +102,7 @@ def _cpus_of_new_ray(settings: Settings) -> int:
 def _join(address: str, settings: Settings) -> str:
     """Connect to Ray at `address`, or else the local one. Return its address, or "" if no local Ray is running.
 
-    Raises Unavailable if Ray rejects this process. The failed connection leaves state behind, so do not try another.
+    Raises Unavailable if Ray rejects this process. The failed connection leaves state behind, so do not retry.
     """
     if not address:
         address = _local_address()
@@ -115,7 +115,7 @@ def _join(address: str, settings: Settings) -> str:
 def connect_for_job(address: str, settings: Settings) -> bool:
     """Connect to Ray at `address`. By default, use the program's or the local Ray, or start one for this process.
 
-    Return whether this function has started that Ray, now or earlier. Raises SpecError or Unavailable.
+    Return True if this or an earlier call started the Ray instance. Raises SpecError or Unavailable.
     """
     ray = import_ray()
     if not ray.is_initialized():
@@ -241,7 +241,7 @@ def first_line(error: BaseException) -> str:
     return type(error).__name__
 
 
-# Ray has no public equivalent of these. Keep every use of `ray._private` in this section.
+# Ray has no public API for the functions below. Keep every use of `ray._private` in this section.
 
 
 def _create_token() -> None:
@@ -275,7 +275,7 @@ def _local_address() -> str:
     import_ray()
     utils = importlib.import_module("ray._private.utils")
     given = os.environ.get("RAY_ADDRESS", "")
-    if given == "auto" or given.startswith(("http://", "https://")):  # The latter is for `ray job`.
+    if given == "auto" or given.startswith(("http://", "https://")):  # HTTP addresses are for `ray job`.
         given = ""
     if given or other_writers(utils.get_ray_address_file(None)):  # Any user can create that file in /tmp.
         return given

@@ -1,4 +1,4 @@
-"""Cleanup after a process that Ray has killed, as it does with actors, and with a driver soon after `ray job stop`.
+"""Cleanup after a process that Ray has killed: an actor, or a driver shortly after `ray job stop`.
 
 A shell waits on a pipe from that process. If the pipe closes without a line, the shell runs a command. Run as a
 command, this module deletes the cluster directory of a killed driver and the files that its job has staged.
@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 # The subshell is orphaned at once, because Ray also kills the descendants of a process.
-_WAIT = 'exec 9<&0; (read -r line <&9 || exec "$@") &'
-# A job's copies of packages are read-only.
-_DELETE = 'test -e "$0" && sleep 1 && find "$0" -type d -exec chmod u+w {} +; rm -rf "$0"'
-_ENDING_S = 2.0  # The time in which Ray ends a dead driver's actors, and so its tasks.
+_WAIT_SCRIPT = 'exec 9<&0; (read -r line <&9 || exec "$@") &'
+# The chmod is needed because a job's copies of packages are read-only.
+_DELETE_SCRIPT = 'test -e "$0" && sleep 1 && find "$0" -type d -exec chmod u+w {} +; rm -rf "$0"'
+_ENDING_S = 2.0  # How long Ray takes to stop a dead driver's actors and their tasks.
 _TRIES = 15
 
 
@@ -24,7 +24,7 @@ def run_after_exit(command: Sequence[str]) -> int:
     reader, writer = os.pipe()
     try:
         subprocess.run(
-            ["/bin/sh", "-c", _WAIT, "janitor", *command],
+            ["/bin/sh", "-c", _WAIT_SCRIPT, "janitor", *command],
             stdin=reader,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -39,11 +39,11 @@ def run_after_exit(command: Sequence[str]) -> int:
 
 
 def delete_after_exit(directory: Path) -> None:
-    run_after_exit(["/bin/sh", "-c", _DELETE, str(directory)])
+    run_after_exit(["/bin/sh", "-c", _DELETE_SCRIPT, str(directory)])
 
 
 def python_environment() -> dict[str, str]:
-    """Return the environment for a child that imports what this process does, but is not part of its Ray job."""
+    """Return the environment for a child that shares this process's import path but is not part of its Ray job."""
     variables = {name: value for name, value in os.environ.items() if name != "RAY_JOB_CONFIG_JSON_ENV_VAR"}
     return variables | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
 

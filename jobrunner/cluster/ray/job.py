@@ -1,10 +1,10 @@
 """The workers of an embedded cluster on Ray: `ray=` and `run --ray`.
 
-    driver ──owns──► scaler ──owns──► reservations and workers    Ray ends them with the driver, however that exits
+    driver ──owns──► scaler ──owns──► reservations and workers    Ray stops them whenever the driver exits
        └────pipe───► janitor                                      deletes the job's staged files if the driver could not
 
-A process can be connected to only one Ray. If the program uses a different one than the job, a child process acts as
-the driver; it runs this module.
+A process can be connected to only one Ray cluster. If the program and the job use different clusters, a child process
+acts as the driver; it runs this module.
 """
 
 import contextlib
@@ -28,10 +28,10 @@ _STOP_S = 25.0
 
 
 def join_ray(address: str, settings: Settings) -> Settings:
-    """Connect this process to Ray if it is not yet, and return the settings of masters that its nodes can reach.
+    """Connect to Ray if necessary, and return settings under which Ray's nodes can reach the masters.
 
-    `address` is host:port, or "" for the program's Ray, the local one, or else a new one. Raises SpecError or
-    Unavailable.
+    `address` is host:port. If it is "", use the program's Ray connection or a local Ray, or else start Ray. Raises
+    SpecError or Unavailable.
     """
     check_section(settings.ray)
     is_own_ray = not is_connected_elsewhere(address) and connect_for_job(address, settings)
@@ -60,7 +60,7 @@ class RayWorkers:
 
 class _OwnScaler:
     def __init__(self, cluster: ClusterDir) -> None:
-        from jobrunner.cluster.ray.scaler import ScalerActor  # Lazy, because it needs the extra.
+        from jobrunner.cluster.ray.scaler import ScalerActor  # Lazy, because it imports Ray.
 
         self._cluster = cluster
         self._connection = _connection()

@@ -91,7 +91,7 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
 
 
 def _start_scaler(cluster: ClusterDir) -> None:
-    from jobrunner.cluster.ray.scaler import ScalerActor  # Lazy, because it needs the extra.
+    from jobrunner.cluster.ray.scaler import ScalerActor  # Lazy, because it imports Ray.
 
     here = placement.on_node(import_ray().get_runtime_context().get_node_id(), soft=True)
     arguments = ClusterFiles.read(cluster), str(cluster.path)
@@ -101,7 +101,7 @@ def _start_scaler(cluster: ClusterDir) -> None:
     try:
         placement.results_of([scaler.check.remote()])
     except JobrunnerError:
-        import_ray().kill(scaler)  # The next `cluster up` must get a new scaler, not this one's error.
+        import_ray().kill(scaler)  # The next `cluster up` must not reuse the failed scaler.
         raise
 
 
@@ -201,7 +201,7 @@ def _statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
 
 
 def _stop_actors(cluster: ClusterDir) -> list[str]:
-    """Stop all actors, and return a line for each. The scaler goes first, since it would replace the others."""
+    """Stop all actors, and return a line for each. Stop the scaler first, since it would replace the others."""
     stopped = list(placement.actors_of(cluster, "worker"))
     for role in ("scaler", "worker", "slot", "master"):
         actors = placement.actors_of(cluster, role)

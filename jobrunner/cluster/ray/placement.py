@@ -23,7 +23,7 @@ Actor = Any  # Ray creates the methods of a handle at run time.
 ActorCall = Any  # An ObjectRef.
 _Key = TypeVar("_Key")
 _CALL_TIMEOUT_S = 120.0
-TLS_DIRECTORY = "generated-tls"  # It gets overwritten, so its name must be one that users are unlikely to choose.
+TLS_DIRECTORY = "generated-tls"  # This directory gets overwritten, so it has a name that users are unlikely to pick.
 
 
 def ray_ref(cluster: ClusterDir) -> RayClusterRef:
@@ -107,7 +107,7 @@ def with_tls(settings: Settings, directory: Path) -> Settings:
 def create_actor(
     cluster: ClusterDir, actor_class: type, *arguments: object, name: str = "", node: str = "", **options: object
 ) -> Actor:
-    """Create an actor on `node`, or on any. It reserves nothing unless Ray's `options` say so.
+    """Create an actor on `node`, or on any node by default. It reserves only the resources that `options` request.
 
     In a long-running cluster, the actor outlives its creator and has a name that ends with "ROLE-NUMBER".
     """

@@ -1,4 +1,4 @@
-"""The pure rules by which reservations and workers on Ray follow the tasks that could run.
+"""The scaling policy, which matches reservations and workers on Ray to the runnable tasks. It does no I/O.
 
     reservation: pending ─► granted ─► a worker's slot ─idle─► the masters remove the slot ─► released
     worker:      starts where a reservation is granted ─► has no reservation and is not needed ─► stopped
@@ -19,7 +19,8 @@ from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.ids import SessionId
 
 ANY_NODE = ""
-_PENDING_MIN = 64  # Pending reservations per resource request are limited to max(this, those already granted).
+# The limit on pending reservations per resource request is the number already granted, but at least this many.
+_PENDING_MIN = 64
 _GPU_IDLE_S = 1.0  # Long enough for the commit after a job's last stage.
 _WORKER_IDLE_S = 2.0  # A worker without slots stays this long, since a later stage may need it again.
 
@@ -32,7 +33,7 @@ class RayNode(msgspec.Struct, frozen=True):
     notice_s: float | None = None  # If Ray is draining it, the time until its removal, which may be infinite.
 
     def capacity_for(self, bundle: Mapping[str, float]) -> int:
-        """Return how many such reservations the node holds when it is empty."""
+        """Return how many reservations of `bundle` fit on the node when it is empty."""
         return min(int(self.total.get(name, 0) / amount) for name, amount in bundle.items())
 
 
@@ -77,7 +78,7 @@ class PoolWorker(msgspec.Struct, eq=False):
     grant: ResourceGrant
     seen_at: float  # When it last had a session, or else when it was added.
     needed_at: float = 0.0
-    reservations: list[SlotReservation] = []  # Those in use come first.
+    reservations: list[SlotReservation] = []  # Reservations in use come first.
     usage: WorkerUsage | None = None  # None while it has no session.
     slots: int = 0  # The largest number of slots that the masters may currently be using.
     wanted_slots: int = 0
@@ -160,7 +161,8 @@ class WorkerPool:
         for worker in self.workers:
             if worker.usage is not None and worker.usage.slots != max(worker.wanted_slots, worker.usage.used):
                 changes.append((worker.usage.session, worker.wanted_slots))
-                worker.slots = max(worker.slots, worker.wanted_slots)  # The response may be lost.
+                # The masters may apply the change even if their response is lost.
+                worker.slots = max(worker.slots, worker.wanted_slots)
         return changes
 
     def _staying(self, request: ResourceRequest | None = None) -> list[PoolWorker]:

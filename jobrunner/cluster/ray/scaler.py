@@ -1,7 +1,7 @@
 """The actor that connects a cluster's masters with Ray, by the rules of pool.py.
 
-For one program's jobs it owns all other actors, and the program owns it, so Ray ends them all with the driver.
-In a long-running cluster the actors are detached, and a restarted scaler adopts them. Jobs keep their slots meanwhile.
+In an embedded cluster, the driver owns the scaler, which owns all other actors, so they all exit with the driver.
+In a long-running cluster the actors are detached, and a restarted scaler adopts them. Jobs lose no slots.
 """
 
 import asyncio
@@ -204,7 +204,7 @@ class Scaler:
             self._fail(worker, f"it did not reach the masters at {addresses} within {timeout_s:g} s", now)
 
     def _adopt(self, demand: SlotDemand, now: float) -> None:
-        """Take over the actors of an earlier scaler. Those that are not placed yet are requested anew."""
+        """Take over the actors of an earlier scaler. Unplaced actors are killed and requested again."""
         workers = actors_of(self._cluster, "worker")
         reservations = actors_of(self._cluster, "slot")
         descriptions = ask_all(workers | reservations, "describe", timeout_s=_CALL_S)
@@ -233,7 +233,7 @@ class Scaler:
         self._calls[member] = actor.wait.remote()
 
     def _collect_results(self, now: float) -> None:
-        """Pass on to the pool which reservations Ray has granted, and which actors have ended."""
+        """Update the pool with the reservations that Ray has granted and the actors that have exited."""
         members = {call: member for member, call in self._calls.items()}
         finished, _ = ray.wait(list(members), num_returns=max(1, len(members)), timeout=0)
         for call in finished:
@@ -262,7 +262,7 @@ class Scaler:
     def _fail(self, member: PoolMember, reason: str, now: float) -> None:
         self._pool.lost(member)
         earlier = self._failures.get(member.request, _StartFailure())
-        if now >= earlier.retry_at:  # Actors that were created together fail together, which counts once.
+        if now >= earlier.retry_at:  # Count simultaneous failures of several actors as one failure.
             logger.warning("a worker on Ray has failed: %s", reason)
             retry_at = now + _RETRY.pause_s(earlier.count)
             self._failures[member.request] = _StartFailure(reason, earlier.count + 1, retry_at)
@@ -309,7 +309,7 @@ class Scaler:
         self._watch(worker, create_actor(self._cluster, WorkerActor, files, spec, name=name, node=worker.grant.node))
 
     def _slot_on(self, node: RayNode, request: ResourceRequest) -> ReservedSlot:
-        """Choose the memory limits. A task that reserves none gets its CPUs' share of what nobody has reserved."""
+        """Choose the memory limits. Without a memory request, a task gets free memory in proportion to its CPUs."""
         bundle = self._pool.limits.bundle(request)
         share = bundle["CPU"] / node.total["CPU"]
         unreserved_bytes = max(_MEMORY_BYTES_MIN, node.free.get("memory", 0) * share)

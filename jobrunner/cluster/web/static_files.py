@@ -35,10 +35,12 @@ def read_static_files() -> dict[str, StaticFile]:
     files = {}
     for name, text in join_files().items():
         data = text.encode()
-        kind = _KINDS[Path(name).suffix]
+        media_type = _KINDS[Path(name).suffix]
         path = f"static/{hashlib.sha256(data).hexdigest()[:16]}/{name}"
         page = page.replace(f'"static/{name}"', f'"{path}"')
-        files[f"/{path}"] = StaticFile(data, {"Content-Type": f"{kind}; charset=utf-8", "Cache-Control": _IMMUTABLE})
+        files[f"/{path}"] = StaticFile(
+            data, {"Content-Type": f"{media_type}; charset=utf-8", "Cache-Control": _IMMUTABLE}
+        )
     files["/"] = StaticFile(page.encode(), {"Content-Type": "text/html; charset=utf-8", "Cache-Control": _NO_CACHE})
     return files
 

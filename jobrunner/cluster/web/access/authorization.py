@@ -42,7 +42,7 @@ class Authorizer:
     """The host, origin and credential checks for requests.
 
     `host_names` are the names, with or without a port, by which browsers may reach this process. `generation` returns a
-    user's token generation, or raises Unavailable if it cannot tell.
+    user's token generation, or raises Unavailable if the generation is unknown.
     """
 
     def __init__(

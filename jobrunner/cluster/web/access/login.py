@@ -139,8 +139,8 @@ def _json(view: msgspec.Struct) -> web.Response:
     return web.Response(body=msgspec.json.encode(view), content_type="application/json")
 
 
-async def _read(request: web.Request, kind: type[_Body]) -> _Body:
+async def _read(request: web.Request, body_type: type[_Body]) -> _Body:
     try:
-        return msgspec.json.decode(await request.read(), type=kind)
+        return msgspec.json.decode(await request.read(), type=body_type)
     except msgspec.MsgspecError as error:
         raise SpecError(f"body: {error}") from None

@@ -24,11 +24,11 @@ from jobrunner.support.system.clock import DurationCounts
 
 # Identical requests, such as those from users viewing the same job, share one response.
 #
-# A client that follows events sends the log index of the last one in the `jobrunner-index` header. A cached response
+# A client that follows events sends the log index of its last event in the `jobrunner-index` header. A cached response
 # built at or after that index reflects everything the client has seen. Requests without the header bypass the cache.
 
-_SHARED_S = 1.0  # Maximum staleness of values that change without a log entry, such as the time left.
-_SHARED_MAX = 64
+_CACHE_TTL_S = 1.0  # Maximum staleness of values that change without a log entry, such as the time left.
+_CACHE_ENTRIES_MAX = 64
 
 
 class EncodedResponse(msgspec.Struct, frozen=True):
@@ -54,10 +54,10 @@ class ResponseCache:
         """Return the cached response for `key` if it reflects log entry `min_index`; otherwise call `make`."""
         now = asyncio.get_running_loop().time()
         entry = self._entries.get(key)
-        if entry is None or entry.index < min_index or now - entry.at > _SHARED_S or _has_failed(entry.response):
+        if entry is None or entry.index < min_index or now - entry.at > _CACHE_TTL_S or _has_failed(entry.response):
             self._entries.pop(key, None)
             entry = self._entries[key] = _CacheEntry(self._index(), now, asyncio.create_task(make()))
-            if len(self._entries) > _SHARED_MAX:
+            if len(self._entries) > _CACHE_ENTRIES_MAX:
                 del self._entries[next(iter(self._entries))]
         return await asyncio.shield(entry.response)  # One caller's cancellation must not affect the others.
 
@@ -172,11 +172,13 @@ class App:
             self._busy.release()
 
 
-def _text_response(kind: str, result: TextResponse) -> web.Response:
+def _text_response(media_type: str, result: TextResponse) -> web.Response:
     headers = {"Cache-Control": "no-store", **result.headers}
-    charset = "utf-8" if kind.startswith("text/") else None
+    charset = "utf-8" if media_type.startswith("text/") else None
     # zlib_executor_size=0 compresses in a thread, off the master's event loop.
-    response = web.Response(body=result.body, content_type=kind, charset=charset, headers=headers, zlib_executor_size=0)
+    response = web.Response(
+        body=result.body, content_type=media_type, charset=charset, headers=headers, zlib_executor_size=0
+    )
     if len(result.body) >= _COMPRESS_BYTES_MIN:
         response.enable_compression()
     return response

@@ -35,9 +35,9 @@ class ProblemView(msgspec.Struct, frozen=True):
 def document(table: RouteTable) -> bytes:
     """Return the document as JSON."""
     responses = [route.response for route in table.routes if not isinstance(route.response, str)]
-    kinds = [route.parameters for route in table.routes]
-    _, schemas = msgspec.json.schema_components(kinds, ref_template=_REF)
-    inputs = {kind: schemas.pop(kind.__name__) for kind in {*kinds}}
+    parameter_types = [route.parameters for route in table.routes]
+    _, schemas = msgspec.json.schema_components(parameter_types, ref_template=_REF)
+    inputs = {struct: schemas.pop(struct.__name__) for struct in {*parameter_types}}
     _, response_schemas = msgspec.json.schema_components([ProblemView, *responses], ref_template=_REF)
     for name, schema in response_schemas.items():
         schemas[name] = _as_response(schema)
@@ -101,12 +101,12 @@ def _operation(route: Route, inputs: dict[str, Any]) -> dict[str, Any]:
         body = {"type": "object", "properties": fields, "required": needed, "additionalProperties": False}
         operation["requestBody"] = {"required": bool(needed), "content": {"application/json": {"schema": body}}}
     if isinstance(route.response, str):
-        kind = route.response
+        media_type = route.response
         schema = {}
     else:
-        kind = "application/json"
+        media_type = "application/json"
         schema = {"$ref": _REF.format(name=route.response.__name__)}
-    response = {"description": "Success.", "content": {kind: {"schema": schema}}}
+    response = {"description": "Success.", "content": {media_type: {"schema": schema}}}
     problems = {str(status): {"$ref": f"#/components/responses/Problem{status}"} for status in _PROBLEMS}
     operation["responses"] = {"200": response, **problems}
     return operation

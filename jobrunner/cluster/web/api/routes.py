@@ -91,14 +91,14 @@ def from_query(kind: type[Parameters], path: Mapping[str, str], query: Mapping[s
     """Parse path and query parameters. Raises SpecError naming the invalid one."""
     fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
     given: dict[str, object] = dict(path)
-    for name, texts in query.items():
+    for name, values in query.items():
         if name in path or name not in fields:
             allowed = ", ".join(name for name in fields if name not in path)
             raise SpecError(f"unknown query parameter {name!r}; this path accepts {allowed or 'none'}")
         is_repeatable = isinstance(fields[name].default, tuple)
-        if not is_repeatable and len(texts) > 1:
-            raise SpecError(f"{name} takes one value, not {len(texts)}")
-        given[name] = texts if is_repeatable else texts[0]
+        if not is_repeatable and len(values) > 1:
+            raise SpecError(f"{name} takes one value, not {len(values)}")
+        given[name] = values if is_repeatable else values[0]
     return _convert(given, kind)
 
 
@@ -114,9 +114,9 @@ def from_body(kind: type[Parameters], path: Mapping[str, str], body: bytes) -> P
     return _convert({**given, **path}, kind)
 
 
-def _convert(given: dict[str, object], kind: type[Parameters]) -> Parameters:
+def _convert(given: dict[str, object], struct_type: type[Parameters]) -> Parameters:
     try:
-        return msgspec.convert(given, kind, strict=False)  # Numbers in a path or query arrive as strings.
+        return msgspec.convert(given, struct_type, strict=False)  # Numbers in a path or query arrive as strings.
     except msgspec.ValidationError as error:
         text, _, location = str(error).partition(" - at `$.")
         if location:

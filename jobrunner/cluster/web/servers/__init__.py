@@ -1,1 +1,4 @@
-"""HTTP servers. `frontend` has the security headers and health probes, and the others set it up for a process."""
+"""HTTP servers.
+
+`frontend` has the security headers and health probes, and each other module serves it in one type of process.
+"""

@@ -52,7 +52,7 @@ _STATUSES: dict[type[JobrunnerError], int] = {  # The first matching class wins.
 
 
 class HealthCheck(msgspec.Struct, frozen=True):
-    """The result of one health check. A `critical` check also counts for liveness: only a restart can fix it."""
+    """The result of one health check. A `critical` check also affects liveness: only a restart can fix it."""
 
     name: str
     ok: bool
@@ -137,7 +137,7 @@ def problem(status: int, kind: str, detail: str) -> web.Response:
 
 def problem_of(error: JobrunnerError, status: int = 0) -> web.Response:
     """Return the response for an error. By default, its class determines the status."""
-    status = status or next(code for kind, code in _STATUSES.items() if isinstance(error, kind))
+    status = status or next(code for error_class, code in _STATUSES.items() if isinstance(error, error_class))
     response = problem(status, type(error).__name__, str(error))
     if status == 401:
         response.headers["WWW-Authenticate"] = "Bearer"
