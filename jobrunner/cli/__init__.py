@@ -17,7 +17,7 @@ import sys
 
 from jobrunner.support.system.hash_seed import has_hash_seed, restart_with_hash_seed
 
-# These commands import a job, whose globals must agree with what its tasks compute, or fork task processes.
+# These commands need the tasks' hash seed: they fork task processes, or import a job whose globals may use `hash()`.
 _NEED_HASH_SEED = frozenset({"run", "submit", "replay", "streaming", "mrjob", "worker"})
 _PROGRAMS = ("jobrunner", os.path.join("jobrunner", "__main__.py"))  # Only these are safe to re-execute.
 _NOT_EMBEDDED = ("--cluster", "--dir", "--inline", "--ray", "--help", "-h")

@@ -156,7 +156,7 @@ def _job_overrides(
         typer.Option("--rate-limit", metavar="N", help="Map calls per second in the whole job.  [default: no limit]"),
     ] = None,
 ) -> None:
-    """The options that override the Job fields of the same names. A list extends the job's own."""
+    """The options that override the Job fields of the same names. List options extend the job's lists."""
 
 
 def takes_cluster(command: Command) -> Command:

@@ -64,7 +64,7 @@ def _split(text: str) -> tuple[str, str]:
 class _ScriptLoader(SourceFileLoader):
     """Compiles the source each time, like `python file.py`.
 
-    Cached bytecode counts as current after an edit that keeps the file's size and falls within the same second.
+    Python would use stale cached bytecode after an edit that keeps the file's size and falls within the same second.
     """
 
     def get_code(self, fullname: str) -> CodeType:

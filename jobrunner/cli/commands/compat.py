@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from jobrunner.client.job import Job
     from jobrunner.compat.steps import SideFiles
 
-# The options of `run` that these commands omit, because Hadoop and mrjob have their own or they would have no effect.
+# The options of `run` that these commands omit, because Hadoop and mrjob have equivalents or they would have no effect.
 # `resume` would be unsafe, because no fingerprint shows whether an external program has changed.
 # `limit` could not limit a `mapper_raw`, which reads its file itself.
 _OMITTED = (
@@ -111,7 +111,7 @@ def mrjob(
 
 
 def _output_dirs(arguments: list[str]) -> list[str]:
-    """Return the values of mrjob's own output option, which `run` needs before it may load the script."""
+    """Return the values of mrjob's own output option, which `run` needs before it loads the script."""
     values = [value for flag, value in pairwise(arguments) if flag in ("-o", "--output-dir")]
     return values + [word.partition("=")[2] for word in arguments if word.startswith("--output-dir=")]
 

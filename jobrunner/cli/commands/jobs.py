@@ -78,9 +78,9 @@ def jobs(
         print(jobs_text(listed, long=long, now_ms=wall_ms()))
 
 
-def _parse_states(texts: list[str]) -> list[JobState]:
+def _parse_states(names: list[str]) -> list[JobState]:
     states = []
-    for text in texts:
+    for text in names:
         try:
             states.append(JobState(text.lower()))
         except ValueError:

@@ -1,6 +1,6 @@
 """The `logs` command, which prints the stdout, stderr and tracebacks of a job's functions.
 
-The masters list the attempts and their workers. If an attempt's log is gone, they still have its final lines.
+The masters list the attempts and their workers. If an attempt's log is gone, the masters still have its final lines.
 """
 
 import sys

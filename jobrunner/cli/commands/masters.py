@@ -167,7 +167,7 @@ def restore(
     if workers is not None:
         if workers < 0:
             raise SpecError(f"--workers must be at least 0, not {workers}")
-        sets.append(f"cluster.workers={workers}")  # Otherwise `cluster up` would add the rest.
+        sets.append(f"cluster.workers={workers}")  # Otherwise `cluster up` would add workers up to the old count.
     settings = restored_settings(saved, masters=masters, config=config, sets=sets)
     count = 0 if parsed else settings.cluster.workers  # Remote workers are started on their own machines.
     cluster = restore_cluster(

@@ -82,10 +82,10 @@ def guard_streams() -> None:
         sys.stdout = _reopened(sys.stdout, _EscapingFile)
 
 
-def _reopened(stream: TextIO, kind: type[io.FileIO]) -> TextIO:
+def _reopened(stream: TextIO, file_class: type[io.FileIO]) -> TextIO:
     if not isinstance(stream, io.TextIOWrapper):
         return stream
-    buffer = io.BufferedWriter(kind(stream.fileno(), "w", closefd=False))
+    buffer = io.BufferedWriter(file_class(stream.fileno(), "w", closefd=False))
     return io.TextIOWrapper(buffer, stream.encoding, stream.errors, line_buffering=True)
 
 
