@@ -137,7 +137,7 @@ class _TextReader(BatchReader):
 
     def _delimited(self) -> Iterator[bytes]:
         delimiter = self._format.delimiter
-        held = b""
+        pending = b""
         start = 0
 
         def lines(records: list[bytes]) -> bytes:
@@ -146,15 +146,15 @@ class _TextReader(BatchReader):
             return self._with_keys(offsets, arrow.binary_column(records))
 
         for data in self._read_range():
-            data = held + data
-            *records, held = data.split(delimiter)
+            data = pending + data
+            *records, pending = data.split(delimiter)
             if records:
                 yield lines(records)
-            start += len(data) - len(held)
-            if len(held) > self._line_bytes_max:
+            start += len(data) - len(pending)
+            if len(pending) > self._line_bytes_max:
                 self._refuse_long_line(start)
-        if held:
-            yield lines([held])
+        if pending:
+            yield lines([pending])
 
     def _offsets(self, offsets: Integers) -> pa.Array:
         """Format offsets as a column. The first line starts at 0, even after a byte order mark."""

@@ -87,7 +87,7 @@ def aggregate(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
 
 
 class FieldSelection(msgspec.Struct, frozen=True):
-    """FieldSelectionMapReduce, which forms the key and the value from fields that count from 0.
+    """FieldSelectionMapReduce, which forms the key and the value from fields numbered from 0.
 
     `key` and `value` list the selected fields. Unless `rest` is None, the value also gets all fields from `rest` on.
     """

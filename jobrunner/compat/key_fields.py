@@ -31,7 +31,7 @@ _NUMBER = r"^[ \t]*(?P<sign>-?)0*(?P<whole>[0-9]*)(?:\.(?P<fraction>[0-9]*[1-9])
 
 
 class KeyPart(msgspec.Struct, frozen=True):
-    """A -k option. Fields and bytes count from 1, and 0 means the last one."""
+    """A -k option. Fields and bytes are numbered from 1, and 0 means the last field or byte."""
 
     first_field: int = 1
     first_byte: int = 1
@@ -61,7 +61,7 @@ class KeyPart(msgspec.Struct, frozen=True):
 
 
 def parse_key_parts(name: str, options: str) -> tuple[KeyPart, ...]:
-    """Parse options in the style of sort(1), such as "-k1,1 -k2,2nr". `name` is their property. Raises SpecError."""
+    """Parse options in the style of sort(1), such as "-k1,1 -k2,2nr". `name` is for messages. Raises SpecError."""
     parts = []
     flags = ""
     words = iter(options.split())
@@ -121,12 +121,12 @@ class KeyPartitioner(msgspec.Struct, frozen=True):
             if "n" in part.flags:
                 encode = _encode_numbers
             else:
-                encode = _encode_texts
+                encode = _encode_strings
             column = joined(cells(is_present.astype(np.uint8)), encode(spans(data, starts, ends)))
             if "r" in part.flags:
                 column = _inverted(column, np.ones(len(keys), bool))
             encoded.append(column)
-        return joined(*encoded, _encode_texts(keys), cells(self._hashes(keys).astype(">u4")))
+        return joined(*encoded, _encode_strings(keys), cells(self._hashes(keys).astype(">u4")))
 
     def _hashes(self, keys: pa.Array) -> np.ndarray:
         """Return Java's hash of each key without the sign bit."""
@@ -192,14 +192,14 @@ def _inverted(column: pa.Array, rows: np.ndarray) -> pa.Array:
     return column_of(data ^ np.repeat(masks, np.diff(offsets)), offsets)
 
 
-def _encode_texts(texts: pa.Array) -> pa.Array:
+def _encode_strings(strings: pa.Array) -> pa.Array:
     """Terminate each row so that the order is preserved and no row is a prefix of another."""
-    return joined(pc.replace_substring(texts, b"\0", b"\0\xff"), b"\0\0")
+    return joined(pc.replace_substring(strings, b"\0", b"\0\xff"), b"\0\0")
 
 
-def _encode_numbers(texts: pa.Array) -> pa.Array:
-    """Encode the decimal number at the start of each row in numeric order. A row without one counts as 0."""
-    sign, whole, fraction = pc.extract_regex(texts, _NUMBER).flatten()
+def _encode_numbers(strings: pa.Array) -> pa.Array:
+    """Encode the decimal number at the start of each row in numeric order. Other rows are treated as 0."""
+    sign, whole, fraction = pc.extract_regex(strings, _NUMBER).flatten()
     digits = _lengths(whole)
     is_negative = (_lengths(sign) > 0) & (digits + _lengths(fraction) > 0)  # Minus zero is zero.
     magnitudes = joined(b"\xff", cells(digits.astype(">u4")), whole, fraction, b"\0")

@@ -23,7 +23,7 @@ BLOCK_BYTES = 1 << 20
 # Separates key and value where no program sees them. Unlike a tab it cannot occur in a key, because it ends a line.
 INTERNAL_SEPARATOR = b"\r"
 
-_RUN_LINES = 256  # `runs_of` cuts longer groups, so that a slow consumer can report progress in between.
+_RUN_LINES = 256  # `runs_of` splits longer groups, so that a slow consumer can report progress in between.
 
 
 class CombinedBlock(bytes):
@@ -32,21 +32,21 @@ class CombinedBlock(bytes):
 
 def whole_lines(pieces: Iterable[bytes], line_bytes_max: int) -> Iterator[bytes]:
     """Regroup arbitrary bytes into blocks, terminating the last line if necessary. Raises TaskError."""
-    held: list[bytes] = []
-    held_bytes = 0
+    pending: list[bytes] = []
+    pending_bytes = 0
     for piece in pieces:
         cut = piece.rfind(b"\n") + 1
         if cut:
-            yield b"".join([*held, piece[:cut]])
-            held = []
-            held_bytes = 0
+            yield b"".join([*pending, piece[:cut]])
+            pending = []
+            pending_bytes = 0
         if cut < len(piece):
-            held.append(piece[cut:])
-            held_bytes += len(piece) - cut
-            if held_bytes > line_bytes_max:
+            pending.append(piece[cut:])
+            pending_bytes += len(piece) - cut
+            if pending_bytes > line_bytes_max:
                 raise TaskError(f"a line of output is longer than input.line_bytes_max = {line_bytes_max} bytes")
-    if held:
-        yield b"".join([*held, b"\n"])
+    if pending:
+        yield b"".join([*pending, b"\n"])
 
 
 def resized(blocks: Iterable[bytes], size: int) -> Iterator[bytes]:
@@ -54,23 +54,23 @@ def resized(blocks: Iterable[bytes], size: int) -> Iterator[bytes]:
 
     The result depends only on the lines and not on how a pipe delivered them, so all attempts of a task agree.
     """
-    held: list[bytes] = []
-    held_bytes = 0
+    pending: list[bytes] = []
+    pending_bytes = 0
     for block in blocks:
         start = 0
-        while held_bytes + len(block) - start >= size:
-            end = block.index(b"\n", start + size - held_bytes - 1) + 1
-            whole = b"".join([*held, block[start:end]])
-            held = []
-            held_bytes = 0
+        while pending_bytes + len(block) - start >= size:
+            end = block.index(b"\n", start + size - pending_bytes - 1) + 1
+            whole = b"".join([*pending, block[start:end]])
+            pending = []
+            pending_bytes = 0
             start = end
             yield whole
         if start < len(block):
-            held.append(block[start:])
-            held_bytes += len(block) - start
-    if held:
-        whole = b"".join(held)
-        held = []
+            pending.append(block[start:])
+            pending_bytes += len(block) - start
+    if pending:
+        whole = b"".join(pending)
+        pending = []
         yield whole
 
 
@@ -185,7 +185,7 @@ def runs_of(
     """Yield runs of adjacent lines with equal keys, as the key and the unterminated lines, or only their `values`."""
     for block in resized(blocks, BLOCK_BYTES):
         lines = split_lines(block)
-        firsts = _changes(lines)  # Sorted lines often repeat, so parse only the first of each series.
+        firsts = _changes(lines)  # Sorted lines often repeat, so parse only the first of each series of equal lines.
         distinct = lines.take(arrow.number_column(firsts))
         keys, rest = fields.split(distinct)
         if values:

@@ -1,6 +1,6 @@
 """Grouping of a mapper's pairs before they are encoded, for counting jobs.
 
-mrjob's protocols restore a str and an int exactly, so such pairs can be grouped and combined as they are:
+mrjob's protocols round-trip str and int exactly, so such pairs can be grouped and combined without encoding:
 
     (str, 1) ───► counted in columns ─┐
     (str, int) ─► lists in a dict ────┴─► groups, in rounds of limited size
@@ -62,7 +62,7 @@ class Grouper:
         return ((key, groups.pop(key)) for key in sorted(groups))
 
     def _count_ones(self) -> pa.RecordBatch | None:
-        """Return sorted rows of a key and how often it came with the value 1, or None if there are none."""
+        """Count the leading (key, 1) pairs. Return sorted (key, count) rows, or None if there are no such pairs."""
         counter = CountedKeys(self._bytes_max // 32)
         keys = KeyBuffer(0)
         rows: list[pa.RecordBatch] = []

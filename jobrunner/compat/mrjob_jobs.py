@@ -1,7 +1,7 @@
 """The job that an mrjob script describes.
 
 mrjob's own runner class reads the options, mrjob.conf and the files to ship. That class has only a private interface,
-so the extra pins mrjob's last release.
+so the `mrjob` extra pins mrjob's last release.
 """
 
 import contextlib
@@ -112,7 +112,7 @@ def _read_script(target: str) -> Script:
 
 @contextlib.contextmanager
 def _script_errors(script: Script) -> Iterator[None]:
-    """Convert errors of the script and of mrjob to SpecError. SystemExit passes, as after the script's --help."""
+    """Convert errors of the script and of mrjob to SpecError. SystemExit, as from the script's --help, propagates."""
     try:
         yield
     except JobrunnerError:
@@ -141,11 +141,11 @@ def _check(job: MRJob, output: str | None) -> None:
             raise SpecError(f"{name} overrides {method}(), which jobrunner does not call; use a protocol instead")
     if type(job).run_job is not MRJob.run_job:
         logger.warning("%s.run_job() is not called, because jobrunner runs the steps", name)
-    kinds = [step["type"] for step in job._steps_desc()]
-    for number, kind in enumerate(kinds, 1):
-        if kind != "streaming":
-            raise SpecError(f"step {number} of {name} is a {kind} step, but only MRStep is supported")
-    if not kinds:
+    step_types = [step["type"] for step in job._steps_desc()]
+    for number, step_type in enumerate(step_types, 1):
+        if step_type != "streaming":
+            raise SpecError(f"step {number} of {name} is a {step_type} step, but only MRStep is supported")
+    if not step_types:
         raise SpecError(f"{name} has no steps: define a mapper, a reducer or steps()")
 
 

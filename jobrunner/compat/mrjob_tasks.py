@@ -1,7 +1,7 @@
 """The mapper, combiner and reducer of an MRJob as filters that run in the task's own process.
 
 As under mrjob's `local` runner, each task executes the script as `__main__`, and every pair passes through the job's
-protocols. Those are the bottleneck, so mrjob's own protocols take shortcuts that give the same results.
+protocols. Protocols are the bottleneck, so this module has equivalent fast paths for mrjob's built-in protocols.
 """
 
 import bz2
@@ -102,7 +102,7 @@ class Script(msgspec.Struct, frozen=True):
         classes = {
             key: value for key, value in vars(module).items() if isinstance(value, type) and issubclass(value, MRJob)
         }
-        defined = [key for key, kind in classes.items() if kind.__module__ == module.__name__]
+        defined = [key for key, job_class in classes.items() if job_class.__module__ == module.__name__]
         chosen = self.job_class
         if not chosen and len(defined) == 1:
             chosen = defined[0]
@@ -232,7 +232,7 @@ class _FunctionRun:
         self.keeps_plain_pairs = _is_pure(write) and isinstance(write.__self__, protocols._KeyCachingProtocol)
 
     def redirected(self) -> contextlib.AbstractContextManager[None]:
-        """Capture what the job prints. Use it only while the job's code runs, because filters take turns."""
+        """Capture what the job prints. Use it only while the job's code runs, because filters are interleaved."""
         return _replaced(sys, stdout=self._text_stdout, stderr=self._text_stderr)
 
     def watch(self, items: Iterable[Item]) -> Iterator[Item]:
@@ -297,7 +297,7 @@ class _FunctionRun:
         return resized(lines(), BLOCK_BYTES)
 
     def encoded(self, pairs: Iterator[Pair]) -> Iterator[bytes]:
-        """Yield the lines of pairs, and those that the job prints in between, as blocks."""
+        """Yield blocks of encoded pairs, interleaved with any lines that the job prints."""
         return whole_lines(self._pieces(pairs), self._task.plan.input.line_bytes_max)
 
     def _pieces(self, pairs: Iterator[Pair]) -> Iterator[bytes]:

@@ -1,7 +1,7 @@
 """External programs as filters.
 
-One loop writes a program's stdin and reads its stdout and stderr, so no full pipe can block it. A program leads its own
-process group, which shows whether it has left children behind, and lets them be killed with it.
+One loop writes a program's stdin and reads its stdout and stderr, so no full pipe can block it. Each program runs in
+its own process group, so that leftover child processes can be detected and killed.
 """
 
 import contextlib
@@ -75,7 +75,7 @@ class _ProgramRun:
         self._process = self._start()
         self._is_gone = False  # The whole process group has ended, so its id may be reused.
         self._exited_at = 0.0  # When the exit was noticed.
-        self._rounds = 0  # How often the exit has been checked since.
+        self._rounds = 0  # The number of calls to `_check` since the exit.
         self._selector = selectors.DefaultSelector()
         pipes = cast("list[IO[bytes]]", [self._process.stdin, self._process.stdout, self._process.stderr])
         for pipe in pipes:
@@ -159,7 +159,8 @@ class _ProgramRun:
                 else:
                     self._stderr.write(data)
             self._pace(moved)
-            self._workspace.task.progress()  # Use the timeout in `_check`, which can report the program's stderr.
+            # Reset the attempt's timeout. `_check` detects hangs instead, and can report the program's stderr.
+            self._workspace.task.progress()
             self._check(idle_s)
         self._check_status()
         self._stderr.finish()

@@ -60,7 +60,7 @@ _OLD_NAMES = {
 }
 _NEW_NAMES = {old: new for new, old in _OLD_NAMES.items()}
 
-# Properties that are supported, but that have no effect on some jobs, and those that never affect the result.
+# Properties that are safe to leave unread: they are supported but irrelevant to some jobs, or never affect the result.
 _HARMLESS = re.compile(
     r"mapreduce\.(partition\.key\w+\.options|fieldsel\..*|input\.(fileinputformat\.(split|list-status|input\.dir)\..*"
     r"|lineinputformat\..*|keyvaluelinerecordreader\..*)|output\.(fileoutputformat\.compress.*|textoutputformat\..*))"

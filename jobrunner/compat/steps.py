@@ -143,7 +143,7 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
         return FieldSplit(self.properties.separator(f"stream.{side}.output.field.separator"), count)
 
     def _combined_fields(self, mapped: FieldSplit) -> FieldSplit:
-        """Return the rule for the combiner's lines. Hadoop uses the reducer's, which can cut off key fields."""
+        """Return the rule for the combiner's lines. Hadoop uses the reducer's rule, which can cut off key fields."""
         if self.keeps_lines:
             return mapped
         reduced = self._fields("reduce", StepPhase())
@@ -242,7 +242,8 @@ def build_job(
             partition = mapper.sink.partitioner
             last = builder.reduce(reduces, reducer, last, tasks=step.reducers, partition=partition, label="the reducer")
     settings = _settings([step.properties for step in steps])
-    if steps[-1].output_format == "SequenceFileOutputFormat":  # Readers detect its compression, so any will do.
+    # Readers detect the codec, so the compression properties can be ignored.
+    if steps[-1].output_format == "SequenceFileOutputFormat":
         builder.write(last, format=SequenceParts(key_class="Text", value_class="Text"))
     else:
         builder.write(last, format="hadoop")
@@ -290,7 +291,7 @@ def _settings(steps: Sequence[Properties]) -> dict[str, object]:
     attempts = max(step.integer(f"mapreduce.{side}.maxattempts", 0) for step, side in sides)
     if attempts:
         settings["attempt.failures_max"] = attempts
-    # A list, so that every property is read, and none is reported as ignored.
+    # Build a list instead of short-circuiting, so that every property is read and none is reported as ignored.
     speculates = [step.flag(f"mapreduce.{side}.speculative", True) for step, side in sides]
     if not all(speculates):
         settings["attempt.speculation_percent"] = 0

@@ -158,7 +158,8 @@ class _CommandParser:
         for name, path in shipped.files.items():
             if "/" in program and os.path.realpath(program) == os.path.realpath(path):
                 program = name
-        for word in map(os.path.normpath, (program, *words[1:2])):  # Hadoop's local runner finds these without -file.
+        # Ship the program and its script, since Hadoop's local runner finds them even without -file.
+        for word in map(os.path.normpath, (program, *words[1:2])):
             top_name = word.partition("/")[0]
             is_inside = not os.path.isabs(word) and top_name not in ("..", *shipped.archives)
             is_new = word not in shipped.files and top_name not in shipped.files
