@@ -20,30 +20,30 @@ _Option = TypeVar("_Option", str, int, bool)
 
 
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta})
-_OPTION_KINDS = {str: "a string", int: "an integer", bool: "True or False"}
+_TYPE_DESCRIPTIONS = {str: "a string", int: "an integer", bool: "True or False"}
 _SHOWN_ITEMS = 10
 
 
-def checked(method: str, value: object, kind: type[_Option]) -> _Option:
-    """Return a constant argument of a method. Raises SpecError if it is not of the class `kind`."""
+def checked(method: str, value: object, expected_type: type[_Option]) -> _Option:
+    """Validate and return a constant argument of a method. Raises SpecError unless it has the `expected_type`."""
     if isinstance(value, Integral | str):
         value = literal_value(value)
-    if type(value) is not kind:
-        raise SpecError(f"{method}() takes {_OPTION_KINDS[kind]}, not {value!r:.200}")
+    if type(value) is not expected_type:
+        raise SpecError(f"{method}() takes {_TYPE_DESCRIPTIONS[expected_type]}, not {value!r:.200}")
     return value
 
 
-def parse_type(method: str, kind: object) -> "pyarrow.DataType":
-    """Convert a pyarrow type or its alias. Raises SpecError."""
-    if isinstance(kind, pa.DataType):
-        return kind
-    if isinstance(kind, str):
-        if kind.lower() == "float":
+def parse_type(method: str, data_type: object) -> "pyarrow.DataType":
+    """Return the pyarrow type for an argument that is either a type or an alias. Raises SpecError."""
+    if isinstance(data_type, pa.DataType):
+        return data_type
+    if isinstance(data_type, str):
+        if data_type.lower() == "float":
             raise SpecError(f"{method}: {AMBIGUOUS_FLOAT}")
         with suppress(ValueError):
-            return value_texts.named_type(kind)
+            return value_texts.named_type(data_type)
     allowed = 'a pyarrow type, or an alias such as "int64", "float64", "string", "bool", "date32" or "timestamp[us]"'
-    raise SpecError(f"{method}: unknown type {kind!r:.200}; use {allowed}")
+    raise SpecError(f"{method}: unknown type {data_type!r:.200}; use {allowed}")
 
 
 def literal_value(value: Any) -> object:
@@ -80,7 +80,7 @@ def literal_value(value: Any) -> object:
 
 
 def shown_value(value: object) -> str:
-    """Return a constant as Python code. A long list is cut short."""
+    """Format a constant as Python code. A long list is truncated."""
     if isinstance(value, str):
         return json.dumps(value, ensure_ascii=False)
     if isinstance(value, list | tuple):
@@ -92,4 +92,4 @@ def shown_value(value: object) -> str:
         return f'Decimal("{value}")'
     if type(value) in _PLAIN:
         return repr(value).replace("datetime.", "")
-    return f'"{value}"'  # A type.
+    return f'"{value}"'  # The value is a pyarrow type.

@@ -41,7 +41,7 @@ _OPERATORS: dict[str, Callable[[Numbers, Numbers], Numbers]] = {
 _ARROW = {"+": "add", "-": "subtract", "*": "multiply"}
 _DIVISIONS = ("/", "//", "%")
 _BY_ZERO = "division by zero; protect it with jr.when() or an earlier filter()"
-_COUNTABLE = NUMBERS | {Family.BOOL}
+_NUMBERS_AND_BOOL = NUMBERS | {Family.BOOL}
 _EXPONENT_MAX = 128  # Above this, only the powers of -1, 0 and 1 fit in 38 digits.
 _PRODUCT_SCALE_MAX = 20  # This leaves 18 digits before the point.
 _PLACES_MAX = 400  # More decimal places than any float or decimal has.
@@ -51,10 +51,10 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
     """Apply one of `tree.ARITHMETIC`."""
     families = {family(left.type), family(right.type)}
     if Family.NULL in families:
-        if symbol == "/" and families <= _COUNTABLE | {Family.NULL}:
+        if symbol == "/" and families <= _NUMBERS_AND_BOOL | {Family.NULL}:
             return pa.nulls(max(len(left), len(right)), pa.float64())
         return pa.nulls(max(len(left), len(right)))
-    if families <= _COUNTABLE:
+    if families <= _NUMBERS_AND_BOOL:
         if symbol == "**":
             return _power(left, right)
         if Family.FLOAT in families:
@@ -85,8 +85,8 @@ def _valid_in_both(left: ScaledIntegers, right: ScaledIntegers) -> Mask | None:
     return both_valid(left.valid, right.valid, max(len(left), len(right)))
 
 
-def _divisors(divisors: Numbers, valid: Mask | None) -> Numbers:
-    """Refuse zeros, and replace those in rows whose result is null."""
+def _nonzero_divisors(divisors: Numbers, valid: Mask | None) -> Numbers:
+    """Raise NoResult for a zero divisor. In rows whose result is null anyway, replace zeros with ones."""
     is_zero = divisors == 0
     if not is_zero.any():
         return divisors
@@ -101,19 +101,19 @@ def _calculate_exactly(symbol: str, left: ScaledIntegers, right: ScaledIntegers)
         return ScaledIntegers(left.units_up_to(bound) * right.units, left.scale + right.scale, bound, valid)
     left, right = aligned(left, right)
     if symbol == "//":
-        return ScaledIntegers(left.units // _divisors(right.units, valid), 0, left.bound, valid)
+        return ScaledIntegers(left.units // _nonzero_divisors(right.units, valid), 0, left.bound, valid)
     if symbol == "%":
-        return measured(left.units % _divisors(right.units, valid), left.scale, valid)
+        return measured(left.units % _nonzero_divisors(right.units, valid), left.scale, valid)
     bound = left.bound + right.bound
     return ScaledIntegers(_OPERATORS[symbol](left.units_up_to(bound), right.units), left.scale, bound, valid)
 
 
 def _wide_bound(operand: Operand) -> int | None:
-    """Return a bound on the units of a decimal128 array, if they need more than 64 bits."""
-    kind = operand.type
-    if isinstance(operand, DeferredArray) or not pa.types.is_decimal128(kind):
+    """Return a bound on the unscaled values of a decimal128 array if they exceed 64 bits, and otherwise None."""
+    data_type = operand.type
+    if isinstance(operand, DeferredArray) or not pa.types.is_decimal128(data_type):
         return None
-    if kind.precision <= WORD_DIGITS or kind.scale < 0:
+    if data_type.precision <= WORD_DIGITS or data_type.scale < 0:
         return None
     high = decimal_words(operand)[:, 1]
     words = max(int(high.max(initial=0)) + 1, -int(high.min(initial=0)))
@@ -154,7 +154,7 @@ def _quotient(left: ScaledIntegers, right: ScaledIntegers) -> pa.Array:
     dividends = left.units
     if max(left.bound, right.bound) > FLOAT_INTEGER_MAX:  # NumPy would round the operands first.
         dividends = dividends.astype(object)
-    quotients = dividends / _divisors(right.units, valid)
+    quotients = dividends / _nonzero_divisors(right.units, valid)
     return array_of(quotients.astype(np.float64, copy=False), pa.float64(), valid)
 
 
@@ -164,7 +164,7 @@ def _calculate_floats(symbol: str, left: Operand, right: Operand) -> pa.Array:
     valid = both_valid(left_valid, right_valid, max(len(left), len(right)))
     with np.errstate(all="ignore"):
         if symbol in _DIVISIONS:
-            right_floats = _divisors(right_floats, valid)
+            right_floats = _nonzero_divisors(right_floats, valid)
         return array_of(_OPERATORS[symbol](left_floats, right_floats), pa.float64(), valid)
 
 
@@ -177,7 +177,7 @@ def _power(base: Operand, exponent: Operand) -> Operand:
     exponents, exponents_valid = floats_of(exponent)
     valid = both_valid(bases_valid, exponents_valid, max(len(base), len(exponent)))
     arguments = broadcast(array_of(bases, pa.float64()), array_of(exponents, pa.float64()))
-    powers = stored(pc.power(*arguments), np.float64)  # NumPy's last digit depends on the processor.
+    powers = stored(pc.power(*arguments), np.float64)  # Use Arrow, because NumPy's last digit depends on the CPU.
     is_undefined = np.isfinite(bases) & np.isfinite(exponents) & ~np.isfinite(powers)
     fail_where(is_undefined, valid, "the power is not a finite real number")
     return array_of(powers, pa.float64(), valid)
@@ -252,7 +252,7 @@ def _shift(symbol: str, moments: Operand, durations: Operand, unit: str) -> Defe
 
 
 def _scale_duration(symbol: str, ticks: ScaledIntegers, factors: ScaledIntegers) -> ScaledIntegers:
-    """Multiply or divide, and round to a tick as `timedelta` does."""
+    """Multiply or divide durations, and round the results to whole ticks as `timedelta` does."""
     if symbol == "//":
         return _calculate_exactly("//", ticks, factors)
     if symbol == "*":
@@ -260,9 +260,9 @@ def _scale_duration(symbol: str, ticks: ScaledIntegers, factors: ScaledIntegers)
     valid = _valid_in_both(ticks, factors)
     ticks, factors = aligned(ticks, factors)
     bound = 2 * max(ticks.bound, factors.bound, 1)
-    divisors = _divisors(factors.units_up_to(bound), valid)
+    divisors = _nonzero_divisors(factors.units_up_to(bound), valid)
     dividends = np.where(divisors < 0, -ticks.units, ticks.units)
-    return measured(_halves_to_even(dividends, np.abs(divisors)), 0, valid)
+    return measured(_divide_half_even(dividends, np.abs(divisors)), 0, valid)
 
 
 # --- one operand -----------------------------------------------------------------------------------------------------
@@ -305,8 +305,8 @@ def round_to(operand: Operand, *, decimals: int) -> Operand:
     return _typed(_round_exactly(exact_of(operand), places), {operand_family})
 
 
-def _halves_to_even(dividends: Numbers, divisors: Numbers | int) -> Numbers:
-    """Divide by positive numbers, and round to the nearest integer."""
+def _divide_half_even(dividends: Numbers, divisors: Numbers | int) -> Numbers:
+    """Divide by positive numbers, and round to the nearest integer, with ties to even."""
     quotients = dividends // divisors
     twice_remainders = dividends % divisors * 2
     rounds_up = (twice_remainders > divisors) | ((twice_remainders == divisors) & (quotients % 2 == 1))
@@ -318,7 +318,7 @@ def _round_exactly(numbers: ScaledIntegers, places: int) -> ScaledIntegers:
     if places >= numbers.scale:
         return numbers
     divisor = 10 ** (numbers.scale - places)
-    rounded = _halves_to_even(numbers.units_up_to(2 * divisor), divisor)
+    rounded = _divide_half_even(numbers.units_up_to(2 * divisor), divisor)
     return measured(rounded, places, numbers.valid).at_scale(max(places, 0))
 
 
@@ -333,7 +333,8 @@ def _round_floats(floats: Numbers, valid: Mask | None, places: int) -> Numbers:
             scaled = floats * factor
             rounded = np.rint(scaled) / factor
             distance_to_half = np.abs(scaled - np.floor(scaled) - 0.5)
-            is_certain = distance_to_half > np.abs(scaled) * 2.0**-50  # The product's own rounding cannot matter.
+            # True where the rounding error of `scaled` is too small to change the result.
+            is_certain = distance_to_half > np.abs(scaled) * 2.0**-50
         else:
             rounded = floats.copy()
             is_certain = ~np.isfinite(floats)

@@ -1,6 +1,6 @@
-"""Arrow arrays as operands: their plain layouts, and conversions to and from NumPy and Python.
+"""Arrow arrays as operands: decoding them to plain layouts, and converting them to and from NumPy and Python.
 
-An operand has one value for each row, or a single value that stands for all rows. Without rows, it is empty.
+An operand has one value for each row, or a single value that is broadcast to all rows. It is empty if the batch is.
 """
 
 from collections.abc import Callable
@@ -39,27 +39,27 @@ _CONVERSION_ERRORS = (pa.ArrowInvalid, pa.ArrowNotImplementedError, ColumnTypeEr
 def plain(array: pa.Array) -> pa.Array:
     """Return the same values in a layout that the operations handle. All floats become float64.
 
-    A UUID becomes text, as it does in a Python row. Any other extension type becomes its storage.
+    A UUID becomes text, as it does in a Python row. Any other extension type becomes its storage array.
     """
-    kind = array.type
-    if isinstance(kind, pa.BaseExtensionType):
-        if kind.extension_name == "arrow.uuid":
+    data_type = array.type
+    if isinstance(data_type, pa.BaseExtensionType):
+        if data_type.extension_name == "arrow.uuid":
             return text_column([value and str(UUID(bytes=value)) for value in array.storage.to_pylist()])
-        if kind.extension_name == "arrow.bool8":
+        if data_type.extension_name == "arrow.bool8":
             return array.storage.cast(pa.bool_())
         return plain(array.storage)
-    if pa.types.is_dictionary(kind):
+    if pa.types.is_dictionary(data_type):
         return plain(array.dictionary).take(array.indices)
-    if pa.types.is_run_end_encoded(kind):
+    if pa.types.is_run_end_encoded(data_type):
         return plain(pc.run_end_decode(array))
-    if pa.types.is_floating(kind) and kind.bit_width < 64:
+    if pa.types.is_floating(data_type) and data_type.bit_width < 64:
         with np.errstate(invalid="ignore"):
-            return array_of(stored(array, f"f{kind.byte_width}").astype(np.float64), pa.float64(), validity(array))
-    if pa.types.is_decimal(kind) and kind.bit_width < 128:
-        return array.cast(pa.decimal128(kind.precision, kind.scale))
-    if pa.types.is_date64(kind):
+            return array_of(stored(array, f"f{data_type.byte_width}").astype(np.float64), pa.float64(), validity(array))
+    if pa.types.is_decimal(data_type) and data_type.bit_width < 128:
+        return array.cast(pa.decimal128(data_type.precision, data_type.scale))
+    if pa.types.is_date64(data_type):
         return array.cast(pa.date32(), safe=False)
-    if pa.types.is_fixed_size_binary(kind):
+    if pa.types.is_fixed_size_binary(data_type):
         return array.cast(pa.binary())
     return in_plain_layout(array)
 
@@ -79,7 +79,7 @@ def repeated(array: pa.Array, length: int) -> pa.Array:
 
 
 def broadcast(*arrays: pa.Array) -> list[pa.Array | pa.Scalar]:
-    """Return operands as the arguments of an Arrow function."""
+    """Prepare operands for an Arrow function. If their lengths differ, single values become scalars."""
     if len(set(map(len, arrays))) == 1:
         return list(arrays)
     return [array[0] if len(array) == 1 else array for array in arrays]
@@ -101,7 +101,7 @@ def both_valid(left: Mask | None, right: Mask | None, length: int) -> Mask | Non
 
 
 def is_true(array: pa.Array) -> Mask:
-    """Return where a boolean array is true, rather than false or null."""
+    """Return a mask of the rows in which a boolean array is true, rather than false or null."""
     if array.null_count:
         array = pc.and_kleene(array, array.is_valid())
     return numbers_of(array).view(np.bool_)
@@ -146,7 +146,7 @@ def map_distinct(array: pa.Array, convert: Callable[[Any], object], dtype: npt.D
 
     Raises NoResult for the first row for which the function raises ValueError or OverflowError.
     """
-    encoded = array.dictionary_encode()  # In order of first occurrence.
+    encoded = array.dictionary_encode()  # The dictionary is in order of first occurrence.
     indices = stored(encoded.indices, np.int32)
     valid = validity(array)
     if valid is not None:

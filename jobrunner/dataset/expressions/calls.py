@@ -1,4 +1,4 @@
-"""The calls of a user's function for `apply`."""
+"""Calling the user's function in an `apply` expression."""
 
 import inspect
 import time
@@ -19,11 +19,11 @@ from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import AWAIT_IT, UserFunction
 
 _RUN_CALLS_MAX = 64  # The most calls between two reports of progress.
-_RUN_S = 0.001  # After a run of calls that takes longer, progress is reported after each call.
+_RUN_S = 0.001  # If a run of consecutive calls takes longer than this, the next run has only one call.
 
 
-def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: int, kind: pa.DataType) -> pa.Array:
-    """Call a function with the values of each row, and return the results as `kind`.
+def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: int, data_type: pa.DataType) -> pa.Array:
+    """Call a function with the values of each row, and return the results as `data_type`.
 
     Raises NoResult, whose `__cause__` is the function's exception if it has raised one.
     """
@@ -32,7 +32,8 @@ def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: i
         calls: Iterator[object] = map(function.call, *arguments)
     else:
         calls = starmap(function.call, repeat((), length))
-    if kind.num_fields or isinstance(kind, pa.BaseExtensionType):  # The function may return one list again and again.
+    # Copy nested results, because the function may reuse one mutable object.
+    if data_type.num_fields or isinstance(data_type, pa.BaseExtensionType):
         calls = map(copy_if_mutable, calls)
     results: list[object] = []
     try:
@@ -40,18 +41,18 @@ def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: i
     except Exception as error:
         raise NoResult(len(results), f"the function raised {type(error).__name__}: {error}") from error
     try:
-        array: pa.Array = convert_rows(partial(column_of, target=kind), results)
+        array: pa.Array = convert_rows(partial(column_of, target=data_type), results)
     except NoResult as failure:
         result = results[failure.row]
         if inspect.iscoroutine(result):
             raise NoResult(failure.row, f"the function returned a coroutine: {AWAIT_IT}, in map()") from None
         reason = str(failure).removeprefix("the rows have ")
-        raise NoResult(failure.row, f"the result {result!r:.200} does not fit type={kind}: {reason}") from None
+        raise NoResult(failure.row, f"the result {result!r:.200} does not fit type={data_type}: {reason}") from None
     return array
 
 
 def _collect(calls: Iterator[object], results: list[object], length: int) -> None:
-    """Append the results in short runs, each without a Python loop, and report progress between the runs."""
+    """Append the results of `calls` to `results`, a few at a time for speed, and report progress in between."""
     current = None
     with suppress(OutsideTask):
         current = task()

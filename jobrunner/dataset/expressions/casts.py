@@ -1,6 +1,6 @@
 """`cast`, and the common type of the branches of `when` and `coalesce`. Each function raises Mismatch or NoResult.
 
-A result never depends on the size or unit of the value's type, which a Python row does not keep.
+A result never depends on the bit width or time unit of the input type, because Python values preserve neither.
 """
 
 import re
@@ -47,8 +47,8 @@ from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, in_ticks, tic
 from jobrunner.dataset.expressions.zones import zone_named
 
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
-_EXACT_DIGITS = {16: 3, 32: 6, 64: 15}  # A float of this many bits keeps any number with this many digits.
-_PLAUSIBLE = {  # Every text that can be cast to a family matches its pattern.
+_EXACT_DIGITS = {16: 3, 32: 6, 64: 15}  # The number of decimal digits that a float preserves, by bit width.
+_CASTABLE_PATTERNS = {  # A string can be cast to a type family only if it matches the family's pattern.
     **dict.fromkeys(NUMBERS, r"[+-]?((\d+\.?\d*|\.\d+)(e[+-]?\d+)?|nan.*|inf.*)"),
     **dict.fromkeys(MOMENTS, r"\d{4}.*"),
     Family.BOOL: "true|false|0|1",
@@ -82,38 +82,38 @@ def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array
     return converted
 
 
-def _cast_or_null(array: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Cast, with null for failures. Failures are slow, so rule out values in bulk and try the others only once."""
+def _cast_or_null(array: pa.Array, data_type: pa.DataType) -> pa.Array:
+    """Cast, with null for failures. Failures are slow, so reject values in bulk and try each distinct value once."""
     try:
-        return cast(array, type=kind)
+        return cast(array, type=data_type)
     except NoResult as failure:
         if failure.is_bad is not None:
             others = array_of(np.arange(len(array)), pa.int64(), ~np.asarray(failure.is_bad))
-            return _cast_or_null(array.take(others), kind)
-    if is_list(array.type) and is_list(kind):
-        items = _cast_or_null(plain(array.flatten()), kind.value_type)
+            return _cast_or_null(array.take(others), data_type)
+    if is_list(array.type) and is_list(data_type):
+        items = _cast_or_null(plain(array.flatten()), data_type.value_type)
         array = with_child_arrays(array, pa.large_list(items.type), [items])
     if array.type.num_fields:
-        return _cast_in_pieces(array, kind)
-    if family(array.type) is Family.TEXT and family(kind) in _PLAUSIBLE:
-        is_plausible = pc.match_substring_regex(array, f"(?i)^({_PLAUSIBLE[family(kind)]})$")
+        return _cast_in_pieces(array, data_type)
+    if family(array.type) is Family.TEXT and family(data_type) in _CASTABLE_PATTERNS:
+        is_plausible = pc.match_substring_regex(array, f"(?i)^({_CASTABLE_PATTERNS[family(data_type)]})$")
         array = pc.if_else(is_plausible, array, pa.nulls(len(array), array.type))
     encoded = array.dictionary_encode()
-    return _cast_in_pieces(encoded.dictionary, kind).take(encoded.indices)
+    return _cast_in_pieces(encoded.dictionary, data_type).take(encoded.indices)
 
 
-def _cast_in_pieces(array: pa.Array, kind: pa.DataType) -> pa.Array:
-    pieces = [pa.nulls(0, kind)]
+def _cast_in_pieces(array: pa.Array, data_type: pa.DataType) -> pa.Array:
+    pieces = [pa.nulls(0, data_type)]
     size = 1
     while len(array):
         try:
-            pieces.append(cast(array[:size], type=kind))
+            pieces.append(cast(array[:size], type=data_type))
             size *= 2
         except NoResult as failure:
             size = max(1, failure.row)
             if failure.row:
                 continue
-            pieces.append(pa.nulls(1, kind))
+            pieces.append(pa.nulls(1, data_type))
         array = array[len(pieces[-1]) :]
     return pa.concat_arrays(pieces)
 
@@ -121,36 +121,38 @@ def _cast_in_pieces(array: pa.Array, kind: pa.DataType) -> pa.Array:
 # --- numbers ---------------------------------------------------------------------------------------------------------
 
 
-def _convert_numbers(array: pa.Array, kind: pa.DataType) -> pa.Array:
-    if family(kind) is Family.BOOL:
+def _convert_numbers(array: pa.Array, data_type: pa.DataType) -> pa.Array:
+    if family(data_type) is Family.BOOL:
         floats, valid = floats_of(array)
-        return array_of(floats != 0, kind, valid)
-    if family(kind) is Family.FLOAT:
-        return _to_floats(array, kind)
+        return array_of(floats != 0, data_type, valid)
+    if family(data_type) is Family.FLOAT:
+        return _to_floats(array, data_type)
     if family(array.type) is Family.FLOAT:
-        return as_array(fitted(_from_floats(array, max(scale_of(kind), 0)), kind))
-    if pa.types.is_decimal(kind) and kind.id == array.type.id:
-        only_widens = kind.scale == array.type.scale and kind.precision >= array.type.precision
+        return as_array(fitted(_from_floats(array, max(scale_of(data_type), 0)), data_type))
+    if pa.types.is_decimal(data_type) and data_type.id == array.type.id:
+        only_widens = data_type.scale == array.type.scale and data_type.precision >= array.type.precision
         if only_widens:
-            return array.view(kind)
-    return as_array(fitted(exact_of(array), kind))
+            return array.view(data_type)
+    return as_array(fitted(exact_of(array), data_type))
 
 
-def _to_floats(array: pa.Array, kind: pa.DataType) -> pa.Array:
+def _to_floats(array: pa.Array, data_type: pa.DataType) -> pa.Array:
     """Convert numbers to floats. An integer or decimal must equal its float, or the `repr` of that float."""
     floats, valid = floats_of(array)
     with np.errstate(all="ignore"):
-        narrow = floats.astype(f"f{kind.byte_width}")
-    fail_where(np.isinf(narrow) & np.isfinite(floats), valid, f"the value is too large for a {kind}")
+        narrow = floats.astype(f"f{data_type.byte_width}")
+    fail_where(np.isinf(narrow) & np.isfinite(floats), valid, f"the value is too large for a {data_type}")
     if family(array.type) in EXACT:
         numbers = exact_of(array)
-        may_be_inexact = np.abs(numbers.units) >= 10 ** _EXACT_DIGITS[kind.bit_width]
+        may_be_inexact = np.abs(numbers.units) >= 10 ** _EXACT_DIGITS[data_type.bit_width]
         may_be_inexact |= (np.abs(narrow) < np.finfo(narrow.dtype).smallest_normal) & (numbers.units != 0)
         for row in np.flatnonzero(may_be_inexact).tolist():
             number = Fraction(int(numbers.units[row]), 10**numbers.scale)
             if number != float(narrow[row]) and number != Decimal(str(narrow[row])):
-                raise NoResult(row, f"the value has more digits than a {kind}; divide by 1 to get the nearest float64")
-    return array_of(narrow, kind, valid)
+                raise NoResult(
+                    row, f"the value has more digits than a {data_type}; divide by 1 to get the nearest float64"
+                )
+    return array_of(narrow, data_type, valid)
 
 
 def _from_floats(array: pa.Array, scale: int) -> ScaledIntegers:
@@ -192,49 +194,49 @@ def _to_text(array: pa.Array) -> pa.Array:
     if source is Family.TEXT:
         return array
     if source in (Family.BOOL, Family.INTEGER, Family.BYTES):
-        texts: pa.Array = convert_rows(lambda part: part.cast(pa.string()), array)
-        return texts
+        strings: pa.Array = convert_rows(lambda part: part.cast(pa.string()), array)
+        return strings
     values = convert_rows(python_values, array)
     if source is Family.DECIMAL:
         return text_column([None if value is None else f"{value:f}" for value in values])
     return text_column([None if value is None else str(value) for value in values])
 
 
-def _from_text(texts: pa.Array, kind: pa.DataType) -> pa.Array:
-    target = family(kind)
-    valid = validity(texts)
+def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:
+    target = family(data_type)
+    valid = validity(strings)
     if target in EXACT:
-        return as_array(fitted(_parse_numbers(texts, max(scale_of(kind), 0)), kind))
+        return as_array(fitted(_parse_numbers(strings, max(scale_of(data_type), 0)), data_type))
     if target is Family.FLOAT:
-        floats = convert_rows(lambda part: part.cast(pa.float64()), texts)
+        floats = convert_rows(lambda part: part.cast(pa.float64()), strings)
         is_infinite = np.isinf(floats_of(floats)[0])
         if is_infinite.any():
-            has_digits = exact_of(pc.match_substring_regex(texts, r"\d")).units == 1
-            fail_where(is_infinite & has_digits, valid, f"the value is too large for a {kind}")
-        return _to_floats(floats, kind)
+            has_digits = exact_of(pc.match_substring_regex(strings, r"\d")).units == 1
+            fail_where(is_infinite & has_digits, valid, f"the value is too large for a {data_type}")
+        return _to_floats(floats, data_type)
     if target is Family.DATE:
-        return cast(to_date(texts, format=None), type=kind)
+        return cast(to_date(strings, format=None), type=data_type)
     if target in MOMENTS:
-        return parse_timestamps(texts, kind)
+        return parse_timestamps(strings, data_type)
     if target is Family.TIME:
-        nanoseconds = measured(map_distinct(texts, _nanoseconds_of_day, np.int64), 0, valid)
-        return as_array(fitted(in_ticks(nanoseconds, source_ns=1, target_ns=tick_ns(kind)), kind))
+        nanoseconds = measured(map_distinct(strings, _nanoseconds_of_day, np.int64), 0, valid)
+        return as_array(fitted(in_ticks(nanoseconds, source_ns=1, target_ns=tick_ns(data_type)), data_type))
     if target is Family.BYTES:
-        texts = texts.cast(pa.large_binary())
+        strings = strings.cast(pa.large_binary())
     elif target is not Family.BOOL:
-        raise Mismatch(f"text cannot be cast to {kind}; use jr.apply()")
-    converted: pa.Array = convert_rows(partial(cast_bytes, kind=kind), texts)
+        raise Mismatch(f"text cannot be cast to {data_type}; use jr.apply()")
+    converted: pa.Array = convert_rows(partial(cast_bytes, kind=data_type), strings)
     return converted
 
 
-def _parse_numbers(texts: pa.Array, scale: int) -> ScaledIntegers:
-    """Parse numbers. Arrow gets only the simplest, because it also accepts hexadecimal and misses some overflows."""
-    if scale == 0 and all_match(texts, rf"-?\d{{1,{WORD_DIGITS}}}"):
-        return exact_of(texts.cast(pa.int64()))
-    if 0 < scale <= WORD_DIGITS and all_match(texts, rf"-?\d{{1,{WORD_DIGITS}}}(\.\d{{1,{scale}}})?"):
-        return exact_of(texts.cast(pa.decimal128(DIGITS_MAX, scale)))
-    units: Numbers = map_distinct(texts, partial(_units_of_text, scale=scale), object)
-    return measured(units, scale, validity(texts))
+def _parse_numbers(strings: pa.Array, scale: int) -> ScaledIntegers:
+    """Parse numbers. Arrow parses only simple forms, because it accepts hexadecimal and misses some overflows."""
+    if scale == 0 and all_match(strings, rf"-?\d{{1,{WORD_DIGITS}}}"):
+        return exact_of(strings.cast(pa.int64()))
+    if 0 < scale <= WORD_DIGITS and all_match(strings, rf"-?\d{{1,{WORD_DIGITS}}}(\.\d{{1,{scale}}})?"):
+        return exact_of(strings.cast(pa.decimal128(DIGITS_MAX, scale)))
+    units: Numbers = map_distinct(strings, partial(_units_of_text, scale=scale), object)
+    return measured(units, scale, validity(strings))
 
 
 def _nanoseconds_of_day(text: str) -> int:
@@ -249,53 +251,57 @@ def _nanoseconds_of_day(text: str) -> int:
 # --- times -----------------------------------------------------------------------------------------------------------
 
 
-def _convert_times(array: pa.Array, kind: pa.DataType) -> pa.Array:
+def _convert_times(array: pa.Array, data_type: pa.DataType) -> pa.Array:
     source = family(array.type)
-    target = family(kind)
+    target = family(data_type)
     families = {source, target}
     if families == {Family.DATE, Family.INSTANT}:
         raise Mismatch('a date has no time zone; use .dt.date(), or .cast("string").str.to_datetime(time_zone=)')
-    if target is Family.DATE and kind != pa.date32():
-        return cast(array, type=pa.date32()).cast(kind)
+    if target is Family.DATE and data_type != pa.date32():
+        return cast(array, type=pa.date32()).cast(data_type)
     if len(families) == 1 or families <= MOMENTS:
-        ticks = in_ticks(exact_of(array), source_ns=tick_ns(array.type), target_ns=tick_ns(kind))
-        return as_array(fitted(ticks, kind))
+        ticks = in_ticks(exact_of(array), source_ns=tick_ns(array.type), target_ns=tick_ns(data_type))
+        return as_array(fitted(ticks, data_type))
     if source is Family.INTEGER or (source is Family.DATE and target is Family.INTEGER):
         ticks = exact_of(array)
         if target is Family.TIME:
-            is_outside = (ticks.units < 0) | (ticks.units >= DAY_NS // tick_ns(kind))
+            is_outside = (ticks.units < 0) | (ticks.units >= DAY_NS // tick_ns(data_type))
             fail_where(is_outside, ticks.valid, "the value is not a time of day")
-        return as_array(fitted(ticks, kind))
+        return as_array(fitted(ticks, data_type))
     if target in NUMBERS:
         raise Mismatch("name the unit by dividing a duration, as in (end - start) / timedelta(seconds=1)")
-    raise Mismatch(f"{source.value} cannot be cast to {kind}; use jr.apply()")
+    raise Mismatch(f"{source.value} cannot be cast to {data_type}; use jr.apply()")
 
 
 # --- branches --------------------------------------------------------------------------------------------------------
 
 
 def branch_type(branches: Sequence[pa.Array]) -> pa.DataType:
-    """Return the common type of all branches. Numbers get the size that arithmetic gives them."""
-    kinds = [branch.type for branch in branches if family(branch.type) is not Family.NULL]
-    if kinds and isinstance(kinds[0], pa.BaseExtensionType) and all(kind == kinds[0] for kind in kinds):
-        return kinds[0]
-    kinds = [plain(branch.slice(0, 0)).type for branch in branches]
+    """Return the common type of all branches. Numeric types are widened as in arithmetic."""
+    data_types = [branch.type for branch in branches if family(branch.type) is not Family.NULL]
+    if (
+        data_types
+        and isinstance(data_types[0], pa.BaseExtensionType)
+        and all(data_type == data_types[0] for data_type in data_types)
+    ):
+        return data_types[0]
+    data_types = [plain(branch.slice(0, 0)).type for branch in branches]
     try:
-        kind = reduce(partial(wider_type, is_computed=True), kinds)
+        data_type = reduce(partial(wider_type, is_computed=True), data_types)
     except NoCommonType:
         raise Mismatch("the values must be of one kind; change the constant, or cast() a column") from None
-    if family(kind) in EXACT and kind != pa.uint64():
-        return wider_type(kind, pa.int64(), is_computed=True)
-    return kind
+    if family(data_type) in EXACT and data_type != pa.uint64():
+        return wider_type(data_type, pa.int64(), is_computed=True)
+    return data_type
 
 
-def to_branch_type(branch: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Convert a branch to its `branch_type`. As in arithmetic, a number beside a float is rounded to a float."""
-    if branch.type == kind:
+def to_branch_type(branch: pa.Array, data_type: pa.DataType) -> pa.Array:
+    """Convert a branch to the result of `branch_type`. As in arithmetic, converting to a float may round."""
+    if branch.type == data_type:
         return branch
-    if family(kind) is Family.FLOAT:
+    if family(data_type) is Family.FLOAT:
         return to_float64(branch)
-    return cast(plain(branch), type=kind)
+    return cast(plain(branch), type=data_type)
 
 
 def to_float64(array: pa.Array) -> pa.Array:

@@ -93,9 +93,10 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
 
 def _compare_directly(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     """Compare operands that need no conversion: they have the same type, or both are text or bytes."""
-    if family(left.type) is Family.DECIMAL and left.type.precision <= WORD_DIGITS:  # Arrow compares all 128 bits.
-        answers = _PYTHON[symbol](decimal_words(left)[:, 0], decimal_words(right)[:, 0])
-        return array_of(answers, pa.bool_(), both_valid(validity(left), validity(right), len(answers)))
+    # The low 64 bits are enough here, whereas Arrow would compare all 128.
+    if family(left.type) is Family.DECIMAL and left.type.precision <= WORD_DIGITS:
+        results = _PYTHON[symbol](decimal_words(left)[:, 0], decimal_words(right)[:, 0])
+        return array_of(results, pa.bool_(), both_valid(validity(left), validity(right), len(results)))
     if scale_of(left.type) < 0:  # Arrow refuses negative scales. Both sides have the same scale, so drop it.
         unscaled = pa.decimal256(left.type.precision)
         if pa.types.is_decimal128(left.type):
@@ -105,20 +106,20 @@ def _compare_directly(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
 
 
 @lru_cache(maxsize=256)
-def _unit(kind: pa.DataType) -> Fraction:
+def _unit(data_type: pa.DataType) -> Fraction:
     """Return the value of one stored unit, in nanoseconds for a temporal type."""
-    if family(kind) in TEMPORAL:
-        return Fraction(tick_ns(kind))
-    return Fraction(10) ** -scale_of(kind)
+    if family(data_type) in TEMPORAL:
+        return Fraction(tick_ns(data_type))
+    return Fraction(10) ** -scale_of(data_type)
 
 
 def _number(constant: pa.Array) -> Fraction | float:
-    """Return the only value of an array, in nanoseconds for a temporal type. It is a float only if it is not finite."""
-    kind = constant.type
-    if family(kind) is Family.FLOAT:
+    """Return a constant as a Fraction (of nanoseconds for a temporal type), or as a float if it is not finite."""
+    data_type = constant.type
+    if family(data_type) is Family.FLOAT:
         return _fraction(float(stored(constant, np.float64)[0]))
-    data = stored(constant, (np.uint8, kind.byte_width)).tobytes()
-    return int.from_bytes(data, "little", signed=not pa.types.is_unsigned_integer(kind)) * _unit(kind)
+    data = stored(constant, (np.uint8, data_type.byte_width)).tobytes()
+    return int.from_bytes(data, "little", signed=not pa.types.is_unsigned_integer(data_type)) * _unit(data_type)
 
 
 def _fraction(number: float | Decimal) -> Fraction | float:
@@ -127,37 +128,37 @@ def _fraction(number: float | Decimal) -> Fraction | float:
     return Fraction(number)
 
 
-def _constant_answer(answer: bool, column: pa.Array) -> pa.Array:
-    return array_of(np.full(len(column), answer), pa.bool_(), validity(column))
+def _constant_result(result: bool, column: pa.Array) -> pa.Array:
+    return array_of(np.full(len(column), result), pa.bool_(), validity(column))
 
 
 def _with_constant(symbol: str, column: pa.Array, number: Fraction | float) -> pa.Array:
-    """Round the constant down to the column's type, so that the column needs no conversion."""
+    """Compare a column with a constant. The constant is rounded down to the column's type, to avoid a cast."""
     constant, is_exact = _rounded_down(number, column.type)
     if constant is None:
-        return _constant_answer(_PYTHON[symbol](0, number), column)
+        return _constant_result(_PYTHON[symbol](0, number), column)
     if is_exact:
         return _compare_directly(symbol, column, constant)
     if symbol in _AFTER_ROUNDING:
         return _compare_directly(_AFTER_ROUNDING[symbol], column, constant)
-    return _constant_answer(symbol == "!=", column)
+    return _constant_result(symbol == "!=", column)
 
 
 @lru_cache(maxsize=256)
-def _rounded_down(number: Fraction | float, kind: pa.DataType) -> tuple[pa.Array | None, bool]:
+def _rounded_down(number: Fraction | float, data_type: pa.DataType) -> tuple[pa.Array | None, bool]:
     """Round `number` down to a type. Return the result, or None if it is out of range, and whether it is exact."""
     if isinstance(number, float):
         return None, False
-    if family(kind) is Family.FLOAT:
+    if family(data_type) is Family.FLOAT:
         below = float(number)
         if below > number:
             below = math.nextafter(below, -math.inf)
-        return array_of(np.array([below]), kind), below == number
-    units = number / _unit(kind)
-    least, greatest = unit_range(kind)
+        return array_of(np.array([below]), data_type), below == number
+    units = number / _unit(data_type)
+    least, greatest = unit_range(data_type)
     if not least <= units <= greatest:
         return None, False
-    return array_of_units(np.array([math.floor(units)], object), kind), units.denominator == 1
+    return array_of_units(np.array([math.floor(units)], object), data_type), units.denominator == 1
 
 
 def _with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
@@ -166,19 +167,19 @@ def _with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
     nearest = nearest_floats(numbers)
     others = stored(floats, np.float64)
     with np.errstate(invalid="ignore"):
-        answers = _PYTHON[symbol](nearest, others)
+        results = _PYTHON[symbol](nearest, others)
     if numbers.scale or numbers.bound > FLOAT_INTEGER_MAX:
         for row in np.flatnonzero(nearest == others).tolist():
             numerator, denominator = float(others[row]).as_integer_ratio()
-            answers[row] = _PYTHON[symbol](int(numbers.units[row]) * denominator, numerator * 10**numbers.scale)
-    return array_of(answers, pa.bool_(), both_valid(numbers.valid, validity(floats), len(exact)))
+            results[row] = _PYTHON[symbol](int(numbers.units[row]) * denominator, numerator * 10**numbers.scale)
+    return array_of(results, pa.bool_(), both_valid(numbers.valid, validity(floats), len(exact)))
 
 
 # --- is_in -----------------------------------------------------------------------------------------------------------
 
 
 class ValueSet(msgspec.Struct, frozen=True, eq=False):
-    """The constants of `is_in`, converted to a column's type. Those that the type cannot hold are left out."""
+    """The constants of `is_in`, converted to a column's type. Constants that it cannot represent are omitted."""
 
     values: pa.Array
     has_null: bool
@@ -195,11 +196,11 @@ class ValueSet(msgspec.Struct, frozen=True, eq=False):
         return is_member
 
 
-def members_of(constants: Sequence[object], kind: pa.DataType) -> ValueSet:
+def members_of(constants: Sequence[object], data_type: pa.DataType) -> ValueSet:
     """Prepare `is_in` for a column of a plain type. Raises Mismatch."""
     present = [value for value in constants if value is not None]
     has_null = len(present) < len(constants)
-    column_family = family(kind)
+    column_family = family(data_type)
     if column_family is Family.NULL:
         return ValueSet(pa.nulls(0), has_null)
     _check_comparable({column_family})
@@ -210,18 +211,18 @@ def members_of(constants: Sequence[object], kind: pa.DataType) -> ValueSet:
         except Mismatch as error:
             raise Mismatch(f"the list has {shown_value(example)}: {error}") from None
     if column_family not in _INTEGER_BACKED and column_family is not Family.FLOAT:
-        return ValueSet(column_of(present).cast(kind), has_null)
-    numbers = [_constant_number(adapt_constant(value, [kind])) for value in present]
+        return ValueSet(column_of(present).cast(data_type), has_null)
+    numbers = [_constant_number(adapt_constant(value, [data_type])) for value in present]
     if column_family is Family.FLOAT:
-        floats = [float(number) for number in numbers if float(number) == number]  # Without NaN.
+        floats = [float(number) for number in numbers if float(number) == number]  # This also drops NaN.
         if 0.0 in floats:
-            floats.append(-0.0)  # Arrow compares the bits.
-        return ValueSet(array_of(np.array(floats, np.float64), kind), has_null)
-    unit = _unit(kind)
-    least, greatest = unit_range(kind)
+            floats.append(-0.0)  # Arrow compares bit patterns, so 0.0 would not match -0.0.
+        return ValueSet(array_of(np.array(floats, np.float64), data_type), has_null)
+    unit = _unit(data_type)
+    least, greatest = unit_range(data_type)
     units = [number / unit for number in numbers if isinstance(number, Fraction)]
     whole = [int(count) for count in units if count.denominator == 1 and least <= count <= greatest]
-    return ValueSet(array_of_units(np.array(whole, object), kind), has_null)
+    return ValueSet(array_of_units(np.array(whole, object), data_type), has_null)
 
 
 def _constant_number(value: object) -> Fraction | float:
@@ -234,7 +235,7 @@ def _constant_number(value: object) -> Fraction | float:
 
 
 def as_condition(array: pa.Array) -> pa.Array:
-    """Return a boolean array. Raises Mismatch."""
+    """Return a boolean or null operand as a boolean array. Raises Mismatch for any other type."""
     if family(array.type) is Family.NULL:
         return pa.nulls(len(array), pa.bool_())
     if family(array.type) is not Family.BOOL:

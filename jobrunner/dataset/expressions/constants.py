@@ -29,13 +29,13 @@ def adapt_constant(value: object, neighbours: Collection[pa.DataType]) -> object
     return decimal
 
 
-def compared_with(value: object, kind: pa.DataType) -> object:
+def compared_with(value: object, data_type: pa.DataType) -> object:
     """Round a float constant to the float type that it is compared with, unless it is beyond that type's range."""
-    kind = value_type(kind)
-    if not isinstance(value, float) or not pa.types.is_floating(kind):
+    data_type = value_type(data_type)
+    if not isinstance(value, float) or not pa.types.is_floating(data_type):
         return value
     with np.errstate(over="ignore"):
-        rounded = float(numpy_type(kind).type(value))
+        rounded = float(numpy_type(data_type).type(value))
     return rounded if math.isfinite(rounded) else value
 
 

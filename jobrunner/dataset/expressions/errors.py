@@ -14,14 +14,14 @@ class RowError(Fatal):
 
 
 class Mismatch(Exception):
-    """An operation does not accept its operands' types or its options. The evaluator makes it an ExpressionError.
+    """An operation rejects its operand types or options. The evaluator converts this to an ExpressionError.
 
     The message tells the user how to fix the expression.
     """
 
 
 class NoResult(Exception):
-    """An operation has no result for the operands in `row`. The evaluator makes it a RowError."""
+    """An operation has no result for the operands in `row`. The evaluator converts this to a RowError."""
 
     def __init__(self, row: int, reason: str, *, is_bad: object = None) -> None:
         super().__init__(reason)

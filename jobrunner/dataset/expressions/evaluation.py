@@ -1,7 +1,7 @@
 """The evaluation of expressions on record batches.
 
-The type of a result depends only on the types of the operands, so `result_type` evaluates a batch without rows, and no
-second set of rules can disagree with the first.
+The type of a result depends only on the types of the operands, so `result_type` simply evaluates an empty batch. There
+are no separate type inference rules that could disagree with the evaluation.
 """
 
 from collections import Counter
@@ -52,7 +52,7 @@ from jobrunner.support.error_text import first_few
 __all__ = ["Evaluator", "ExpressionError", "RowError", "result_type", "to_float64"]
 
 _SHOWN_NAMES = 20
-# These never fail and return null for null, so they can be evaluated on a dictionary instead of on each row.
+# These tests never fail and map null to null, so they can run on a column's dictionary instead of on each row.
 _TEXT_TESTS = frozenset({*COMPARISONS, "is_in", "str.contains", "str.starts_with", "str.ends_with"})
 
 
@@ -124,7 +124,7 @@ _ON_ARRAYS: dict[str, Callable[..., pa.Array]] = {
 def result_type(expression: Expression, schema: pa.Schema) -> pa.DataType:
     """Return the type of an expression's values, without calling a user's function. Raises ExpressionError.
 
-    The null type is accepted everywhere, so a schema of null columns checks all but the names and types of columns.
+    The null type is accepted everywhere, so null columns can be used to validate an expression without a schema.
     """
     names = set(columns_in(expression))
     columns = [pa.nulls(0, field.type if field.name in names else pa.null()) for field in schema]
@@ -134,7 +134,7 @@ def result_type(expression: Expression, schema: pa.Schema) -> pa.DataType:
 
 
 class _RowSelection:
-    """The rows that reach an expression: a whole batch, or some of the rows of a `parent`."""
+    """The rows for which an expression is evaluated: a whole batch, or a subset of the rows of `parent`."""
 
     def __init__(
         self, batch: pa.RecordBatch, parent: "_RowSelection | None" = None, in_batch: Numbers | None = None
@@ -179,7 +179,7 @@ class _RowSelection:
 
 
 _Result = TypeVar("_Result")
-# Instead of recursing, a computation yields each node that it needs with its rows, and is sent the values.
+# To avoid recursion, evaluation uses generators, which yield (operand, rows) and are sent the operand's values.
 _Steps = Generator[tuple[Expression, _RowSelection], Operand, _Result]
 
 
@@ -188,7 +188,7 @@ class Evaluator:
 
     def __init__(self, expressions: Iterable[Expression]) -> None:
         self._expressions = tuple(expressions)
-        self._numbers: dict[int, int] = {}  # By the id of a node. Equal nodes have the same number.
+        self._numbers: dict[int, int] = {}  # Maps the id() of each node to a number that equal nodes share.
         self._signatures: dict[object, int] = {}
         self._uses: Counter[int] = Counter()
         self._constants: dict[str, pa.Array] = {}
@@ -289,7 +289,7 @@ class Evaluator:
     def _plain_operands(self, call: Call, given: list[Operand], rows: _RowSelection) -> list[Operand]:
         if call.name in ("<", "<=", ">", ">=") and any(is_ordered_categorical(operand.type) for operand in given):
             raise Mismatch(NO_CATEGORY_ORDER)
-        if call.name == "hash" and contains_type(given[0].type, is_tensor):  # Its storage has lost the shape.
+        if call.name == "hash" and contains_type(given[0].type, is_tensor):  # A tensor's storage array lacks its shape.
             raise Mismatch("a tensor has no stable hash; hash another column, or convert it with jr.apply() first")
         operands = [operand if isinstance(operand, DeferredArray) else plain(operand) for operand in given]
         if len(operands) == 2:
@@ -305,9 +305,9 @@ class Evaluator:
         if call.name in _TEXT_TESTS and all(isinstance(other, Literal) for other in call.operands[1:]):
             subject, *constants = operands
             if subject.type == ENCODED_TEXT:
-                texts = as_array(subject)
-                if 0 < len(texts.dictionary) < len(texts):
-                    return as_array(self._call(call, [texts.dictionary, *constants], rows)).take(texts.indices)
+                strings = as_array(subject)
+                if 0 < len(strings.dictionary) < len(strings):
+                    return as_array(self._call(call, [strings.dictionary, *constants], rows)).take(strings.indices)
         try:
             if isinstance(call, FunctionCall):
                 return self._apply(call, list(map(as_array, operands)), rows)
@@ -357,8 +357,8 @@ class Evaluator:
             known = pa.concat_arrays([casts.to_branch_type(dictionary, merged.type) for dictionary in categories])
             encoded = pa.concat_arrays([known, merged]).dictionary_encode()
             return pa.DictionaryArray.from_arrays(encoded.indices[len(known) :], encoded.dictionary, ordered=True)
-        kinds = [array.type for array in columns if family(array.type) is not Family.NULL]
-        if kinds and all(map(pa.types.is_float32, kinds)):
+        data_types = [array.type for array in columns if family(array.type) is not Family.NULL]
+        if data_types and all(map(pa.types.is_float32, data_types)):
             constants: list[Any] = [node.value for node, _, _ in branches if isinstance(node, Literal)]
             with np.errstate(over="ignore"):
                 if all(float(np.float32(value)) == value for value in filter(None, constants)):
@@ -368,7 +368,7 @@ class Evaluator:
     def _merge(self, call: Call, branches: list["_Branch"], rows: _RowSelection) -> pa.Array:
         arrays = self._adapt_constants(branches, rows)
         try:
-            kind = casts.branch_type(arrays)
+            data_type = casts.branch_type(arrays)
         except Mismatch as error:
             raise _type_error(call, arrays, error) from None
         parts = []
@@ -376,7 +376,7 @@ class Evaluator:
         start = 0
         for array, (_, positions, _) in zip(arrays, branches, strict=True):
             try:
-                part = casts.to_branch_type(array, kind)
+                part = casts.to_branch_type(array, data_type)
             except Mismatch as error:
                 raise _type_error(call, arrays, error) from None
             except NoResult as failure:
@@ -392,13 +392,13 @@ class Evaluator:
         branches = []
         remaining = np.arange(rows.length)
         for condition, value in zip(call.operands[::2], call.operands[1::2], strict=False):
-            answers = plain(as_array((yield condition, rows.subset(remaining))))
+            condition_values = plain(as_array((yield condition, rows.subset(remaining))))
             try:
-                holds = np.broadcast_to(is_true(comparisons.as_condition(answers)), len(remaining))
+                is_met = np.broadcast_to(is_true(comparisons.as_condition(condition_values)), len(remaining))
             except Mismatch as error:
-                raise _type_error(call, [answers], error) from None
-            chosen = np.compress(holds, remaining)
-            remaining = np.compress(~holds, remaining)
+                raise _type_error(call, [condition_values], error) from None
+            chosen = np.compress(is_met, remaining)
+            remaining = np.compress(~is_met, remaining)
             branches.append((value, chosen, as_array((yield value, rows.subset(chosen)))))
         otherwise: Expression = Literal(None)
         if len(call.operands) % 2:
@@ -412,7 +412,7 @@ class Evaluator:
         for value in call.operands[:-1]:
             array = as_array((yield value, rows.subset(remaining)))
             decoded = array if isinstance(array.type, pa.BaseExtensionType) else plain(array)
-            if decoded.null_count:  # A dictionary may hold nulls too.
+            if decoded.null_count:  # Check after decoding, because a dictionary may have null entries.
                 is_present = np.broadcast_to(is_true(decoded.is_valid()), len(remaining))
                 branches.append(
                     (value, np.compress(is_present, remaining), take_rows(array, np.flatnonzero(is_present)))
@@ -472,7 +472,7 @@ def _alternatives(name: str, names: Sequence[str]) -> str:
 
 
 def _struct_field(call: Call, array: pa.Array) -> pa.Array:
-    """Return a field of structs.
+    """Return one field of a struct array.
 
     The type of Python's dicts is inferred for each batch, so a field may be missing from some batches. It is None
     there, and the job fails only if no batch has it.
@@ -501,10 +501,10 @@ def _struct_field(call: Call, array: pa.Array) -> pa.Array:
 
 
 def _type_error(call: Call, operands: Sequence[Operand], fix: Mismatch) -> ExpressionError:
-    kinds = [str(operand.type) for operand in operands if family(operand.type) is not Family.NULL]
-    if not kinds:
+    data_types = [str(operand.type) for operand in operands if family(operand.type) is not Family.NULL]
+    if not data_types:
         return ExpressionError(f"{call}: {fix}")
-    return ExpressionError(f"{call} cannot be computed for {' and '.join(kinds):.300}: {fix}")
+    return ExpressionError(f"{call} cannot be computed for {' and '.join(data_types):.300}: {fix}")
 
 
 def _row_error(call: Call, operands: Sequence[Operand], rows: _RowSelection, failure: NoResult) -> RowError:

@@ -1,6 +1,8 @@
-"""Integers, decimals and the ticks of times as NumPy integers, for arithmetic that neither wraps nor rounds.
+"""Integers, decimals and times as NumPy integers, for arithmetic that neither overflows nor rounds.
 
-Each vector carries a bound on its values. While the bound fits in 64 bits, as it does for most data whatever its
+*Units* are the unscaled integers, such as 1250 for the decimal 12.50. The units of a time are also called *ticks*.
+
+Each vector carries a bound on its magnitudes. While the bound fits in 64 bits, as it does for most data whatever its
 declared precision, an operation is one pass over int64. Beyond that the same code runs on Python's integers.
 """
 
@@ -15,8 +17,8 @@ from jobrunner.data.columns.types import Family, family
 from jobrunner.dataset.expressions.arrays import Numbers, fail_where, is_true
 
 INT64_MAX = 2**63 - 1
-FLOAT_INTEGER_MAX = 2**53  # A float64 holds every integer up to this one.
-FLOAT_SCALE_MAX = 22  # A float64 holds every power of ten up to this exponent.
+FLOAT_INTEGER_MAX = 2**53  # A float64 represents every integer up to this limit exactly.
+FLOAT_SCALE_MAX = 22  # A float64 represents every power of ten up to this exponent exactly.
 WORD_DIGITS = 18  # An int64 holds any number with this many digits.
 
 _WORD_BITS = 64
@@ -38,7 +40,7 @@ class ScaledIntegers(msgspec.Struct, frozen=True, eq=False):
         return len(self.units)
 
     def units_up_to(self, bound: int) -> Numbers:
-        """Return the units in a dtype in which results up to `bound` cannot wrap."""
+        """Return the units in a dtype in which results up to `bound` cannot overflow."""
         if bound > INT64_MAX:
             return self.units.astype(object, copy=False)
         return self.units
@@ -82,7 +84,7 @@ Operand: TypeAlias = pa.Array | DeferredArray
 
 
 def measured(units: Numbers, scale: int, valid: Mask | None) -> ScaledIntegers:
-    """Wrap integers of any dtype, with their tightest bound and with zeros in the null rows."""
+    """Build ScaledIntegers from integers of any dtype. Null rows are zeroed, and the exact bound is computed."""
     if valid is not None:
         units = np.where(valid, units, units.dtype.type(0))
     bound = max(int(units.max(initial=0)), -int(units.min(initial=0)))
@@ -92,22 +94,22 @@ def measured(units: Numbers, scale: int, valid: Mask | None) -> ScaledIntegers:
 
 
 def exact_of(operand: Operand) -> ScaledIntegers:
-    """Convert booleans, integers, decimals or the ticks of a temporal type. The scale is never negative."""
+    """Convert a boolean, integer, decimal or temporal operand to ScaledIntegers with a non-negative scale."""
     if isinstance(operand, DeferredArray):
         return operand.numbers
-    kind = operand.type
+    data_type = operand.type
     valid = validity(operand)
-    if pa.types.is_boolean(kind):
+    if pa.types.is_boolean(data_type):
         return measured(is_true(operand).view(np.int8), 0, valid)
-    if pa.types.is_decimal(kind):
-        return measured(_decimal_units(operand, valid), kind.scale, valid).at_scale(max(kind.scale, 0))
-    return measured(stored(operand, _integer_dtype(kind)), 0, valid)
+    if pa.types.is_decimal(data_type):
+        return measured(_decimal_units(operand, valid), data_type.scale, valid).at_scale(max(data_type.scale, 0))
+    return measured(stored(operand, _integer_dtype(data_type)), 0, valid)
 
 
-def _integer_dtype(kind: pa.DataType) -> str:
-    if pa.types.is_unsigned_integer(kind):
-        return f"u{kind.byte_width}"
-    return f"i{kind.byte_width}"
+def _integer_dtype(data_type: pa.DataType) -> str:
+    if pa.types.is_unsigned_integer(data_type):
+        return f"u{data_type.byte_width}"
+    return f"i{data_type.byte_width}"
 
 
 def decimal_words(array: pa.Array) -> Numbers:
@@ -133,38 +135,38 @@ def _decimal_units(array: pa.Array, valid: Mask | None) -> Numbers:
     return units
 
 
-def scale_of(kind: pa.DataType) -> int:
-    if pa.types.is_decimal(kind):
-        return int(kind.scale)
+def scale_of(data_type: pa.DataType) -> int:
+    if pa.types.is_decimal(data_type):
+        return int(data_type.scale)
     return 0
 
 
-def unit_range(kind: pa.DataType) -> tuple[int, int]:
-    """Return the least and the greatest unit of an integer, decimal or temporal type."""
-    if pa.types.is_decimal(kind):
-        greatest = 10**kind.precision - 1
+def unit_range(data_type: pa.DataType) -> tuple[int, int]:
+    """Return the minimum and maximum unscaled value of an integer, decimal or temporal type."""
+    if pa.types.is_decimal(data_type):
+        greatest = 10**data_type.precision - 1
         return -greatest, greatest
-    if pa.types.is_unsigned_integer(kind):
-        return 0, 2**kind.bit_width - 1
-    half = 2 ** (kind.bit_width - 1)
+    if pa.types.is_unsigned_integer(data_type):
+        return 0, 2**data_type.bit_width - 1
+    half = 2 ** (data_type.bit_width - 1)
     return -half, half - 1
 
 
-def fitted(numbers: ScaledIntegers, kind: pa.DataType) -> DeferredArray:
-    """Give numbers an integer, decimal or temporal type. Raises NoResult if one does not fit exactly."""
-    numbers = numbers.at_scale(scale_of(kind))
-    least, greatest = unit_range(kind)
+def fitted(numbers: ScaledIntegers, data_type: pa.DataType) -> DeferredArray:
+    """Convert numbers to an integer, decimal or temporal type. Raises NoResult if a value does not fit exactly."""
+    numbers = numbers.at_scale(scale_of(data_type))
+    least, greatest = unit_range(data_type)
     if numbers.bound > min(greatest, -least, INT64_MAX):
         numbers = measured(numbers.units, numbers.scale, numbers.valid)
     if numbers.bound > min(greatest, -least):
         units = numbers.units
-        reason = f"the result does not fit {kind}"
-        if kind == pa.int64():
+        reason = f"the result does not fit {data_type}"
+        if data_type == pa.int64():
             reason += "; cast() an operand to a decimal or a float"
-        elif scale_of(kind) > 0:
+        elif scale_of(data_type) > 0:
             reason += "; round() an operand to fewer places, or cast() it to a float"
         fail_where((units < least) | (units > greatest), numbers.valid, reason)
-    return DeferredArray(numbers, kind)
+    return DeferredArray(numbers, data_type)
 
 
 def as_array(operand: Operand) -> pa.Array:
@@ -173,20 +175,20 @@ def as_array(operand: Operand) -> pa.Array:
     return array_of_units(operand.numbers.units, operand.type, operand.numbers.valid)
 
 
-def array_of_units(units: Numbers, kind: pa.DataType, valid: Mask | None = None) -> pa.Array:
-    """Convert units that are within the `unit_range` of `kind`."""
-    if kind.bit_width <= _WORD_BITS:
-        return array_of(units.astype(_integer_dtype(kind), copy=False), kind, valid)
-    words = np.empty((len(units), kind.bit_width // _WORD_BITS), np.int64)
+def array_of_units(units: Numbers, data_type: pa.DataType, valid: Mask | None = None) -> pa.Array:
+    """Build an Arrow array from unscaled values, which must be within the `unit_range` of the type."""
+    if data_type.bit_width <= _WORD_BITS:
+        return array_of(units.astype(_integer_dtype(data_type), copy=False), data_type, valid)
+    words = np.empty((len(units), data_type.bit_width // _WORD_BITS), np.int64)
     if units.dtype == object:
         for position in range(words.shape[1]):
             word = (units >> (position * _WORD_BITS)) & _WORD_MASK
             words[:, position] = word.astype(np.uint64).view(np.int64)
     else:
         words[:, 0] = units
-        for position in range(1, words.shape[1]):  # NumPy is slow along a short axis.
+        for position in range(1, words.shape[1]):  # Loop over the words, because NumPy is slow along a short axis.
             np.right_shift(units, 63, out=words[:, position])
-    return array_of(words, kind, valid)
+    return array_of(words, data_type, valid)
 
 
 def aligned(left: ScaledIntegers, right: ScaledIntegers) -> tuple[ScaledIntegers, ScaledIntegers]:
@@ -200,13 +202,13 @@ def nearest_floats(numbers: ScaledIntegers) -> Numbers:
         return numbers.units.astype(np.float64)
     divisor = 10**numbers.scale
     if numbers.bound <= FLOAT_INTEGER_MAX and numbers.scale <= FLOAT_SCALE_MAX:
-        return numbers.units.astype(np.float64) / float(divisor)  # Both are exact, so there is one rounding.
+        return numbers.units.astype(np.float64) / float(divisor)  # Both operands are exact; only the quotient rounds.
     quotients: Numbers = numbers.units.astype(object) / divisor
     return quotients.astype(np.float64)
 
 
 def floats_of(operand: Operand) -> tuple[Numbers, Mask | None]:
-    """Return plain numbers of any type as float64, and which of them are not null."""
+    """Convert a numeric operand to float64, and return the values and their validity mask."""
     if not isinstance(operand, DeferredArray) and family(operand.type) is Family.FLOAT:
         return stored(operand, np.float64), validity(operand)
     numbers = exact_of(operand)

@@ -1,4 +1,4 @@
-"""The implementation of `Expression.hash`. Users split their data by its results, so they must never change."""
+"""The implementation of `Expression.hash`. The hashes must never change, because users split their data by them."""
 
 from hashlib import blake2b
 from itertools import islice
@@ -27,20 +27,20 @@ def _encoded(array: pa.Array) -> list[bytes | None]:
     if array.null_count:
         present = iter(_encoded(array.drop_null()))
         return [next(present) if is_valid else None for is_valid in array.is_valid().to_pylist()]
-    kind = family(array.type)
-    if kind in (Family.TEXT, Family.BYTES, Family.NULL):
+    type_family = family(array.type)
+    if type_family in (Family.TEXT, Family.BYTES, Family.NULL):
         return python_values(array.cast(pa.large_binary()))
-    if kind in NUMBERS or kind is Family.BOOL:
+    if type_family in NUMBERS or type_family is Family.BOOL:
         numbers = python_values(array)
         return [b"%d/%d" % number.as_integer_ratio() if isfinite(number) else b"%a" % number for number in numbers]
-    if kind in TEMPORAL:
+    if type_family in TEMPORAL:
         factor = _NANOSECONDS[getattr(array.type, "unit", "day")]
         return [b"%dns" % (ticks * factor) for ticks in stored(array, f"i{array.type.byte_width}").tolist()]
-    if kind is Family.LIST:
+    if type_family is Family.LIST:
         items = iter(_encoded(array.flatten()))
         return [b"%a" % list(islice(items, length)) for length in python_values(array.value_lengths())]
-    if kind is not Family.STRUCT:
+    if type_family is not Family.STRUCT:
         raise Mismatch("values of this type have no stable hash; convert them with jr.apply() first")
     fields = sorted((field.name, _encoded(array.field(field.name))) for field in array.type)
-    # A dict that lacks a field gets None there if another dict of its batch has the field.
+    # Skip null fields, because a dict gets a null for each field that only other dicts of its batch have.
     return [b"%a" % {name: cells[row] for name, cells in fields if cells[row] is not None} for row in range(len(array))]

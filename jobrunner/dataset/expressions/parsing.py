@@ -1,7 +1,7 @@
 """Parsing text as dates and timestamps. Each function raises Mismatch or NoResult.
 
-Python's parsers define the results, because Arrow's `strptime` accepts 30 February and ignores week numbers. Faster
-paths take only text of a regular shape.
+Python's parsers define the results, because Arrow's `strptime` accepts 30 February and ignores week numbers. The fast
+paths handle only common ISO 8601 forms and fixed-width formats.
 """
 
 import re
@@ -27,29 +27,29 @@ _ISO_DATE = r"[1-9]\d{3}-\d\d-\d\d"
 _ISO_TIME = r"[T ]([01]\d|2[0-3]):[0-5]\d:[0-5]\d(\.\d{1,6})?"
 _ISO_OFFSET = r"(Z|[+-]([01]\d|2[0-3]):[0-5]\d)"
 _BELOW_MICROSECONDS = re.compile(r"[.,]\d{6}(\d+)")
-_FRACTION_OF_NO_SECOND = re.compile(r"[T ]\d\d(:?\d\d)?[.,]")  # Python would take it for a fraction of a second.
+_FRACTIONAL_HOUR_OR_MINUTE = re.compile(r"[T ]\d\d(:?\d\d)?[.,]")  # Python would misread the fraction as seconds.
 _TOKEN = re.compile(r"%[.:]?.|.", re.DOTALL)
 _SHORTHANDS = {"%F": "%Y-%m-%d", "%T": "%H:%M:%S", "%R": "%H:%M", "%D": "%m/%d/%y", "%.f": ".%f", "%:z": "%z"}
 _DIRECTIVES = frozenset(f"%{letter}" for letter in "aAwdbBmyYHIpMSfzjUWGuV%")
 _WEEKDAYS = frozenset({"%a", "%A", "%w", "%u"})
-_FIXED_FIELDS = {  # The width, the least value and the greatest.
+_FIXED_FIELDS = {  # The width, minimum and maximum of each numeric directive.
     "%Y": (4, 1, 9999), "%m": (2, 1, 12), "%d": (2, 1, 31), "%H": (2, 0, 23), "%M": (2, 0, 59), "%S": (2, 0, 59),
 }  # fmt: skip
 
 
 def to_date(array: pa.Array, *, format: str | None) -> pa.Array:
-    texts = as_text(array)
-    valid = validity(texts)
+    strings = as_text(array)
+    valid = validity(strings)
     if format is None:
-        if all_match(texts, _ISO_DATE):
+        if all_match(strings, _ISO_DATE):
             with suppress(pa.ArrowInvalid):
-                return texts.cast(pa.date32())
-        days = map_distinct(texts, _iso_day, np.int64)
+                return strings.cast(pa.date32())
+        days = map_distinct(strings, _iso_day, np.int64)
     else:
         tokens = _tokens(format)
-        seconds = _fixed_width_seconds(texts, tokens)
+        seconds = _fixed_width_seconds(strings, tokens)
         if seconds is None:
-            days = map_distinct(texts, lambda text: _day_number(_strptime(text, tokens)), np.int64)
+            days = map_distinct(strings, lambda text: _day_number(_strptime(text, tokens)), np.int64)
         else:
             days = seconds // DAY_S
     return as_array(fitted(measured(days, 0, valid), pa.date32()))
@@ -61,49 +61,49 @@ def to_datetime(array: pa.Array, *, format: str | None, time_zone: str | None) -
     return parse_timestamps(as_text(array), pa.timestamp("us", time_zone), format)
 
 
-def parse_timestamps(texts: pa.Array, kind: pa.TimestampType, format: str | None = None) -> pa.Array:
-    """Parse text in a format, or else in ISO 8601. Text without an offset is a local time in the zone of `kind`."""
-    if kind.tz:
-        zone_named(kind.tz)
-    ticks, source_ns, is_local = _parse(texts, format, allows_offsets=bool(kind.tz))
-    if kind.tz and is_local.any():
+def parse_timestamps(strings: pa.Array, data_type: pa.TimestampType, format: str | None = None) -> pa.Array:
+    """Parse strings in `format`, by default ISO 8601. A time without an offset is local to the type's zone."""
+    if data_type.tz:
+        zone_named(data_type.tz)
+    ticks, source_ns, is_local = _parse(strings, format, allows_offsets=bool(data_type.tz))
+    if data_type.tz and is_local.any():
         per_second = SECOND_NS // source_ns
-        offsets = unique_offsets(ticks.units // per_second, is_local, zone_named(kind.tz))
+        offsets = unique_offsets(ticks.units // per_second, is_local, zone_named(data_type.tz))
         shifts = np.where(is_local, offsets * per_second, 0)
         ticks = measured(ticks.units_up_to(ticks.bound + DAY_NS) - shifts, 0, ticks.valid)
-    return as_array(fitted(in_ticks(ticks, source_ns=source_ns, target_ns=tick_ns(kind)), kind))
+    return as_array(fitted(in_ticks(ticks, source_ns=source_ns, target_ns=tick_ns(data_type)), data_type))
 
 
-def _parse(texts: pa.Array, format: str | None, *, allows_offsets: bool) -> tuple[ScaledIntegers, int, Mask]:
+def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tuple[ScaledIntegers, int, Mask]:
     """Return ticks since 1970, the nanoseconds in a tick, and the rows that have a local time rather than UTC."""
-    valid = validity(texts)
-    present = np.ones(len(texts), np.bool_)
+    valid = validity(strings)
+    present = np.ones(len(strings), np.bool_)
     if valid is not None:
         present = valid
     tokens = None
     if format is None:
         with suppress(pa.ArrowInvalid):
-            if all_match(texts, f"{_ISO_DATE}({_ISO_TIME})?"):
-                return exact_of(texts.cast(pa.timestamp("us"))), _MICROSECOND_NS, present
-            if allows_offsets and all_match(texts, _ISO_DATE + _ISO_TIME + _ISO_OFFSET):
-                return exact_of(texts.cast(pa.timestamp("us", "UTC"))), _MICROSECOND_NS, np.zeros_like(present)
+            if all_match(strings, f"{_ISO_DATE}({_ISO_TIME})?"):
+                return exact_of(strings.cast(pa.timestamp("us"))), _MICROSECOND_NS, present
+            if allows_offsets and all_match(strings, _ISO_DATE + _ISO_TIME + _ISO_OFFSET):
+                return exact_of(strings.cast(pa.timestamp("us", "UTC"))), _MICROSECOND_NS, np.zeros_like(present)
     else:
         tokens = _tokens(format)
-        seconds = _fixed_width_seconds(texts, tokens)
+        seconds = _fixed_width_seconds(strings, tokens)
         if seconds is not None:
             return measured(seconds, 0, valid), SECOND_NS, present
-    flagged = map_distinct(texts, partial(_flagged_nanoseconds, tokens=tokens, allows_offsets=allows_offsets), object)
+    flagged = map_distinct(strings, partial(_flagged_nanoseconds, tokens=tokens, allows_offsets=allows_offsets), object)
     return measured(flagged >> 1, 0, valid), 1, (flagged & 1).astype(np.bool_)
 
 
 def _flagged_nanoseconds(text: str, *, tokens: tuple[str, ...] | None, allows_offsets: bool) -> int:
-    """Return twice the nanoseconds since 1970, plus 1 for a local time. Raises ValueError."""
+    """Return the nanoseconds since 1970, shifted left by one bit, which is set for a local time. Raises ValueError."""
     extra_ns = 0
     if tokens is not None:
         moment = _strptime(text, tokens)
     else:
         moment = _iso_datetime(text)
-        if digits := _BELOW_MICROSECONDS.search(text):  # Python drops them.
+        if digits := _BELOW_MICROSECONDS.search(text):  # Python's parser drops these digits.
             if digits[1][3:].strip("0"):
                 raise ValueError("the text has digits below a nanosecond")
             extra_ns = int(digits[1][:3].ljust(3, "0"))
@@ -118,7 +118,7 @@ def _flagged_nanoseconds(text: str, *, tokens: tuple[str, ...] | None, allows_of
 
 
 def _iso_datetime(text: str) -> datetime:
-    if not _FRACTION_OF_NO_SECOND.search(text):
+    if not _FRACTIONAL_HOUR_OR_MINUTE.search(text):
         with suppress(ValueError):
             return datetime.fromisoformat(text)
     raise ValueError("the text is not a valid time in ISO 8601; for another format, pass it to .str.to_datetime()")
@@ -180,15 +180,15 @@ def _strptime(text: str, tokens: tuple[str, ...]) -> datetime:
     return moment
 
 
-def _fixed_width_seconds(texts: pa.Array, tokens: tuple[str, ...]) -> Numbers | None:
-    """Parse a format of zero-padded numbers with NumPy. Return None unless all texts are of that shape, and valid."""
+def _fixed_width_seconds(strings: pa.Array, tokens: tuple[str, ...]) -> Numbers | None:
+    """Parse a format of zero-padded numbers with NumPy. Return None unless all strings match it and are valid."""
     if any(token.startswith("%") and token not in _FIXED_FIELDS for token in tokens):
         return None
     template = b"".join(
         b"0" * _FIXED_FIELDS[token][0] if token in _FIXED_FIELDS else token.encode() for token in tokens
     )
     try:
-        cells = texts.drop_null().cast(pa.binary()).cast(pa.binary(len(template)))
+        cells = strings.drop_null().cast(pa.binary()).cast(pa.binary(len(template)))
     except pa.ArrowInvalid:
         return None
     differences = stored(cells, (np.uint8, len(template))) - np.frombuffer(template, np.uint8)
@@ -205,8 +205,8 @@ def _fixed_width_seconds(texts: pa.Array, tokens: tuple[str, ...]) -> Numbers | 
     days = days_of_months(months) + fields["%d"] - 1
     if (days >= days_of_months(months + 1)).any():
         return None
-    seconds = np.zeros(len(texts), np.int64)
-    valid = validity(texts)
+    seconds = np.zeros(len(strings), np.int64)
+    valid = validity(strings)
     rows = slice(None) if valid is None else valid
     seconds[rows] = days * DAY_S + fields["%H"] * 3_600 + fields["%M"] * 60 + fields["%S"]
     return seconds

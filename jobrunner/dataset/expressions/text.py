@@ -34,9 +34,9 @@ def as_text(array: pa.Array) -> pa.Array:
     return array
 
 
-def all_match(texts: pa.Array, pattern: str) -> bool:
-    """Return whether a regular expression matches the whole of each text that is not null."""
-    matches = pc.match_substring_regex(texts, f"^(?:{pattern})$")
+def all_match(strings: pa.Array, pattern: str) -> bool:
+    """Return whether every non-null string fully matches a regular expression."""
+    matches = pc.match_substring_regex(strings, f"^(?:{pattern})$")
     return not is_true(pc.invert(matches)).any()
 
 
@@ -62,26 +62,26 @@ def contains(array: pa.Array, *, pattern: str, literal: bool) -> pa.Array:
 
 def extract(array: pa.Array, *, pattern: str, group_index: int) -> pa.Array:
     _check_pattern(pattern)
-    texts = as_text(array)
+    strings = as_text(array)
     before, group, after = _around_group(pattern, group_index)
-    extracted = _captured(texts, f"{before}(?P<group>{group}){after}")
+    extracted = _captured(strings, f"{before}(?P<group>{group}){after}")
     is_empty = is_true(pc.equal(extracted, text_scalar("")))
     if not is_empty.any():
         return extracted
-    # Arrow gives empty text for a group that takes no part in the match. Then the match is the same without the group.
-    whole = _captured(texts, f"(?P<whole>{before}(?:{group}){after})")
-    without = _captured(texts, f"(?P<whole>{before}{_NOTHING}{after})")
+    # Arrow returns "" for an unmatched group too. Detect that case: disabling such a group does not change the match.
+    whole = _captured(strings, f"(?P<whole>{before}(?:{group}){after})")
+    without = _captured(strings, f"(?P<whole>{before}{_NOTHING}{after})")
     is_absent = is_empty & is_true(pc.equal(whole, without))
     return extracted.take(array_of(np.arange(len(extracted)), pa.int64(), ~is_absent))
 
 
-def _captured(texts: pa.Array, pattern: str) -> pa.Array:
+def _captured(strings: pa.Array, pattern: str) -> pa.Array:
     _check_pattern(pattern)
-    return pc.extract_regex(texts, pattern).flatten()[0]
+    return pc.extract_regex(strings, pattern).flatten()[0]
 
 
 def _around_group(pattern: str, index: int) -> tuple[str, str, str]:
-    """Return the parts of a pattern before, in and after a group, with non-capturing groups, as Arrow requires."""
+    """Split a pattern into the parts before, in and after a group. All groups become non-capturing, for Arrow."""
     tokens = _TOKEN.findall(f"({pattern})")
     starts = [position for position, token in enumerate(tokens) if token[0] == "(" and token != "(?"]
     if not 0 <= index < len(starts):
@@ -110,26 +110,26 @@ def to_uppercase(array: pa.Array) -> pa.Array:
     return _change_case(as_text(array), pc.ascii_upper, str.upper)
 
 
-def _change_case(texts: pa.Array, in_ascii: Callable[[pa.Array], pa.Array], change: Callable[[str], str]) -> pa.Array:
+def _change_case(strings: pa.Array, in_ascii: Callable[[pa.Array], pa.Array], change: Callable[[str], str]) -> pa.Array:
     """Change case, in Python for non-ASCII text: Arrow is wrong for the German sharp s and the Greek final sigma."""
-    rows = np.flatnonzero(is_true(pc.invert(pc.string_is_ascii(texts))))
-    changed = in_ascii(texts)
+    rows = np.flatnonzero(is_true(pc.invert(pc.string_is_ascii(strings))))
+    changed = in_ascii(strings)
     if not len(rows):
         return changed
     try:
-        others = convert_rows(python_values, texts.take(number_column(rows)))
+        others = convert_rows(python_values, strings.take(number_column(rows)))
     except NoResult as failure:
         raise NoResult(int(rows[failure.row]), str(failure)) from None
-    replacements = text_column(list(map(change, others))).cast(texts.type)
-    sources = np.arange(len(texts))
-    sources[rows] = len(texts) + np.arange(len(rows))
+    replacements = text_column(list(map(change, others))).cast(strings.type)
+    sources = np.arange(len(strings))
+    sources[rows] = len(strings) + np.arange(len(rows))
     return pa.concat_arrays([changed, replacements]).take(number_column(sources))
 
 
 def strip_chars(array: pa.Array, *, characters: str | None) -> pa.Array:
     if characters is None:
         characters = _WHITE_SPACE
-    stripped: pa.Array = convert_rows(lambda texts: pc.utf8_trim(texts, characters), as_text(array))
+    stripped: pa.Array = convert_rows(lambda strings: pc.utf8_trim(strings, characters), as_text(array))
     return stripped
 
 

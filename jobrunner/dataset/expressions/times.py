@@ -1,4 +1,4 @@
-"""The units of temporal types, and the methods of `.dt`."""
+"""The methods of `.dt`, and conversions between time units. A *tick* is one unit of a temporal type."""
 
 import re
 from collections.abc import Callable
@@ -24,24 +24,24 @@ _PERIOD = re.compile(r"([1-9]\d{0,8})([a-z]+)")
 _FIRST_MONDAY_NS = 4 * DAY_NS
 
 
-def tick_ns(kind: pa.DataType) -> int:
+def tick_ns(data_type: pa.DataType) -> int:
     """Return the nanoseconds in one unit of a temporal type."""
-    if pa.types.is_date32(kind):
+    if pa.types.is_date32(data_type):
         return DAY_NS
-    if pa.types.is_date64(kind):
+    if pa.types.is_date64(data_type):
         return _UNIT_NS["ms"]
-    return _UNIT_NS[kind.unit]
+    return _UNIT_NS[data_type.unit]
 
 
-def common_unit(*kinds: pa.DataType) -> str:
-    """Return the unit of a result. It is microseconds or finer, so that it holds any value of a Python row."""
-    if any(getattr(kind, "unit", None) == "ns" for kind in kinds):
+def common_unit(*data_types: pa.DataType) -> str:
+    """Return the time unit of a result: microseconds, as in Python, or nanoseconds if an operand has that unit."""
+    if any(getattr(data_type, "unit", None) == "ns" for data_type in data_types):
         return "ns"
     return "us"
 
 
 def in_ticks(ticks: ScaledIntegers, *, source_ns: int, target_ns: int) -> ScaledIntegers:
-    """Convert between two lengths of a tick. Raises NoResult if digits would be lost."""
+    """Convert ticks of `source_ns` nanoseconds to ticks of `target_ns`. Raises NoResult if digits would be lost."""
     if source_ns >= target_ns:
         return ticks.times(source_ns // target_ns)
     reason = "the result's unit is too coarse for the value; use .dt.date() or .dt.truncate() first"
@@ -53,7 +53,7 @@ def ticks_of(operand: Operand, unit: str) -> ScaledIntegers:
     return exact_of(operand).times(tick_ns(operand.type) // _UNIT_NS[unit])
 
 
-def _moments(array: pa.Array) -> pa.Array:
+def _as_dates_or_timestamps(array: pa.Array) -> pa.Array:
     if family(array.type) is Family.NULL:
         return pa.nulls(len(array), pa.timestamp("us"))
     if family(array.type) is Family.TEXT:
@@ -63,14 +63,14 @@ def _moments(array: pa.Array) -> pa.Array:
     return array
 
 
-def _shifted(ticks: ScaledIntegers, seconds: Numbers, kind: pa.DataType) -> ScaledIntegers:
-    per_second = SECOND_NS // tick_ns(kind)
+def _shifted(ticks: ScaledIntegers, seconds: Numbers, data_type: pa.DataType) -> ScaledIntegers:
+    per_second = SECOND_NS // tick_ns(data_type)
     bound = ticks.bound + DAY_S * per_second
     return ScaledIntegers(ticks.units_up_to(bound) + seconds * per_second, 0, bound, ticks.valid)
 
 
-def _seconds(ticks: ScaledIntegers, kind: pa.DataType) -> Numbers:
-    return ticks.units // (SECOND_NS // tick_ns(kind))
+def _seconds(ticks: ScaledIntegers, data_type: pa.DataType) -> Numbers:
+    return ticks.units // (SECOND_NS // tick_ns(data_type))
 
 
 def _local_ticks(array: pa.Array) -> ScaledIntegers:
@@ -81,10 +81,10 @@ def _local_ticks(array: pa.Array) -> ScaledIntegers:
     return _shifted(ticks, offsets, array.type)
 
 
-def _days(ticks: ScaledIntegers, kind: pa.DataType) -> Numbers:
-    if pa.types.is_date32(kind):
+def _days(ticks: ScaledIntegers, data_type: pa.DataType) -> Numbers:
+    if pa.types.is_date32(data_type):
         return ticks.units
-    days: Numbers = ticks.units // (DAY_NS // tick_ns(kind))
+    days: Numbers = ticks.units // (DAY_NS // tick_ns(data_type))
     return days.astype(np.int64, copy=False)
 
 
@@ -111,7 +111,7 @@ def _by_day(days: Numbers, function: Callable[[Numbers], Numbers]) -> Numbers:
 
 
 def _calendar_field(array: pa.Array, function: Callable[[Numbers], Numbers]) -> pa.Array:
-    array = _moments(array)
+    array = _as_dates_or_timestamps(array)
     ticks = _local_ticks(array)
     return array_of(_by_day(_days(ticks, array.type), function), pa.int64(), ticks.valid)
 
@@ -133,18 +133,18 @@ def weekday(array: pa.Array) -> pa.Array:
 
 
 def clock_field(array: pa.Array, *, unit: str, count: int) -> pa.Array:
-    """Return the hour or the minute. `count` of these units make the next larger one."""
+    """Return the hour or the minute. `count` is the number of hours per day, or of minutes per hour."""
     if family(array.type) is Family.DATE:
         raise Mismatch("a date has no hour or minute")
     if family(array.type) is not Family.TIME:
-        array = _moments(array)
+        array = _as_dates_or_timestamps(array)
     ticks = _local_ticks(array)
     numbers = ticks.units // (_PERIOD_NS[unit] // tick_ns(array.type)) % count
     return array_of(numbers.astype(np.int64, copy=False), pa.int64(), ticks.valid)
 
 
 def date(array: pa.Array) -> pa.Array:
-    array = _moments(array)
+    array = _as_dates_or_timestamps(array)
     ticks = _local_ticks(array)
     days = measured(_days(ticks, array.type), 0, ticks.valid)
     return as_array(fitted(days, pa.date32()))
@@ -159,40 +159,40 @@ def truncate(array: pa.Array, *, every: str) -> pa.Array:
         return array
     count = int(period[1])
     unit = period[2]
-    kind = _moments(array).type
+    data_type = _as_dates_or_timestamps(array).type
     local = _local_ticks(array)
     if unit in _PERIOD_MONTHS:
-        starts = _month_starts(local, kind, count * _PERIOD_MONTHS[unit])
+        starts = _month_starts(local, data_type, count * _PERIOD_MONTHS[unit])
     else:
-        starts = _period_starts(local, kind, count, unit)
-    if family(kind) is Family.INSTANT and kind.tz != "UTC":
-        zone = zone_named(kind.tz)
-        start_seconds = _seconds(starts, kind)
+        starts = _period_starts(local, data_type, count, unit)
+    if family(data_type) is Family.INSTANT and data_type.tz != "UTC":
+        zone = zone_named(data_type.tz)
+        start_seconds = _seconds(starts, data_type)
         offsets = first_offsets(start_seconds, zone)
-        # When clocks are set back, the repeated hour is two periods, but its day is still one.
+        # When clocks are set back, each occurrence of the repeated hour has its own periods, except for days or longer.
         if unit not in ("d", "w", *_PERIOD_MONTHS):
-            own_offsets = utc_offsets(_seconds(exact_of(array), kind), zone)
+            own_offsets = utc_offsets(_seconds(exact_of(array), data_type), zone)
             keeps_offset = utc_offsets(start_seconds - own_offsets, zone) == own_offsets
             offsets = np.where(keeps_offset, own_offsets, offsets)
-        starts = _shifted(starts, -offsets, kind)
-    return as_array(fitted(starts, kind))
+        starts = _shifted(starts, -offsets, data_type)
+    return as_array(fitted(starts, data_type))
 
 
-def _month_starts(ticks: ScaledIntegers, kind: pa.DataType, months: int) -> ScaledIntegers:
-    days = _by_day(_days(ticks, kind), lambda days: days_of_months(months_of_days(days) // months * months))
-    return measured(days, 0, ticks.valid).times(DAY_NS // tick_ns(kind))
+def _month_starts(ticks: ScaledIntegers, data_type: pa.DataType, months: int) -> ScaledIntegers:
+    days = _by_day(_days(ticks, data_type), lambda days: days_of_months(months_of_days(days) // months * months))
+    return measured(days, 0, ticks.valid).times(DAY_NS // tick_ns(data_type))
 
 
-def _period_starts(ticks: ScaledIntegers, kind: pa.DataType, count: int, unit: str) -> ScaledIntegers:
+def _period_starts(ticks: ScaledIntegers, data_type: pa.DataType, count: int, unit: str) -> ScaledIntegers:
     period_ns = count * _PERIOD_NS[unit]
-    if tick_ns(kind) % period_ns == 0:
+    if tick_ns(data_type) % period_ns == 0:
         return ticks
-    if period_ns % tick_ns(kind):
+    if period_ns % tick_ns(data_type):
         raise Mismatch("the period is not a whole number of the type's units; cast() to a finer timestamp first")
-    period = period_ns // tick_ns(kind)
+    period = period_ns // tick_ns(data_type)
     origin = 0
     if unit == "w":
-        origin = _FIRST_MONDAY_NS // tick_ns(kind)
+        origin = _FIRST_MONDAY_NS // tick_ns(data_type)
     bound = ticks.bound + period + origin
     units = ticks.units_up_to(bound)
     return ScaledIntegers((units - origin) // period * period + origin, 0, bound, ticks.valid)

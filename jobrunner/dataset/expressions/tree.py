@@ -305,7 +305,7 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
     def __contains__(self, item: object) -> NoReturn:
         raise SpecError(f"`in` cannot look into {self}; for text write .str.contains(text, literal=True)")
 
-    if not TYPE_CHECKING:  # Type checkers would accept any name.
+    if not TYPE_CHECKING:  # Type checkers would accept any attribute if they saw `__getattr__`.
 
         def __getattr__(self, name):
             fix = _USE_APPLY
@@ -354,19 +354,19 @@ class Call(Expression, frozen=True, eq=False):
         return list(self.options["other"] if self.name == "is_in" else self.options.values())
 
     def __str__(self) -> str:
-        texts: list[str] = []
-        waiting: list[_Piece] = [self]
-        while waiting:
-            if len(texts) == _SHOWN_PIECES_MAX:  # Each reuse of a subexpression may double the text.
-                return f"{''.join(texts)} ..."
-            piece = waiting.pop()
+        parts: list[str] = []
+        stack: list[_Piece] = [self]
+        while stack:
+            if len(parts) == _SHOWN_PIECES_MAX:  # Each reuse of a subexpression may double the text.
+                return f"{''.join(parts)} ..."
+            piece = stack.pop()
             if isinstance(piece, Call):
-                waiting += reversed(piece._pieces())
+                stack += reversed(piece._pieces())
             elif isinstance(piece, list):
-                waiting += reversed(piece)
+                stack += reversed(piece)
             else:
-                texts.append(str(piece))
-        return "".join(texts)
+                parts.append(str(piece))
+        return "".join(parts)
 
     def _pieces(self) -> list[_Piece]:
         first = self.operands[0]
@@ -390,7 +390,7 @@ class Call(Expression, frozen=True, eq=False):
         return [_shown_receiver(first), _shown_call(f".{self.name}", arguments)]
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Pickle a flat list. The call of a function stays one object, since expressions that share it call it once."""
+        """Pickle the tree as a flat list. A shared FunctionCall keeps its identity, so that it still runs only once."""
         numbers: dict[int, int] = {}
         steps: list[object] = []
         for node in walk(self, leaves=FunctionCall):
@@ -409,13 +409,13 @@ def _unpickled(steps: list[Any]) -> Expression:
         if isinstance(step, Expression):
             nodes.append(step)
         else:
-            kind, name, numbers, others = step
-            nodes.append(kind(name, tuple(nodes[number] for number in numbers), *others))
+            node_class, name, numbers, others = step
+            nodes.append(node_class(name, tuple(nodes[number] for number in numbers), *others))
     return nodes[-1]
 
 
 class RangeCheck(Call, frozen=True, eq=False):
-    """The `&` of two comparisons, which only prints differently."""
+    """The node for `is_between`. It is evaluated as the `&` of two comparisons, but printed as the method call."""
 
     def _pieces(self) -> list[_Piece]:
         value, lower = operands_of(self.operands[0])
@@ -427,9 +427,9 @@ class RangeCheck(Call, frozen=True, eq=False):
 
 
 class CaseExpression(Call, frozen=True, eq=False):
-    """The result of `then`: an expression that takes more cases.
+    """The result of `then`: an expression that `when` and `otherwise` can extend.
 
-    Its operands are conditions and values in turn, and then the value of `otherwise`, if any.
+    Its operands are alternating conditions and values, followed by the value of `otherwise`, if any.
     """
 
     def when(self, *predicates: Expression | str) -> WhenClause:
@@ -465,7 +465,7 @@ class CaseExpression(Call, frozen=True, eq=False):
 
 
 class FunctionCall(Call, frozen=True, eq=False):
-    """The call "apply" of a user's function. The option "type" is the type of its results."""
+    """The node for `apply`, which calls a user's function. The option "type" is the type of its results."""
 
     function: object = None
 
@@ -906,16 +906,16 @@ def operands_of(expression: Expression) -> tuple[Expression, ...]:
 def walk(expression: Expression, *, leaves: type[Call] | None = None) -> Iterator[Expression]:
     """Yield each node once, after its operands, from left to right. Do not descend into nodes of the class `leaves`."""
     seen: set[int] = set()
-    waiting = [(expression, False)]
-    while waiting:
-        node, is_ready = waiting.pop()
+    stack = [(expression, False)]
+    while stack:
+        node, is_ready = stack.pop()
         if is_ready:
             yield node
         elif id(node) not in seen:
             seen.add(id(node))
-            waiting.append((node, True))
+            stack.append((node, True))
             if node is expression or type(node) is not leaves:
-                waiting += [(operand, False) for operand in reversed(operands_of(node))]
+                stack += [(operand, False) for operand in reversed(operands_of(node))]
 
 
 def columns_in(expression: Expression) -> tuple[str, ...]:
@@ -950,11 +950,11 @@ def disjuncts(expression: Expression) -> list[Expression]:
 
 def _terms(expression: Expression, symbol: str) -> list[Expression]:
     terms = []
-    waiting = [expression]
-    while waiting:
-        node = waiting.pop()
+    stack = [expression]
+    while stack:
+        node = stack.pop()
         if isinstance(node, Call) and node.name == symbol:
-            waiting += reversed(node.operands)
+            stack += reversed(node.operands)
         else:
             terms.append(node)
     return terms
@@ -966,7 +966,7 @@ def substitute(expression: Expression, replacements: Mapping[str, Expression]) -
 
 
 def rewritten(expression: Expression, change: Callable[[Expression], Expression]) -> Expression:
-    """Change each node, after its operands. A node that occurs twice is still one node in the result."""
+    """Apply `change` to each node, bottom-up. A shared node is still shared in the result."""
     changed: dict[int, Expression] = {}
     for node in walk(expression):
         rebuilt = node

@@ -1,7 +1,7 @@
 """The offsets of time zones, for vectors of seconds since 1970.
 
 The rules are those of Python's `zoneinfo`, so that a timestamp has the same local time here as in a Python row. Arrow's
-own functions know no daylight saving time after 2037.
+own functions ignore daylight saving time after 2037.
 """
 
 import re
@@ -22,7 +22,7 @@ DAY_S = 86_400
 _FIXED = re.compile(r"([+-])([01]\d|2[0-3]):?([0-5]\d)")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)
-_FIRST_S = (datetime(1, 1, 5, tzinfo=UTC) - _EPOCH) // _SECOND  # Python knows no offsets beyond its own years.
+_FIRST_S = (datetime(1, 1, 5, tzinfo=UTC) - _EPOCH) // _SECOND  # Stay within the range of Python's datetime.
 _LAST_S = (datetime(9999, 12, 27, tzinfo=UTC) - _EPOCH) // _SECOND
 
 
@@ -62,7 +62,7 @@ def utc_offsets(seconds: Numbers, zone: tzinfo) -> Numbers:
         offset = _offset_at(day * DAY_S, zone)
         if offset == _offset_at((day + 1) * DAY_S, zone):
             return offset
-        return DAY_S  # No zone has this offset.
+        return DAY_S  # An impossible offset, which marks a day on which the offset changes.
 
     offsets = _for_each_distinct(seconds // DAY_S, offset_of_day)
     changes = offsets == DAY_S
@@ -71,7 +71,7 @@ def utc_offsets(seconds: Numbers, zone: tzinfo) -> Numbers:
 
 
 def _offsets_around(local_seconds: Numbers, zone: tzinfo) -> tuple[Numbers, Numbers, Mask, Mask]:
-    """Return the offsets before and after any nearby change of the clocks, and whether each gives the local time."""
+    """Return the UTC offsets a day before and a day after each local time, and masks of where each offset applies."""
     local_seconds = np.clip(local_seconds, _FIRST_S, _LAST_S).astype(np.int64, copy=False)
     before = utc_offsets(local_seconds - DAY_S, zone)
     after = utc_offsets(local_seconds + DAY_S, zone)
@@ -84,15 +84,15 @@ def _offsets_around(local_seconds: Numbers, zone: tzinfo) -> tuple[Numbers, Numb
 
 
 def unique_offsets(local_seconds: Numbers, valid: Mask | None, zone: tzinfo) -> Numbers:
-    """Return the offset of each local time. Raises NoResult for one that the clocks skip or repeat."""
+    """Return the UTC offset of each local time. Raises NoResult for a nonexistent or ambiguous time."""
     before, after, fits_before, fits_after = _offsets_around(local_seconds, zone)
-    is_unclear = (before != after) & (fits_before == fits_after)
-    fail_where(is_unclear, valid, f"the clocks of {zone} skip or repeat this local time")
+    is_skipped_or_repeated = (before != after) & (fits_before == fits_after)
+    fail_where(is_skipped_or_repeated, valid, f"the clocks of {zone} skip or repeat this local time")
     return np.where(fits_before, before, after)
 
 
 def first_offsets(local_seconds: Numbers, zone: tzinfo) -> Numbers:
-    """Return what to subtract from each local time to get the first instant at which the clocks have reached it."""
+    """Return offsets that map an ambiguous local time to its first occurrence, and a skipped time to the gap's end."""
     before, after, fits_before, fits_after = _offsets_around(local_seconds, zone)
 
     def offset_in_gap(local: int) -> int:
