@@ -5,13 +5,13 @@
                                                       └─ on_records   all others
 
     deferred     the job that holds a plan until its submission knows the output and the new files
-    destination  the types that the output's table gives to the sources
-    schemas      the schema of each node by `type_rules`, and the errors that it shows
+    destination  reading the sources with the column types of the output table
+    schemas      the schema of each node by `type_rules`, with errors for wrong names and types
     hints        the filters that reach each source
     optimizer    the rules that make a plan cheaper; `pushdown` and `key_filters` are the largest
-    estimates    upper bounds on the size of a node; the fields of a side without a schema
+    estimates    upper bounds on the size of a node
     merging      the stages that follow if the rows are merged into a table
     compiler     the choice of operators for each node; `branches` turns chains of operators into stages
 
-Both kinds of operators give the same values in the same order, so the choice affects only speed and types.
+Table and record operators produce the same values in the same order, so the choice affects only speed and types.
 """

@@ -1,8 +1,8 @@
 """Stages under construction, and their conversion to the stages of a job.
 
-A node compiles to *branches*: open stages whose outputs, in order, are its records. A narrow operator is appended to
-each branch. A branch is closed, and becomes a stage, at a shuffle, at a broadcast, at the output, and at a node with
-several consumers, whose records are stored so that they are computed once.
+A node compiles to *branches*: open stages whose outputs, in order, are its records. An operator without a shuffle is
+appended to each branch. A branch is closed, and becomes a stage, at a shuffle, at a broadcast, at the output, and at a
+node with several consumers, whose records are stored so that they are computed once.
 """
 
 import re
@@ -45,7 +45,7 @@ from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.protocol.client import EDGES_MAX
 from jobrunner.protocol.values import ResourceRequest
 
-_BRANCHES_MAX = (EDGES_MAX - 1) // 2  # For each input of a stage. A join has two inputs.
+_BRANCHES_MAX = (EDGES_MAX - 1) // 2  # The limit per input of a stage, which has two inputs if it is a join.
 _NAMED_CALLS_MAX = 4
 _NAME_CHARS_MAX = 22  # Leaves room for the suffixes of the stages that the graph adds.
 
@@ -68,7 +68,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
 
     source: Input | None = None
     read: ReadNode | None = None  # The node of `source`.
-    scan: Callable[[Sequence[str]], PrunedSource] | None = None  # Reads other columns of a source with a schema.
+    scan: Callable[[Sequence[str]], PrunedSource] | None = None  # `Scan.narrow`, if the source has a schema.
     text_columns: tuple[str, ...] = ()  # The string columns of a columnar source.
     parents: tuple[str, ...] = ()
     shuffle: ShuffleOptions | None = None
@@ -77,9 +77,9 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     broadcasts: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()  # Lines for `explain`.
     steps: tuple[FieldStep, ...] = ()
-    tracks_fields: bool = False  # A later operation needs the fields that the `steps` give.
-    resources: tuple[StepResources, ...] = ()  # The distinct requests of its user functions.
-    knows_splits: bool = False  # It restores the `task().split` of an earlier stage.
+    tracks_fields: bool = False  # True if a later operation needs the field names that `steps` track.
+    resources: tuple[StepResources, ...] = ()  # The distinct resource requests of its user functions.
+    knows_splits: bool = False  # True if the branch restores the `task().split` of an earlier stage.
 
     def then(self, operator: Operator, call: CallSite | None = None) -> "Branch":
         """Return the branch with one more operator."""
@@ -173,7 +173,7 @@ class Stages:
         self._calls: dict[str, Sequence[CallSite]] = {}
 
     def operations(self, graph: JobGraph) -> dict[str, str]:
-        """Return `JobGraph.operations`. A stage that only prepares for another belongs to that one's operation."""
+        """Return `JobGraph.operations`. A preparatory stage belongs to the operation of the stage that it feeds."""
         operations = dict[str, str]()
         for stage in reversed(graph.stages):
             calls = self._calls.get(stage.name, ())
@@ -206,7 +206,7 @@ class Stages:
             from jobrunner.dataset.tables.dictionaries import with_late_decoding
 
             operators = with_late_decoding(operators, branch.text_columns)
-        function = Fused(operators, _input_kind(branch), gives, branch.steps)
+        function = Fused(operators, _input_form(branch), gives, branch.steps)
         if branch.source is not None:
             assert branch.read is not None
             format = input_format(branch.source.format)
@@ -237,11 +237,12 @@ class Stages:
     def shared(self, branches: Sequence[Branch], *, with_splits: bool = False) -> list[Branch]:
         """Store the records of a node with several consumers. `with_splits` keeps the `task().split` of a source."""
         if not with_splits:
-            return list(map(self.stored, self.few(branches)))  # Each union of the consumers doubles the branches.
+            # Merge branches first, because each union of the consumers would double their number.
+            return list(map(self.stored, self.few(branches)))
         return list(map(self._stored_with_splits, branches))
 
     def ready_for(self, branch: Branch, resources: StepResources) -> Branch:
-        """Return a branch that a function with this request can continue, closing `branch` if its request differs."""
+        """Return a branch for a function that needs `resources`. Start a new stage if `branch` requests others."""
         if branch.resources in ((), (resources,)):
             return branch
         if branch.source is not None or branch.knows_splits:
@@ -258,7 +259,7 @@ class Stages:
         return replace(restored, knows_splits=True)
 
     def stored(self, branch: Branch) -> Branch:
-        """Return a branch that only loads the records of this one, so that it can be continued in several ways."""
+        """Store a branch's records, and return a branch that loads them, which several consumers can extend."""
         if not branch.gives_batches:
             return self.stored_records(branch)
         from jobrunner.dataset.tables.exchange import LoadBatches, StoreBatches
@@ -269,8 +270,8 @@ class Stages:
         return self._stored(branch, store=Store(), load=Load())
 
     def _stored(self, branch: Branch, *, store: Operator, load: Operator) -> Branch:
-        kinds = [type(operator) for operator in branch.operators if not isinstance(operator, ReceiveFields)]
-        only_loads = branch.shuffle is None and kinds == [type(load)]
+        operator_types = [type(operator) for operator in branch.operators if not isinstance(operator, ReceiveFields)]
+        only_loads = branch.shuffle is None and operator_types == [type(load)]
         if only_loads and not branch.broadcasts:
             return branch
         loading = Branch(parents=(self.close(branch.ended(store)),), operators=(load,))
@@ -298,7 +299,7 @@ class Stages:
         return branches
 
     def gather(self, branches: Sequence[Branch], *, tasks: int = 0, call: CallSite | None = None) -> Branch:
-        """Return one branch with the records of all, in order. By default, it has a task for each reducer."""
+        """Concatenate branches into one, in order. Unless `tasks` is given, it has one task per reducer."""
         if not all(branch.gives_batches for branch in branches):
             if tasks == 1:
                 parents = self.close_all(branches, Store(), call)
@@ -338,7 +339,7 @@ class Stages:
         return numbered
 
 
-def _input_kind(branch: Branch) -> Takes:
+def _input_form(branch: Branch) -> Takes:
     takes = branch.operators[0].takes
     if branch.source is None:
         if takes == "stored":
@@ -351,7 +352,7 @@ def _input_kind(branch: Branch) -> Takes:
         return "records"
     if takes != "chunks":
         return takes
-    # Other formats may give short lists. For `apply`, chunks start small, since a limit may need only a few results.
+    # Only JSON readers return lists long enough for chunks. With `apply`, chunks start small in case a limit follows.
     has_apply = any(operator.functions for operator in branch.operators if operator.takes == "chunks")
     if type(format) is JsonLines and not has_apply:
         return "lists"
@@ -375,7 +376,7 @@ def _stage_name(number: int, calls: Sequence[CallSite]) -> str:
         name = re.sub(r"[^A-Za-z0-9_-]", "", "-".join([str(number), *dict.fromkeys(words)]))
         if len(name) <= _NAME_CHARS_MAX:
             return name
-    # One more character shows whether the last word that fits is complete.
+    # Keep one extra character, to see whether the cut falls between two words.
     name = name[: _NAME_CHARS_MAX + 1]
     if name.count("-") > 1:
         return name.rpartition("-")[0]

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 Sink = Literal["rows", "lines", "count", "pickles"]  # What the output receives.
 
-FUSED_OPERATORS_MAX = 100  # Each adds a few frames to the stack of its task.
+FUSED_OPERATORS_MAX = 100  # Each operator adds a few frames to the task's call stack.
 _SHOWN_COLUMNS = 40
 
 
@@ -61,12 +61,12 @@ def compile_plan(
     """
     compiler = Compiler(msgspec.structs.replace(plan, needs_result=sink != "count"), is_ordered=is_collected)
     stages = compiler.stages
-    result_schema = plan.result_schema()  # Even a count must refuse columns whose meanings conflict.
+    result_schema = plan.result_schema()  # Called even for a count, because it rejects conflicting column metadata.
     schema = result_schema if sink == "rows" else None
     if schema is not None and plan.unparsed:
         schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
     format = output_format(format)
-    if schema is not None and is_transactional(format):  # They have schemas of their own.
+    if schema is not None and is_transactional(format):  # Tables store their own schema metadata.
         schema = row_values.without_metadata(schema)
     rule = format._merge_rule()
     if rule is not None:
@@ -79,7 +79,7 @@ def compile_plan(
         branches = _in_parts(compiler, parts, is_collected=is_collected)
     else:
         branches = compiler.final_branches(needs_order=False)
-    branches = _screened(compiler.after_checks(branches), plan, format)
+    branches = _with_row_policy(compiler.after_checks(branches), plan, format)
     if counts_rows:
         branches = [branch.then(RowCounter() if branch.gives_batches else RecordCounter()) for branch in branches]
     if rule is not None:
@@ -95,8 +95,8 @@ def compile_plan(
     return CompiledPlan(graph, stages.notes, compiler.plan)
 
 
-def _screened(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> Branches:
-    """Apply the `on_error` of a table."""
+def _with_row_policy(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> Branches:
+    """Append operators that apply the output table's `on_error` policy to rows that do not fit it."""
     policy = format._row_policy() or ErrorPolicy(name="write")
     if policy.on_error == "fail" and not plan.unparsed:
         return branches
@@ -153,7 +153,7 @@ class Compiler:
         return TablePlanner(self.plan, stages=self.stages, estimates=self.estimates, records=self._records)
 
     def final_branches(self, *, in_one_task: bool = False, needs_order: bool = True) -> Branches:
-        """Compile all nodes, and return the open branches of the last. `in_one_task` applies to a sort of a table."""
+        """Compile all nodes, and return the output's open branches. `in_one_task` applies to a table's final sort."""
         all_nodes = nodes.topological(self.plan.root)
         uses = Counter(source for node in all_nodes for source in node.inputs)
         before_limits = _before_limits(all_nodes)
@@ -206,9 +206,9 @@ class Compiler:
             self._branches[node] = branches
 
     def _compile_with_resources(self, node: Node, *, is_before_limit: bool) -> None:
-        """Compile a node with user functions, in another stage than functions that request other resources.
+        """Compile a node with user functions. Start a new stage if earlier functions request different resources.
 
-        Before a limit, the functions do share a stage, because an earlier stage would process all records.
+        Before a limit, the functions share a stage anyway, because a separate stage would process all records.
         """
         resources = node.resources if isinstance(node, nodes.MapNode | nodes.MapGroupsNode) else StepResources()
         first_resources = resources if isinstance(node, nodes.MapNode) else StepResources()
@@ -253,13 +253,13 @@ class Compiler:
             self._branches[node] = result
 
     def _input_tables(self, node: Node) -> dict[int, TypedBranches]:
-        """Return the inputs that are tables, by position. An order that a shuffle would destroy anyway is dropped."""
+        """Return the inputs that are tables, by position. Drop their pending sorts if the node ignores the order."""
         tables = {}
-        seen = nodes.sees_order(node, is_ordered=True)
+        order_matters = nodes.sees_order(node, is_ordered=True)
         for position, source in enumerate(node.inputs):
             if source in self._tables:
                 tables[position] = self._tables[source]
-                if not seen[position]:
+                if not order_matters[position]:
                     tables[position] = self._on_tables.unordered(tables[position])
         return tables
 
@@ -273,8 +273,8 @@ class Compiler:
         branch = Branch(source=narrowed.input, read=node, scan=scan, calls=(node.call,), notes=notes)
         if narrowed.is_cheap_to_repeat:
             schema = self.plan.schemas[node]
-            texts = tuple(name for name in self.plan.columns(node) if schema.field(name).type == pa.string())
-            branch = msgspec.structs.replace(branch, text_columns=texts)
+            text_columns = tuple(name for name in self.plan.columns(node) if schema.field(name).type == pa.string())
+            branch = msgspec.structs.replace(branch, text_columns=text_columns)
         self._tables[node] = self._on_tables.scanned(node, branch)
 
 

@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 
 
 class _UncompiledFunction(msgspec.Struct, frozen=True):
-    """The stand-in for all stage functions, through which a submission finds the user's code."""
+    """A placeholder for the stage functions until compilation. It exposes the user's functions to the submission."""
 
     functions: tuple[object, ...]
 
@@ -121,7 +121,7 @@ class DeferredPlan:
         root = self._as_submitted(graph)
         if settings and graph.is_incremental:
             root = _with_copies_for_checks(root, settings)
-            root = nodes.with_reads(root, lambda node: _without_bare_headers(node, settings))
+            root = nodes.with_reads(root, lambda node: _without_header_only_files(node, settings))
         format = graph.output_format
         if output is None:
             plan = resolve(root, settings, tolerated=UnreadableSourceError)
@@ -164,7 +164,7 @@ def _wanted(
 
 
 def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
-    """Give checks their own nodes for the files that the output filters out, so those cannot change its types."""
+    """Copy the nodes through which checks read extra files, so that those files cannot affect the output's types."""
     check_files = {}  # For each source, the files that only checks read.
     for read in nodes.reads_of(root):
         if read.incremental is not None and len(read.incremental.read_files) > len(read.incremental.files):
@@ -192,8 +192,8 @@ def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
     return replace(root, inputs=(nodes.output_of(root), *copies[root].inputs[1:]))
 
 
-def _without_bare_headers(node: nodes.ReadNode, settings: Settings) -> nodes.ReadNode:
-    """Skip new CSV files if all have only a header, since every column of a new table would become text."""
+def _without_header_only_files(node: nodes.ReadNode, settings: Settings) -> nodes.ReadNode:
+    """Skip the new CSV files if none has data rows. Otherwise a new table would get only string columns."""
     format = node.source.format
     if type(format) is not Csv or node.incremental is None:
         return node

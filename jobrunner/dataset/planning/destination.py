@@ -62,7 +62,7 @@ from jobrunner.support.spec.plan_values import InputFile
 
 logger = logging.getLogger(__name__)
 
-# For the columns of a node, the type of the output's column that each is carried to, or None if an operation reads it.
+# Maps a node's columns to the types of the output columns that they become, or to None if an operation reads them.
 Targets = dict[str, "pa.DataType | None"]
 
 _SEARCHED_BLOCKS_MAX = 32  # JSON blocks to search for a field that may be absent; at least one per sampled file.
@@ -93,7 +93,7 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
         if node.incremental and isinstance(format, ColumnOptions):
             named[node].update(format.columns)
         expected = ExpectedColumns(
-            types={name: kind for name, kind in targets.get(node, {}).items() if kind is not None},
+            types={name: data_type for name, data_type in targets.get(node, {}).items() if data_type is not None},
             is_lenient=isinstance(table, Database),
             sequences=frozenset(sequences.get(node, ())),
             optional=frozenset(known & named[node]),
@@ -105,15 +105,17 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
         return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
 
     typed = with_reads(root, with_expected)
-    parsed = {name: kind for name, kind in types.items() if kind != pa.string() and name != table.delete_if}
+    parsed = {
+        name: data_type for name, data_type in types.items() if data_type != pa.string() and name != table.delete_if
+    }
     typed_plan = None
-    if not table._row_policy():  # Parsing in the writer is slower. Do so only to show a row that will fail.
+    if not table._row_policy():  # Parsing in the writer is slower, so use it only to report a row that cannot fit.
         typed_plan = resolve(typed, settings)
         formats = [node.source.format for node in reads_of(output)]
         infers = any(type(format) is Csv and format.infer_types is not False for format in formats)
         parsed = _incompatible_columns(typed_plan, parsed) if infers and isinstance(table, LakehouseFormat) else {}
     if parsed:
-        with suppress(SpecError):  # Text may clash with another source's type.
+        with suppress(SpecError):  # An unparsed column may conflict with its type in another source.
             plan = _with_unparsed_columns(typed, parsed, settings)
             if plan and _has_same_new_columns(plan, typed, types, settings):
                 return plan
@@ -121,7 +123,7 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
 
 
 def checked_columns(root: CheckedNode) -> tuple[str, ...] | None:
-    """Return the columns that checks read, and their copies, or None if a check reads whole records."""
+    """Return the columns that checks read, including aliases, or None if a check reads whole records."""
     written = topological(output_of(root))
     names = set[str]()
     for node in set(topological(root)).difference(written):
@@ -147,7 +149,7 @@ def fixed_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
 
 
 def _incompatible_columns(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
-    """Return the columns of a table that cannot take the types that the plan has for them."""
+    """Return the table columns, with their types, to which the plan's columns cannot be converted."""
     from jobrunner.data.columns.conversion import conform  # Lazy, because they import pyarrow.
     from jobrunner.data.columns.types import ColumnTypeError
 
@@ -162,18 +164,18 @@ def _incompatible_columns(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> 
 
 
 def _has_same_new_columns(plan: ResolvedPlan, typed: Node, known: Targets, settings: Settings | None) -> bool:
-    """Return whether new columns keep their types, since a copy of an unparsed column must not be added as text."""
+    """Return whether the columns to be added have the same types in both plans. Copies of unparsed columns do not."""
     added = [field for field in plan.schemas.get(plan.root, ()) if field.name not in known]
     return not added or set(added).issubset(resolve(typed, settings).schemas[typed])
 
 
 def _with_unparsed_columns(root: Node, types: Targets, settings: Settings | None) -> ResolvedPlan | None:
     """Carry CSV columns to the table as text, so that its `on_error` applies to the values that cannot be parsed."""
-    texts = {node: set[str]() for node in reads_of(root) if type(node.source.format) is Csv}
+    unparsed_by_source = {node: set[str]() for node in reads_of(root) if type(node.source.format) is Csv}
     carried = carried_columns(root, types)
     unparsed = {}
-    for name, kind in types.items():
-        traced = carried_columns(root, {name: kind})
+    for name, data_type in types.items():
+        traced = carried_columns(root, {name: data_type})
         names = {}  # The names that the column has at each node.
         for node, targets in traced.items():
             names[node] = {
@@ -181,21 +183,21 @@ def _with_unparsed_columns(root: Node, types: Targets, settings: Settings | None
             }
         if any(names[node].intersection(node.reads or names[node]) for node in names if isinstance(node, DistinctNode)):
             continue  # distinct() must compare parsed values, not their text.
-        for node, text_columns in texts.items():
+        for node, text_columns in unparsed_by_source.items():
             if undeclared := names[node].difference(cast(Csv, node.source.format).types):
                 text_columns.update(undeclared)
-                unparsed[name] = kind
+                unparsed[name] = data_type
 
     def change(node: ReadNode) -> ReadNode:
         assert node.expected is not None
-        return replace(node, expected=replace(node.expected, unparsed=frozenset(texts.get(node, ()))))
+        return replace(node, expected=replace(node.expected, unparsed=frozenset(unparsed_by_source.get(node, ()))))
 
     plan = resolve(with_reads(root, change), settings)
     schema = plan.schemas.get(plan.root)
     if schema is None:
         return None if unparsed else plan
     are_text = {field.name for field in schema if field.type == pa.string()}
-    return replace(plan, unparsed={name: kind for name, kind in unparsed.items() if name in are_text})
+    return replace(plan, unparsed={name: data_type for name, data_type in unparsed.items() if name in are_text})
 
 
 def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]:
@@ -230,27 +232,29 @@ def _json_with_expected(node: ReadNode, format: JsonLines, expected: ExpectedCol
         return format
     for name in expected.sequences.difference(format.types):
         untyped = [file for file in files or local_files(node.source, node.incremental) if not file.partition_types]
-        texts = arrow.text_column([file_columns(file).get(name) for file in untyped])
-        expected.choose_type(name, texts, pa.string(), is_lenient=True)
-    return with_hints(format, path_types={name: value_texts.type_name(kind) for name, kind in expected.types.items()})
+        strings = arrow.text_column([file_columns(file).get(name) for file in untyped])
+        expected.choose_type(name, strings, pa.string(), is_lenient=True)
+    return with_hints(
+        format, path_types={name: value_texts.type_name(data_type) for name, data_type in expected.types.items()}
+    )
 
 
 def _absent_fields(format: JsonLines, files: Sequence[InputFile], names: set[str]) -> list[str]:
-    """Return the names that no record at the start of a file has. This is a sample, so it only serves to warn."""
+    """Return the names that are absent from the first records of sampled files. The result is only for warnings."""
     absent = names.intersection(format.columns or names) - {format._hints.path_column}
     context = ReadContext(skip_record=ignore_record)
     plain = JsonLines(encoding=format.encoding)
     readers = (open_range(plain, ByteRange(file, 0, abs(file.bytes), context)) for file in sample_of(files))
-    share = max(1, _SEARCHED_BLOCKS_MAX // len(files))
-    blocks = chain.from_iterable(islice(reader, share) for reader in readers)
-    with suppress(TaskError):  # The job reports it.
+    blocks_per_file = max(1, _SEARCHED_BLOCKS_MAX // len(files))
+    blocks = chain.from_iterable(islice(reader, blocks_per_file) for reader in readers)
+    with suppress(TaskError):  # The job reports the error when it reads the file.
         while absent and (records := next(blocks, None)) is not None:
             absent.difference_update(*(record for record in records if type(record) is dict))
     return sorted(absent)
 
 
 def _named_columns(root: Node, settings: Settings | None) -> dict[Node, set[str]]:
-    """Return the columns that later operations name, for the nodes that get new files."""
+    """Return the columns that later operations refer to, for each node that depends on an incremental source."""
     named = {node: set[str]() for node in topological(root)}
     with_new_files = set[Node]()
     for node in named:
@@ -324,7 +328,7 @@ def _input_targets(
             carried = []
         case CheckedNode() if position:
             carried = []
-        case DistinctNode() if only_compares:  # The destination decides which of its values are equal.
+        case DistinctNode() if only_compares:  # Duplicates are compared using the output table's types.
             reads = tuple(name for expression in node.expressions for name in columns_in(expression))
         case ProjectNode(projection=projection):
             sources = [(projection.copied_column(name), target) for name, target in carried]

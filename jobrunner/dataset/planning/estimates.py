@@ -24,14 +24,14 @@ from jobrunner.engine.graph.stages import IncrementalOptions, Source
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.spec.plan_values import InputFile
 
-# A side that exceeds its limits is broadcast only on request.
-TABLE_BYTES_MAX = 32 << 20  # In Arrow, with its index.
+# A join side that exceeds these limits is broadcast only on request.
+TABLE_BYTES_MAX = 32 << 20  # The size in Arrow, including the hash index.
 RECORD_BYTES_MAX = 10 << 20  # Python values take several times this much.
 RECORDS_MAX = 200_000
-# No footer bounds the length of repeated or computed text, so a side that was judged to be small may exceed this.
+# A larger broadcast side stays on disk. Estimates can be too low, since footers do not bound the length of strings.
 HELD_BYTES_MAX = 2 * TABLE_BYTES_MAX
 
-LARGE_INPUT_BYTES = 4 << 30  # Such a job has so many tasks that a further stage costs nothing in comparison.
+LARGE_INPUT_BYTES = 4 << 30  # Above this input size, the overhead of an extra stage is negligible.
 
 _INDEX_BYTES = 8  # For each row of a broadcast table.
 _COMPUTED_BYTES = 32  # The size of the widest number.
@@ -97,9 +97,9 @@ class Estimates:
         return size
 
 
-def _fixed_width(kind: pa.DataType) -> int | None:
-    if pa.types.is_primitive(kind) or pa.types.is_decimal(kind):
-        return int(max(1, kind.bit_width // 8))
+def _fixed_width(data_type: pa.DataType) -> int | None:
+    if pa.types.is_primitive(data_type) or pa.types.is_decimal(data_type):
+        return int(max(1, data_type.bit_width // 8))
     return None
 
 
@@ -138,7 +138,7 @@ def _derived_size(node: Node, inputs: Sequence[TableSize]) -> TableSize | None:
 
 
 def local_files(source: Input | Source, incremental: IncrementalOptions | None) -> Sequence[InputFile]:
-    """List the files of a source. Return none unless all are local."""
+    """List the files of a source. The result is empty unless all files are local."""
     if not isinstance(source.format, FileInputFormat):
         return ()
     urls = parse_urls("input", source.urls)

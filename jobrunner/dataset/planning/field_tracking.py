@@ -1,4 +1,4 @@
-"""The places at which tasks note the fields of records without a schema. See `dataset/fields.py`."""
+"""Choosing where tasks record the field names of records without a schema. See `dataset/fields.py`."""
 
 from msgspec.structs import replace
 
@@ -12,7 +12,7 @@ from jobrunner.dataset.records.field_notes import NoteBatchFields, NoteChunkFiel
 
 
 class FieldTracker:
-    """Adds `FieldStep`s to the branches of the nodes whose fields a later operation names or joins."""
+    """Adds `FieldStep`s to the branches of each node whose fields a later operation refers to or joins."""
 
     def __init__(self, plan: ResolvedPlan) -> None:
         self._plan = plan
@@ -30,7 +30,7 @@ class FieldTracker:
         self._has_limit = any(isinstance(node, nodes.LimitNode) and self._wanted[node] for node in self._wanted)
 
     def before(self, node: Node, position: int, branch: Branch) -> Branch:
-        """Return a branch of one of a node's inputs, which notes its fields if the node may drop records."""
+        """Extend a branch of a node's input so that it records its field names, if the node may drop records."""
         source = node.inputs[position]
         wanted = self._wanted[node]
         if source in self._plan.schemas:
@@ -52,7 +52,7 @@ class FieldTracker:
         return branch.then(noting).with_step(FieldStep())
 
     def after(self, node: Node, branch: Branch) -> Branch:
-        """Return a branch of a node, with the node's effect on the fields."""
+        """Extend a branch of a node with the `FieldStep` that describes how the node changes the fields."""
         step = _step_of(node)
         if not self._wanted[node] or node in self._plan.schemas:
             step = FieldStep(keeps_others=False)
@@ -61,7 +61,7 @@ class FieldTracker:
         return branch
 
     def _drops(self, node: Node) -> bool:
-        if isinstance(node, nodes.JoinNode):  # A shuffle join summarizes its sides anyway.
+        if isinstance(node, nodes.JoinNode):  # A shuffle join collects the field names of its sides itself.
             return node.spec.how != "left" and self._plan.strategy(node) != "shuffle"
         if isinstance(node, nodes.SortNode):
             return node.count > 0
@@ -76,7 +76,7 @@ def _step_of(node: Node) -> FieldStep:
     match node:
         case nodes.ReadNode() if isinstance(node.source.format, JsonLines):
             known = node.source.format.columns
-            if node.incremental and node.expected and not known:  # The files of one run may lack these.
+            if node.incremental and node.expected and not known:  # The new files of one run may lack expected fields.
                 known = sorted({*node.expected.optional, *node.source.format.types})
             return FieldStep(keeps_others=False, added=known)
         case nodes.AggregateNode():

@@ -24,7 +24,7 @@ from jobrunner.dataset.expressions.tree import (
 )
 from jobrunner.dataset.plan import Node
 
-UNKNOWN_COLUMN = Column(f"{nodes.HIDDEN}unknown")  # No directory has it, so it may have any value.
+UNKNOWN_COLUMN = Column(f"{nodes.HIDDEN}unknown")  # A placeholder for an unknown value, which rules out no rows.
 
 
 def trace_filters(root: Node, origin: Callable[[Node, int, str], Expression]) -> Mapping[Node, Expression]:
@@ -75,7 +75,7 @@ def source_hints(root: Node, input_column: Callable[[Node, int, str], str | None
 
 
 def carried_column(node: Node, name: str) -> str | None:
-    """Return the column of a node's only input that can be filtered in place of its result's column `name`, or None."""
+    """Return the input column to which a filter on the result column `name` can be pushed down, or None."""
     match node:
         case nodes.ProjectNode(projection=projection) if name not in projection.unnested:
             return projection.copied_column(name)

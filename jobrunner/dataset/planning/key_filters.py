@@ -44,10 +44,10 @@ from jobrunner.dataset.planning.pushdown import column_sources
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.protocol.client import EDGES_MAX
 
-_CONDITION_SHARE = 0.2  # The fraction of rows that is assumed to pass one condition.
+_CONDITION_SELECTIVITY = 0.2  # The fraction of rows that is assumed to pass one condition.
 _STORED_ROW_BYTES = 50  # The assumed size of a row, for a source whose row count is unknown.
 _ROWS_MAX = 1 << 27  # A larger side is unlikely to fit in a filter.
-_UNFILTERED_RATIO = 3  # An unfiltered table often has all keys, so the other side must be this many times larger.
+_UNFILTERED_RATIO = 3  # An unfiltered side often contains every key, so it filters only a side this many times larger.
 _FILTERED_SIDES = {"inner": (0, 1), "semi": (0, 1), "left": (1,), "anti": (1,), "outer": ()}
 
 
@@ -105,7 +105,7 @@ class _FilterPlanner:
         broadcasts = sum(
             isinstance(node, JoinNode) and plan.strategy(node) != "shuffle" for node in self._row_estimates
         )
-        self._spare_edges = EDGES_MAX - 1 - broadcasts  # A stage with more would have to store its rows in between.
+        self._spare_edges = EDGES_MAX - 1 - broadcasts  # A stage with too many edges would have to be split.
 
     def _estimate_rows(self, node: Node) -> _RowEstimate:
         if isinstance(node, ReadNode):
@@ -119,9 +119,9 @@ class _FilterPlanner:
         rows, share = inputs[0]
         match node:
             case FilterNode(condition=condition):
-                share *= _CONDITION_SHARE ** len(list(conjuncts(condition)))
+                share *= _CONDITION_SELECTIVITY ** len(list(conjuncts(condition)))
             case MapNode(method="filter"):
-                share *= _CONDITION_SHARE
+                share *= _CONDITION_SELECTIVITY
             case SampleNode(fraction=fraction):
                 share *= fraction
             case LimitNode(count=count):
@@ -129,7 +129,7 @@ class _FilterPlanner:
             case AggregateNode(is_total=True):
                 return _RowEstimate(1)
             case UnionNode():
-                return _RowEstimate(sum(guess.rows for guess in inputs))
+                return _RowEstimate(sum(estimate.rows for estimate in inputs))
             case JoinNode(spec=spec):  # Assume a join of a foreign key with its primary key.
                 if not spec.filters:
                     rows = max(rows, inputs[1].source_rows)
@@ -167,16 +167,16 @@ class _FilterPlanner:
         return (place.saves_shuffle or (may_prune and has_edge)) and not self._estimates.is_small(source)
 
     def _earliest(self, start: _FilterPlace) -> Iterator[_FilterPlace]:
-        waiting = [start]
-        while waiting:
-            place = waiting.pop()
+        stack = [start]
+        while stack:
+            place = stack.pop()
             earlier = self._before(place)
-            waiting += earlier
+            stack += earlier
             if not earlier:
                 yield place
 
     def _before(self, place: _FilterPlace) -> list[_FilterPlace]:
-        """Return the inputs of the place's source to which its filter can move."""
+        """Return the places one node closer to the sources to which a filter can move."""
         node = place.source
         if self._uses[node] > 1 or node.functions or not self._plan.input_schemas(node):
             return []
@@ -212,10 +212,10 @@ class _FilterPlanner:
                 filtered = KeyFilterNode(key_set.call, both, place.columns, place.precedes_groups)
                 plan.schemas[filtered] = plan.schemas[place.source]
                 inputs[place.position] = filtered
-            if isinstance(node, ReadNode):  # Its files have been chosen.
+            if isinstance(node, ReadNode):  # Keep the node, because its pruned list of files is cached.
                 copies[node] = node
             elif isinstance(node, KeySetNode):
-                copies[node] = replace(node, inputs=(_own_scan(plan, inputs[0]),))
+                copies[node] = replace(node, inputs=(_with_separate_scan(plan, inputs[0]),))
             elif isinstance(node, JoinNode):
                 copies[node] = plan.copy(node, inputs=tuple(inputs), strategy=plan.strategy(node))
             else:
@@ -223,7 +223,7 @@ class _FilterPlanner:
         return replace(plan, root=copies[plan.root])
 
 
-def _own_scan(plan: ResolvedPlan, side: Node) -> Node:
+def _with_separate_scan(plan: ResolvedPlan, side: Node) -> Node:
     """Give an unfiltered table a second scan, since rereading its keys is cheaper than storing its rows."""
     source, *steps = topological(side)
     assert isinstance(source, ReadNode)
@@ -243,7 +243,7 @@ def _key_pairs(plan: ResolvedPlan, join: JoinNode, filtered_side: int) -> Iterat
         join.keys[filtered_side].fields, join.keys[1 - filtered_side].fields, types, strict=True
     ):
         if isinstance(column, str) and common is not None:
-            kind = arrow_types.value_type(common)
-            may_overflow = pa.types.is_temporal(kind) or pa.types.is_decimal256(kind)
-            if not may_overflow or arrow_types.value_type(schemas[filtered_side].field(column).type) == kind:
-                yield _KeyPair(column, field, kind)
+            data_type = arrow_types.value_type(common)
+            may_overflow = pa.types.is_temporal(data_type) or pa.types.is_decimal256(data_type)
+            if not may_overflow or arrow_types.value_type(schemas[filtered_side].field(column).type) == data_type:
+                yield _KeyPair(column, field, data_type)

@@ -15,16 +15,16 @@ _Columns = Mapping[str, ColumnMetadata]
 
 
 def result_metadata(root: nodes.Node, schemas: _Schemas, scans: Mapping[nodes.Node, Scan]) -> _Columns:
-    """Raises SpecError if a union or a join mixes values that have different meanings."""
-    found: dict[nodes.Node, _Columns] = {}
+    """Return the metadata of each output column. Raises SpecError if a union or join mixes conflicting metadata."""
+    by_node: dict[nodes.Node, _Columns] = {}
     for node in nodes.topological(nodes.output_of(root)):
-        inputs = [found.get(source, {}) for source in node.inputs]
+        inputs = [by_node.get(source, {}) for source in node.inputs]
         if node in scans:
-            found[node] = scans[node].metadata
+            by_node[node] = scans[node].metadata
         elif (declared := getattr(node, "schema", None)) is not None:
-            found[node] = metadata_of(declared)
+            by_node[node] = metadata_of(declared)
         elif node in schemas:
-            found[node] = _carried(schemas, node, inputs)
+            by_node[node] = _carried(schemas, node, inputs)
         elif len(inputs) > 1 and (lost := [name for side in inputs for name in side if side[name]]):
             message = "%s: the columns %s lose their metadata, because the other side has no schema; declare one"
             logging.getLogger(__name__).warning(message, node.call, lost)
@@ -34,7 +34,7 @@ def result_metadata(root: nodes.Node, schemas: _Schemas, scans: Mapping[nodes.No
                 "to keep them, pass schema=, such as schema=dataset.schema"
             )
             logging.getLogger(__name__).warning(message, node.call, lost)
-    return found.get(nodes.output_of(root), {})
+    return by_node.get(nodes.output_of(root), {})
 
 
 def _carried(schemas: _Schemas, node: nodes.Node, inputs: list[_Columns]) -> _Columns:
@@ -44,7 +44,7 @@ def _carried(schemas: _Schemas, node: nodes.Node, inputs: list[_Columns]) -> _Co
         sides = zip(labels, inputs, strict=True)
         return common_metadata(name, [(side, columns[name]) for side, columns in sides if name in columns])
 
-    if isinstance(node, nodes.JoinNode):  # Refuse keys whose equal values mean different things.
+    if isinstance(node, nodes.JoinNode):  # Reject join keys with conflicting metadata, such as different class labels.
         for pair in zip(node.spec.left.fields, node.spec.right.fields, strict=False):
             keys = [columns.get(str(field), {}) for columns, field in zip(inputs, pair, strict=True)]
             if all(keys):

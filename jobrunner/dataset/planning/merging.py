@@ -31,12 +31,12 @@ def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule, *, place
 
 
 def _reducing(parents: tuple[str, ...]) -> Branch:
-    """Return a reduce stage that is never coalesced, because the number of a task selects its files."""
+    """Return a reduce stage that is never coalesced, because files are assigned to tasks by task number."""
     return Branch(parents=parents, shuffle=ShuffleOptions(may_coalesce=False))
 
 
 def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, must_be_known: bool) -> None:
-    """Raise SpecError unless the new rows can have the columns that the rule names."""
+    """Raise SpecError if a column that the merge rule names is missing from the new rows or has an invalid type."""
     schema = plan.schemas.get(plan.root)
     names = _column_names(plan)
     if names is None and must_be_known:
@@ -49,14 +49,14 @@ def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, must_be_known: boo
             raise SpecError(f"{option}= names {name!r}, which is not a column of the new rows: {', '.join(names)}")
         if schema is None:
             continue
-        kind = schema.field(name).type
-        if option == "delete_if" and not is_condition(kind):
+        data_type = schema.field(name).type
+        if option == "delete_if" and not is_condition(data_type):
             fix = "compute it with with_columns() and a comparison"
-            raise SpecError(f"delete_if= needs a column of booleans, but {name!r} has the type {kind}; {fix}")
-        if option == "sequence_by" and is_ordered_categorical(kind):
+            raise SpecError(f"delete_if= needs a column of booleans, but {name!r} has the type {data_type}; {fix}")
+        if option == "sequence_by" and is_ordered_categorical(data_type):
             raise SpecError(f"sequence_by= cannot use {name!r}: {NO_CATEGORY_ORDER}")
-        if kind.num_fields and not is_comparable(kind):
-            raise SpecError(f"{option}= cannot use a list, a map or a struct, but {name!r} has the type {kind}")
+        if data_type.num_fields and not is_comparable(data_type):
+            raise SpecError(f"{option}= cannot use a list, a map or a struct, but {name!r} has the type {data_type}")
 
 
 def _column_names(plan: ResolvedPlan) -> list[str] | None:

@@ -1,7 +1,7 @@
 """The operations that are allowed on incremental sources, and the conditions that select their new files.
 
-A load reads exactly the files that it records. So the files that filters rule out are dropped before the plan is
-compiled, by rules that depend neither on the optimizer nor on the columns of those files.
+An incremental job must read exactly the files that it marks as loaded. So files that filters rule out are dropped
+before the plan is compiled, by rules that depend neither on the optimizer nor on the columns of those files.
 """
 
 from collections.abc import Mapping
@@ -32,7 +32,7 @@ from jobrunner.support.settings.structs import Settings
 
 
 def refuse_limits(root: Node) -> None:
-    """Raise SpecError if a limit may end the reading of new files, whose other rows no later job would load."""
+    """Raise SpecError if a limit could stop in the middle of new files, because the rest would never be loaded."""
     streamed = set[Node]()  # The nodes that get the records of new files while those are being read.
     for node in topological(root):
         is_new = isinstance(node, ReadNode) and node.incremental is not None
@@ -63,7 +63,7 @@ def refuse_joins(root: Node) -> None:
                 "in different runs would never meet; load the side that arrives earlier into a table first, as in "
                 'orders.write_delta("lake/orders", mode="append"), and join the other with jr.read_delta("lake/orders")'
             )
-        kept = node.inputs  # The inputs whose rows need no match.
+        kept = node.inputs  # The inputs whose rows are kept even without a match.
         if isinstance(node, JoinNode):
             kept = kept[: {"left": 1, "anti": 1, "outer": 2}.get(node.spec.how, 0)]
             misses_rows = any(side not in only_new and other for side, other in zip(kept, sides[::-1], strict=False))
@@ -77,12 +77,12 @@ def refuse_joins(root: Node) -> None:
 
 
 def row_conditions(root: Node, settings: Settings) -> Mapping[Node, Expression]:
-    """Return for each node a condition that its rows must meet to affect the output, in any of their uses."""
+    """Return for each node a condition that a row must meet to affect the output through any consumer."""
     return trace_filters(root, partial(_origin, settings))
 
 
 def _origin(settings: Settings, node: Node, position: int, name: str) -> Expression:
-    """Return a column of a node in terms of one input, if filtering that input by it changes no other row."""
+    """Express a node's column in terms of one input, or return UNKNOWN_COLUMN if a filter cannot be pushed there."""
     source = carried_column(node, name)
     match node:
         case ProjectNode(projection=projection) if name in projection.computed:

@@ -36,13 +36,13 @@ _WithKeys = TypeVar("_WithKeys", Operator, nodes.JoinSpec)
 
 
 class RecordPlanner:
-    """Continues the branches of a node's inputs. They give records, or batches whose columns the plan does not know."""
+    """Compiles nodes by adding operators on Python values, or on batches of unknown schema, to their branches."""
 
     def __init__(self, plan: ResolvedPlan, stages: Stages) -> None:
         self._plan = plan
         self._stages = stages
         self._fields = FieldTracker(plan)
-        self._methods = Counter[str]()  # The calls so far that report on field names, by method.
+        self._methods = Counter[str]()  # The number of calls of each method so far, for `_next_call`.
         self._rate_limits = 0
 
     def compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
@@ -120,7 +120,7 @@ class RecordPlanner:
                 return Explode(node.name, self._next_call("explode"))
         assert isinstance(node, nodes.MapNode), node
         limits = node.limits
-        if limits.rate:  # Each call has its own rate.
+        if limits.rate:  # Each step of the dataset has its own rate limit.
             self._rate_limits += 1
             limits = replace(limits, group=self._rate_limits)
         policy = node.policy
@@ -128,8 +128,8 @@ class RecordPlanner:
             policy = replace(policy, name=self._next_call(short_name(node.function)))
         if node.method == "map_batches":
             return MapBatches(node.function, limits, policy, node.batch_size, node.batch_format, node.schema)
-        kinds: dict[str, type[Apply]] = {"map": Map, "flat_map": FlatMap, "filter": Filter}
-        return kinds[node.method](node.function, limits, policy)
+        operator_classes: dict[str, type[Apply]] = {"map": Map, "flat_map": FlatMap, "filter": Filter}
+        return operator_classes[node.method](node.function, limits, policy)
 
     def _with_float32_casts(self, expression: Expression, source: Node) -> Expression:
         """Cast the float32 fields of `source` back to float32, because Python's floats have 64 bits."""
@@ -142,7 +142,7 @@ class RecordPlanner:
     def _next_call(self, method: str) -> str:
         """Return a name for one call of a method, such as "join #2".
 
-        A provisional error is identified by its message, so the messages of different calls must differ.
+        `fail_provisionally` identifies an error by its message, so different calls need different messages.
         """
         self._methods[method] += 1
         if self._methods[method] == 1:
@@ -165,7 +165,7 @@ class RecordPlanner:
     def _shuffle(self, node: nodes.KeyedNode, branches: Branches, *, is_ordered: bool) -> Branch:
         before, shuffle, after = _shuffle_steps(node, is_ordered=is_ordered)
         if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
-            shuffle = replace(shuffle, partition=None, tasks=1)  # One task has its keys in order without a sample.
+            shuffle = replace(shuffle, partition=None, tasks=1)  # A single task needs no sampling to order its keys.
         before = self._numbered(before, node)
         parents = []
         branches = self._stages.few(branches)
@@ -207,8 +207,8 @@ class RecordPlanner:
         from jobrunner.dataset.tables.exchange import SampleRecords, SampleRows
 
         def sampling(branch: Branch, edges: tuple[int, ...], position: int) -> Operator:
-            kind = SampleRows if branch.gives_batches else SampleRecords
-            return kind(edges=edges, branch=position, fraction=node.fraction, seed=node.seed)
+            operator_class = SampleRows if branch.gives_batches else SampleRecords
+            return operator_class(edges=edges, branch=position, fraction=node.fraction, seed=node.seed)
 
         return self._stages.numbered(self._stages.few(branches), sampling, node.call)
 
@@ -289,7 +289,7 @@ def _with_order_check(branch: Branch, node: Node) -> Branch:
 
 
 def first_records(stages: Stages, branches: Branches, node: nodes.LimitNode) -> Branch:
-    """Return a branch with one task, which has the first records of branches that are in order."""
+    """Apply a limit to ordered branches, and return the result as a branch with one task."""
     if len(branches) > 1 or not branches[0].has_one_task:
         heads = [branch.head(node.offset + node.count, node.call) for branch in branches]
         branches = [stages.gather(stages.few(heads), tasks=1)]

@@ -1,7 +1,7 @@
 """The stages of operations on rows with a schema.
 
 Sorting is postponed. A `TypedBranches` has the columns by which its rows are to be ordered, and only an operation that
-can observe the order, such as a user's function or the output, has them sorted. So a filter after a sort runs before
+can observe the order, such as a user's function or the output, triggers the sort. So a filter after a sort runs before
 it, and a `limit` after a sort is a top-N. An aggregate followed by a sort is sorted only once, with the aggregate's
 keys breaking ties.
 """
@@ -46,7 +46,7 @@ Types = dict[str, pa.DataType]
 
 
 class TypedBranches(msgspec.Struct, frozen=True, eq=False):
-    """Branches that give batches with the columns `types`, and that still need a stable sort by `order`."""
+    """Branches that produce batches with the columns in `types`. A stable sort by `order` is still pending."""
 
     branches: Sequence[Branch]
     types: Types
@@ -100,9 +100,8 @@ class TablePlanner:
         match node:
             case nodes.JoinNode():
                 return self._plan.joins_tables(node)
-            case (
-                nodes.AggregateNode() | nodes.MapGroupsNode()
-            ):  # The result of a key function need not have an Arrow type.
+            case nodes.AggregateNode() | nodes.MapGroupsNode():
+                # The result of a key function need not have an Arrow type.
                 return node.key.function is None
             case nodes.MapNode():
                 return node.method == "filter"
@@ -142,7 +141,7 @@ class TablePlanner:
         return TypedBranches([branch], {name: schema.field(name).type for name in self._plan.columns(node)})
 
     def finished(self, node: Node, result: TypedBranches | Sequence[Branch]) -> TypedBranches:
-        """Return the needed columns of a node with a schema, whichever kind of operators has computed it."""
+        """Convert a node's result to a table if necessary, and keep only the columns that later nodes use."""
         if not isinstance(result, TypedBranches):
             result = self._converted(node, result)
         return self._keep(result, self._plan.columns(node))
@@ -164,7 +163,7 @@ class TablePlanner:
         return f"{nodes.HIDDEN}{self._hidden_columns}"
 
     def _name_in(self, outputs: dict[str, Expression], expression: Expression) -> str:
-        """Return the name of an output with the values of an expression. A hidden one is added if there is none."""
+        """Return the name of an expression in `outputs`, first adding it under a hidden name if it is missing."""
         for name, output in outputs.items():
             are_columns = isinstance(output, Column) and isinstance(expression, Column)
             if output is expression or (are_columns and columns_in(output) == columns_in(expression)):
@@ -176,7 +175,7 @@ class TablePlanner:
     def _project(
         self, table: TypedBranches, outputs: Mapping[str, Expression], call: nodes.CallSite | None = None
     ) -> TypedBranches:
-        """Return a table with these columns, and those that its order needs."""
+        """Project a table to `outputs`, and keep any other columns that its pending sort needs."""
         outputs = dict(outputs)
         order = tuple(replace(key, name=self._name_in(outputs, Column(key.name))) for key in table.order)
         table = replace(table, branches=[branch.named(call) for branch in table.branches], order=order)
@@ -184,7 +183,7 @@ class TablePlanner:
             name: output for name, output in outputs.items() if not (isinstance(output, Column) and output.name == name)
         }
         projection = nodes.Projection(outputs, keeps_others=False)
-        if list(outputs) == list(table.types | changed):  # A wide table then needs no expression for each column.
+        if list(outputs) == list(table.types | changed):  # Project only the changed columns, which is cheaper.
             if not changed:
                 return table
             projection = nodes.Projection(changed)
@@ -208,7 +207,7 @@ class TablePlanner:
                 return self._project(table, {name: outputs[name] for name in needed}, node.call)
             case nodes.FilterNode(condition=condition):
                 kept = {*needed, *(key.name for key in table.order)}
-                types = {name: kind for name, kind in table.types.items() if name in kept}
+                types = {name: data_type for name, data_type in table.types.items() if name in kept}
                 return table.then(RowsWhere(condition, tuple(types)), node.call, types=types)
             case nodes.ExplodeNode(name=name):
                 item_type = self._plan.schemas[node].field(name).type
@@ -224,12 +223,12 @@ class TablePlanner:
     # --- order -------------------------------------------------------------------------------------------------------
 
     def unordered(self, table: TypedBranches) -> TypedBranches:
-        """Return a table for an operation that does not depend on the order of the rows."""
+        """Drop a table's pending sort and hidden columns, for an operation that ignores the order of rows."""
         visible = [name for name in table.types if not name.startswith(nodes.HIDDEN)]
         return self._keep(replace(table, order=(), order_call=None), visible)
 
     def in_order(self, table: TypedBranches, *, in_one_task: bool = False) -> TypedBranches:
-        """Return a table whose branches give the rows in order. `in_one_task` saves three stages, for few rows."""
+        """Apply a table's pending sort. `in_one_task` suits small tables, and avoids partitioning by range."""
         if not table.order:
             return table
         branch = table.branches[0]
@@ -243,7 +242,7 @@ class TablePlanner:
     def _by_range(
         self, table: TypedBranches, keys: tuple[SortKey, ...], call: nodes.CallSite | None, *, breaks_ties: bool
     ) -> Branch:
-        """Return a branch whose tasks are in the order of the keys. With `breaks_ties`, several may share a key."""
+        """Partition a table by ranges of `keys`. With `breaks_ties`, rows with equal keys may span several tasks."""
         stages = self._stages
         branches = []
         sampled = []
@@ -271,8 +270,8 @@ class TablePlanner:
     def _with_positions(self, table: TypedBranches) -> TypedBranches:
         """Add row positions as the last sort key, so that the exact order can be restored after a shuffle."""
         name = self._hidden()
-        few = self._stages.few(table.branches)
-        branches = [branch.then(AddPositions(name, position)) for position, branch in enumerate(few)]
+        merged = self._stages.few(table.branches)
+        branches = [branch.then(AddPositions(name, position)) for position, branch in enumerate(merged)]
         return replace(
             table, branches=branches, types=table.types | {name: pa.int64()}, order=(*table.order, SortKey(name))
         )
@@ -304,8 +303,8 @@ class TablePlanner:
     def _random_order(self, node: nodes.ShuffleNode, table: TypedBranches) -> TypedBranches:
         name = self._hidden()
         seed = node.draw_seed()
-        few = self._stages.few(table.branches)
-        keyed = self._stages.numbered(few, lambda _, edges, at: AddRandomKey(edges, at, seed, name), node.call)
+        merged = self._stages.few(table.branches)
+        keyed = self._stages.numbered(merged, lambda _, edges, at: AddRandomKey(edges, at, seed, name), node.call)
         return TypedBranches(keyed, table.types | {name: pa.int64()}).ordered_by([SortKey(name)], node.call)
 
     def _limit(self, node: nodes.LimitNode, table: TypedBranches) -> TypedBranches:
@@ -396,11 +395,11 @@ class TablePlanner:
     # --- joins -------------------------------------------------------------------------------------------------------
 
     def key_set(self, node: nodes.KeySetNode, table: TypedBranches) -> Branch:
-        """Return a branch that loads the filter of a table's keys."""
+        """Add the stages that build a key filter from a table's keys, and return a branch that loads the filter."""
         outputs = {str(position): expression for position, expression in enumerate(_key_expressions(node.key))}
         keys = self._project(replace(table, order=()), outputs)
         keys = self._widened(keys, dict(zip(outputs, node.types, strict=True)), node.call)
-        keys = keys.then(RowsWhere(_are_present(list(outputs)))).then(CollectKeys(), _as_step(node.call, "keys"))
+        keys = keys.then(RowsWhere(_all_not_null(list(outputs)))).then(CollectKeys(), _as_step(node.call, "keys"))
         parents = self._stages.close_all(self._stages.few(keys.branches, tasks=1), StoreBatches())
         gathered = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
         return self._stages.stored(gathered.then(BuildKeyFilter(), _as_step(node.call, "filter")))
@@ -459,19 +458,19 @@ class TablePlanner:
         """Return one side of a join, with the names that its columns have in the result."""
         columns = list(outputs)
         keys = []
-        for expression, kind in zip(_key_expressions(key), common_types, strict=True):
-            if node.spec.how != "outer" and type_of(expression, table.schema) == kind:
+        for expression, data_type in zip(_key_expressions(key), common_types, strict=True):
+            if node.spec.how != "outer" and type_of(expression, table.schema) == data_type:
                 keys.append(self._name_in(outputs, expression))
             else:
                 keys.append(self._hidden())
                 outputs[keys[-1]] = expression
-        # The order gets columns of its own, since a key's type and nulls may change.
+        # Copy the sort columns, because the join may change the type and the nulls of a key column.
         order = tuple(replace(sort_key, name=self._hidden()) for sort_key in table.order)
         outputs |= {new.name: Column(old.name) for new, old in zip(order, table.order, strict=True)}
         projected = replace(self._project(replace(table, order=()), outputs), order=order)
         common = dict(zip(keys, common_types, strict=True))
-        projected = _encoded(projected, [name for name, kind in common.items() if kind is None])
-        types = projected.types | {name: kind for name, kind in common.items() if kind is not None}
+        projected = _encoded(projected, [name for name, data_type in common.items() if data_type is None])
+        types = projected.types | {name: data_type for name, data_type in common.items() if data_type is not None}
         return _Side(self._widened(projected, types, node.call), tuple(keys), tuple(columns))
 
     def _broadcast_join(self, node: nodes.JoinNode, *, streamed: "_Side", held: "_Side") -> TypedBranches:
@@ -517,8 +516,8 @@ class TablePlanner:
             return joined
         outputs = _copies(list(joined.types))
         keys = left.keys
-        if len(keys) > 1 and how not in ("inner", "semi"):  # All keys that contain a null are one key.
-            has_key = _are_present(keys)
+        if len(keys) > 1 and how not in ("inner", "semi"):  # All keys that contain a null sort as equal.
+            has_key = _all_not_null(keys)
             keys = tuple(self._name_in(outputs, when(has_key).then(Column(name))) for name in keys)
         order = [SortKey(name, nulls_last=True) for name in keys]
         if how == "outer":  # Among the rows without a key, those of the right side come first.
@@ -529,7 +528,7 @@ class TablePlanner:
     def _shuffled_side(self, side: "_Side", *, is_ordered: bool, keeps_unmatched: bool) -> "_Side":
         table = side.table
         if not keeps_unmatched:
-            table = table.then(RowsWhere(_are_present(side.keys)))
+            table = table.then(RowsWhere(_all_not_null(side.keys)))
         if is_ordered:
             return replace(side, table=self._with_positions(table))
         return replace(side, table=self._keep(replace(table, order=()), list(side.types(side.keys))))
@@ -547,9 +546,9 @@ class _Side(msgspec.Struct, frozen=True, eq=False):
 
 
 def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], list[Operator]] | None:
-    """Return the columns of its source and the operators that a branch needs to give only `names`.
+    """Return the source columns and the operators that a branch needs to produce only the columns `names`.
 
-    Return None unless it merely filters and projects a source with a schema.
+    Return None unless the branch only filters and projects a source with a schema.
     """
     if branch.scan is None:
         return None
@@ -571,7 +570,7 @@ def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], l
 
 
 def _rescanned(branch: Branch, names: Sequence[str]) -> Branch | None:
-    """Return a branch that reads some columns of this one's rows again, if that costs less than storing the rows."""
+    """Return a branch that rereads the columns `names` from the source, or None if the rows must be stored."""
     scanned = _columns_scanned(branch, names)
     if scanned is None or branch.scan is None:
         return None
@@ -599,7 +598,7 @@ def _known_bytes(table: TypedBranches) -> int:
     return total
 
 
-def _are_present(names: Sequence[str]) -> Expression:
+def _all_not_null(names: Sequence[str]) -> Expression:
     condition: Expression = reduce(and_, [Column(name).is_not_null() for name in names])
     return condition
 

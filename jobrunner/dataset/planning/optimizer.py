@@ -1,6 +1,6 @@
-"""The optimizations of a logical plan. Each is a rule: a function from a plan to one with the same records.
+"""The optimizations of a logical plan. Each is a rule: a function that returns an equivalent plan.
 
-No rule depends on another, so the differential test switches off one at a time.
+No rule depends on another, so the differential test can disable each rule separately.
 """
 
 from collections.abc import Callable, Collection
@@ -50,7 +50,7 @@ def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
 
 
 def limit_sorts(plan: ResolvedPlan) -> ResolvedPlan:
-    """Make a sort before a limit a top-N."""
+    """Turn a sort that is followed by a limit into a top-N."""
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         if isinstance(node, nodes.LimitNode) and isinstance(inputs[0], nodes.SortNode):
@@ -84,7 +84,7 @@ def prune_columns(plan: ResolvedPlan) -> ResolvedPlan:
 
 
 def _used_inputs(plan: ResolvedPlan, node: Node, used: _Columns) -> list[_Columns]:
-    """Return the columns that a node needs of each input, to give those that are `used`."""
+    """Return the columns that a node needs from each input to produce the `used` columns."""
     reads = node.reads
     schemas = plan.input_schemas(node)
     if isinstance(node, nodes.CheckedNode):
@@ -135,9 +135,10 @@ def filter_by_join_keys(plan: ResolvedPlan) -> ResolvedPlan:
 
 
 def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
-    """Fix the strategy of each join for which the user has chosen one, or whose order can be observed.
+    """Pin the strategy of each join that has an explicit `broadcast=`, or whose order is observable.
 
-    The strategy affects the order, so later operations must not change it. Each side is therefore measured in full.
+    The strategy affects the order, so it must not depend on later filters or projections. Each side is therefore
+    measured without them.
     """
     ordered = nodes.ordered_nodes(plan.root, is_ordered=is_ordered)
 
@@ -161,7 +162,7 @@ def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
 
 
 def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
-    """Return the keys of a table that match in a semi or anti join with records, so that only keys leave Arrow."""
+    """Return a node with the table's keys that match the records of a semi or anti join. Only keys leave Arrow."""
     table, records = node.inputs
     names = node.spec.left.columns or ()
     keys = nodes.ProjectNode(
@@ -171,7 +172,7 @@ def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
     matched = replace(node, inputs=(distinct, records), spec=replace(node.spec, how="semi"))
     schema = pa.schema(map(plan.schemas[table].field, names))
     plan.schemas.update(dict.fromkeys((keys, distinct), schema))
-    # Python values cannot restore the order of categories.
+    # Use plain types, because the order of categories is lost in the conversion to Python.
     plain = map(arrow_types.value_type, schema.types)
     plan.schemas[matched] = pa.schema(zip(names, plain, strict=True))
     return matched

@@ -1,8 +1,8 @@
 """The rule that moves filters towards the sources. It applies to nodes with a schema.
 
 A condition moves towards the sources only if that cannot change a result, add a failure or hide one. So it never
-crosses a user's function, and it stays where it is if it or the expression before it can fail. Even then its source
-receives it as a hint (see `hints.py`).
+crosses a user's function, and stays in place if it or the preceding expression can fail. In the latter case, the source
+still receives the condition as a hint (see `hints.py`).
 """
 
 import operator
@@ -26,7 +26,7 @@ from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.hints import carried_column, implied_conditions, reads_only, source_hints
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 
-Sources = Mapping[str, str]  # For the columns of a node that are copies, the column of one of its inputs.
+Sources = Mapping[str, str]  # Maps each column that a node copies from an input to its name in that input.
 
 
 class _Condition(msgspec.Struct, frozen=True, eq=False):
@@ -138,9 +138,9 @@ def _move(node: Node, condition: _Condition, exact: Sequence[Sources], passed: l
 
 
 def column_sources(plan: ResolvedPlan, node: Node) -> tuple[list[Sources], list[Sources]]:
-    """Return, for each input, the columns on which filtering it is the same as filtering the node's result.
+    """Return, for each input, the columns on which a filter can be moved from the node's result to that input.
 
-    Also return the columns on which filtering an input is safe only if the result is filtered too.
+    Also return the columns on which a filter can be copied to the input, provided that the result is still filtered.
     """
     schemas = [plan.schemas[source] for source in node.inputs]
     if isinstance(node, nodes.JoinNode):

@@ -44,11 +44,11 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     needs_result: bool = True  # False for a count, which uses no column of the root.
     used: Mapping[Node, frozenset[str]] = {}  # The columns that later nodes use, for the nodes that may omit others.
     strategies: Mapping[Node, JoinStrategy] = {}  # For the joins whose node does not fix a strategy.
-    unparsed: Mapping[str, pa.DataType] = {}  # The root's columns of text that its table parses, with their types.
+    unparsed: Mapping[str, pa.DataType] = {}  # The target types of result columns that stay strings until written.
     _pruned: dict[Node, PrunedSource] = {}
 
     def pruned_source(self, node: ReadNode) -> PrunedSource:
-        """Return the input that gives the `columns` of a source with a schema, which must be final."""
+        """Return the pruned scan of a source with a schema. It is cached, so the node's `columns` must be final."""
         if node not in self._pruned:
             self._pruned[node] = self.scans[node].narrow(self.columns(node), node.hints)
         return self._pruned[node]
@@ -119,7 +119,7 @@ def resolve(
     hints = source_hints(root, input_column)
     for node in reads_of(root):
         if named[node] is None and not getattr(node.source.format, "columns", ()):
-            del hints[node]  # Whole rows have the columns of all partitions.
+            del hints[node]  # Whole rows are used, so the schema must include the columns of all partitions.
     listed = [node for node in reads_of(root) if node.incremental is None and is_file_scan(node.source)]
     listings = {node: begin_listing(node.source, settings) for node in listed}
     try:
@@ -140,28 +140,28 @@ def _is_partial(plan: ResolvedPlan) -> bool:
 
 
 def _needs_unopened_files(plan: ResolvedPlan, named: Mapping[Node, frozenset[str] | None]) -> bool:
-    """Return whether those files may change a column's type, or have a named column that no schema is checked for."""
+    """Return whether unopened files could change a column's type, or have a column that a schemaless node uses."""
     for node, scan in plan.scans.items():
         names = named[node]
         used = (field.type for field in scan.schema if names is None or field.name in names)
-        if scan.unopened_files and any(arrow_types.contains_type(kind, _is_null_or_struct) for kind in used):
+        if scan.unopened_files and any(arrow_types.contains_type(data_type, _is_null_or_struct) for data_type in used):
             return True
     inputs_of_untyped = (source for node in named if node not in plan.schemas for source in node.inputs)
     return any(named[source] is not None and source in plan.schemas for source in inputs_of_untyped)
 
 
-def _is_null_or_struct(kind: pa.DataType) -> bool:
-    return bool(pa.types.is_null(kind) or pa.types.is_struct(kind))
+def _is_null_or_struct(data_type: pa.DataType) -> bool:
+    return bool(pa.types.is_null(data_type) or pa.types.is_struct(data_type))
 
 
 def _named_columns(root: Node, *, needs_result: bool) -> dict[Node, frozenset[str] | None]:
-    """Return for each node all names that later nodes use, or None if they need whole rows or share the node."""
+    """Return the column names that later nodes use of each node, or None for whole rows or several consumers."""
     named = {root: None if needs_result else frozenset[str]()}
     for node in reversed(topological(root)):
         later = named[node]
         if isinstance(node, AggregateNode) or (isinstance(node, ProjectNode) and not node.projection.keeps_others):
             later = frozenset()
-        has_suffix = isinstance(node, JoinNode) and node.spec.suffix  # A name's side then depends on all columns.
+        has_suffix = isinstance(node, JoinNode) and node.spec.suffix  # Renaming depends on all columns of both sides.
         for source in node.inputs:
             if later is None or node.reads is None or has_suffix or source in named:
                 named[source] = None
@@ -222,7 +222,7 @@ def _derived(node: Node, inputs: list[pa.Schema | None]) -> pa.Schema | None:
 def _retained(plan: ResolvedPlan, node: Node) -> pa.Schema | None:
     if isinstance(node, ReadNode):
         declared = node.source.format.types if type(node.source.format) is JsonLines else {}
-        names = [name for name, kind in declared.items() if value_texts.named_type(kind) == pa.float32()]
+        names = [name for name, type_name in declared.items() if value_texts.named_type(type_name) == pa.float32()]
         return pa.schema(dict.fromkeys(names, pa.float32())) if names else None
     inputs = [plan.schemas.get(source) or plan.retained.get(source) for source in node.inputs]
     has_cast = any(

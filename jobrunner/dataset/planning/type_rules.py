@@ -43,9 +43,9 @@ def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | Non
 
 
 def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
-    """Return the column types that a node without a schema must retain, because Python values would compare otherwise.
+    """Return the column types to track for a node without a schema, because Python values compare differently.
 
-    These are float32 and ordered categoricals. `inputs` may have only such columns; others get the null type.
+    These are float32 and ordered categoricals. Columns that are missing from `inputs` get the null type.
     """
     fields: Iterable[pa.Field] = ()
     if isinstance(node, nodes.UnionNode):
@@ -53,7 +53,7 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
     elif isinstance(node, nodes.JoinNode):
         left, right = inputs
         fields = [field for field in left if node.spec.how != "outer" or field.name not in node.spec.shared]
-        if not node.spec.filters and not node.spec.suffix:  # With a suffix, their names depend on the left side's.
+        if not node.spec.filters and not node.spec.suffix:  # With a suffix, the right fields' names are unknown.
             fields += [field for field in right if field.name not in node.spec.shared]
     elif node.reads is not None:
         known = {field.name: field.type for field in inputs[0]}
@@ -61,10 +61,10 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
         if isinstance(node, nodes.ProjectNode):
             computed = node.projection.computed
             fields = [
-                field for field in fields if field.name not in computed or _is_certain(computed[field.name], known)
+                field for field in fields if field.name not in computed or _has_known_type(computed[field.name], known)
             ]
         elif isinstance(node, nodes.AggregateNode) and not all(
-            _is_certain(expression, known) for expression in node.expressions
+            _has_known_type(expression, known) for expression in node.expressions
         ):
             fields = [field for field in fields if field.name in known and field.name in node.key.names]
     elif nodes.is_selection(node):
@@ -80,7 +80,7 @@ def _is_in_union(field: pa.Field, inputs: Sequence[pa.Schema]) -> bool:
     return arrow_types.is_ordered_categorical(field.type) or all(field in list(schema) for schema in inputs)
 
 
-def _is_certain(expression: Expression, known: Container[str]) -> bool:
+def _has_known_type(expression: Expression, known: Container[str]) -> bool:
     is_cast = isinstance(expression, Call) and expression.name in ("cast", "apply")
     return is_cast or all(name in known for name in columns_in(expression))
 
@@ -132,7 +132,7 @@ def ordered_fields(node: Node) -> tuple[Expression, ...]:
 
 
 def type_of(field: object, schema: pa.Schema) -> pa.DataType:
-    """Return the type of a column, of an expression, or for None that of a whole row."""
+    """Return the type of a column or an expression, or the type of a whole row if `field` is None."""
     if field is None:
         return pa.struct(list(schema))
     expression = nodes.expression_of(field)
@@ -146,24 +146,23 @@ def _types_of(key: nodes.Key, schema: pa.Schema) -> list[pa.DataType]:
 
 
 def _check_comparable(key: nodes.Key, schema: pa.Schema) -> None:
-    for field, kind in zip(key.fields, _types_of(key, schema), strict=True):
+    for field, data_type in zip(key.fields, _types_of(key, schema), strict=True):
         if field is None:
             raise SpecError(f"rows have no order of their own; name a key, such as {schema.names[:1]}")
-        if not is_comparable(kind):
+        if not is_comparable(data_type):
             raise SpecError(
-                f"the key {field!r} has the type {kind}, but keys must be numbers, text, bytes, booleans, dates or "
-                "times; "
-                "use .struct.field(), explode() or a key function"
+                f"the key {field!r} has the type {data_type}, but keys must be numbers, text, bytes, booleans, dates "
+                "or times; use .struct.field(), explode() or a key function"
             )
 
 
 def _exploded(name: str, schema: pa.Schema) -> pa.Schema:
-    kind = type_of(name, schema)
-    if pa.types.is_null(kind):
+    data_type = type_of(name, schema)
+    if pa.types.is_null(data_type):
         return schema
-    if not arrow_types.is_list(kind):
-        raise SpecError(no_list(name, kind))
-    return schema.set(schema.get_field_index(name), pa.field(name, kind.value_type))
+    if not arrow_types.is_list(data_type):
+        raise SpecError(no_list(name, data_type))
+    return schema.set(schema.get_field_index(name), pa.field(name, data_type.value_type))
 
 
 def _united(schemas: Iterable[pa.Schema]) -> pa.Schema:
@@ -192,62 +191,62 @@ def _aggregated(node: nodes.AggregateNode, schema: pa.Schema) -> pa.Schema | Non
 
 
 def _reduced_type(name: str, reducer: reducers.Reducer, schema: pa.Schema) -> pa.DataType:
-    kind = type_of(reducer.field, schema)
+    data_type = type_of(reducer.field, schema)
     if isinstance(reducer, reducers.Count | reducers.Distinct):
         return pa.int64()
     if isinstance(reducer, reducers.First):
-        return kind
+        return data_type
     if isinstance(reducer, reducers.Collect):
-        return pa.list_(kind)
+        return pa.list_(data_type)
     if reducer.field is None:
         raise SpecError(f"{name}={reducer} would receive whole rows; name a field, such as {schema.names[-1]!r}")
     if isinstance(reducer, reducers.Sum | reducers.Mean | reducers.Std | reducers.Quantile):
-        return _computed_type(name, reducer, arrow_types.value_type(kind))
-    if not (is_comparable(kind) or arrow_types.is_list(kind)):
-        raise SpecError(f"{name}={reducer} cannot compare values of the type {kind}")
+        return _computed_type(name, reducer, arrow_types.value_type(data_type))
+    if not (is_comparable(data_type) or arrow_types.is_list(data_type)):
+        raise SpecError(f"{name}={reducer} cannot compare values of the type {data_type}")
     if isinstance(reducer, reducers.TopK):
-        return pa.list_(kind)
-    return kind
+        return pa.list_(data_type)
+    return data_type
 
 
 def _computed_type(
-    name: str, reducer: reducers.Sum | reducers.Mean | reducers.Std | reducers.Quantile, kind: pa.DataType
+    name: str, reducer: reducers.Sum | reducers.Mean | reducers.Std | reducers.Quantile, data_type: pa.DataType
 ) -> pa.DataType:
-    # With other input, the column may be a duration or a decimal.
-    if pa.types.is_null(kind) and isinstance(reducer, reducers.Sum | reducers.Mean):
-        return kind
-    if pa.types.is_duration(kind) and isinstance(reducer, reducers.Sum | reducers.Mean):
-        if isinstance(reducer, reducers.Mean) and kind.unit != "ns":
+    # Keep the null type, because in another run the column may be a duration or a decimal.
+    if pa.types.is_null(data_type) and isinstance(reducer, reducers.Sum | reducers.Mean):
+        return data_type
+    if pa.types.is_duration(data_type) and isinstance(reducer, reducers.Sum | reducers.Mean):
+        if isinstance(reducer, reducers.Mean) and data_type.unit != "ns":
             return pa.duration("us")
-        return kind
-    is_unordered = isinstance(reducer, reducers.Quantile) and pa.types.is_boolean(kind)
-    if _family(kind) not in ("a number", None) or is_unordered:
+        return data_type
+    is_unordered = isinstance(reducer, reducers.Quantile) and pa.types.is_boolean(data_type)
+    if _family(data_type) not in ("a number", None) or is_unordered:
         fix = "cast() it"
-        if _family(kind) == "text" and isinstance(reducer.field, str):
+        if _family(data_type) == "text" and isinstance(reducer.field, str):
             fix += ', or if a CSV column is text because of values such as NA, pass null_values=["NA"] to read_csv'
-        raise SpecError(f"{name}={reducer} needs numbers, and cannot take values of the type {kind}; {fix}")
-    if not isinstance(reducer, reducers.Sum) or pa.types.is_floating(kind):
+        raise SpecError(f"{name}={reducer} needs numbers, and cannot take values of the type {data_type}; {fix}")
+    if not isinstance(reducer, reducers.Sum) or pa.types.is_floating(data_type):
         return pa.float64()
-    if not pa.types.is_decimal(kind):
+    if not pa.types.is_decimal(data_type):
         return pa.int64()
-    if kind.precision <= arrow_types.DIGITS_MAX:
-        return pa.decimal128(arrow_types.DIGITS_MAX, kind.scale)
-    return pa.decimal256(arrow_types.WIDE_DIGITS_MAX, kind.scale)
+    if data_type.precision <= arrow_types.DIGITS_MAX:
+        return pa.decimal128(arrow_types.DIGITS_MAX, data_type.scale)
+    return pa.decimal256(arrow_types.WIDE_DIGITS_MAX, data_type.scale)
 
 
 # --- joins -----------------------------------------------------------------------------------------------------------
 
 
-def _family(kind: pa.DataType) -> str | None:
-    """Return a name such as "a number", which all comparable types share, or None for the null type."""
-    kind = arrow_types.value_type(kind)
-    if pa.types.is_null(kind):
+def _family(data_type: pa.DataType) -> str | None:
+    """Return the name of a family of mutually comparable types, such as "a number", or None for the null type."""
+    data_type = arrow_types.value_type(data_type)
+    if pa.types.is_null(data_type):
         return None
-    if arrow_types.family(kind) in arrow_types.NUMBERS | {arrow_types.Family.BOOL}:
+    if arrow_types.family(data_type) in arrow_types.NUMBERS | {arrow_types.Family.BOOL}:
         return "a number"
-    if arrow_types.family(kind) is arrow_types.Family.OTHER:
-        return str(kind)
-    return arrow_types.family(kind).value
+    if arrow_types.family(data_type) is arrow_types.Family.OTHER:
+        return str(data_type)
+    return arrow_types.family(data_type).value
 
 
 def key_types(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema) -> list[pa.DataType | None]:
@@ -258,19 +257,19 @@ def key_types(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema) -> list[p
         if both[0] != both[1]:  # Only the values of categoricals are matched.
             both = list(map(arrow_types.value_type, both))
         try:
-            kind = arrow_types.wider_type(*both)
+            data_type = arrow_types.wider_type(*both)
         except arrow_types.NoCommonType:
-            kind = None
+            data_type = None
         is_in_result = spec.how == "outer" and isinstance(left_field, str) and left_field in spec.shared
-        if kind == pa.float64() and any(map(_is_long_integer, both)) and not is_in_result:
-            kind = None
-        common.append(kind)
+        if data_type == pa.float64() and any(map(_is_long_integer, both)) and not is_in_result:
+            data_type = None
+        common.append(data_type)
     return common
 
 
-def _is_long_integer(kind: pa.DataType) -> bool:
-    kind = arrow_types.value_type(kind)
-    return bool(pa.types.is_integer(kind) and kind.bit_width > _EXACT_FLOAT_BITS)
+def _is_long_integer(data_type: pa.DataType) -> bool:
+    data_type = arrow_types.value_type(data_type)
+    return bool(pa.types.is_integer(data_type) and data_type.bit_width > _EXACT_FLOAT_BITS)
 
 
 def _joined(spec: nodes.JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> pa.Schema | None:
