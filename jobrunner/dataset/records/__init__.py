@@ -12,5 +12,5 @@
 Rows give the same values in the same order here as they do in Arrow columns. No result may depend on which records
 share a task or a chunk.
 
-A function may yield one mutable object repeatedly, so an operator that holds records must copy them.
+A function may yield one mutable object repeatedly, so an operator that buffers records must copy them.
 """

@@ -1,4 +1,4 @@
-"""The map side of `aggregate` for chunks. Arrow folds their rows if each field has one simple type.
+"""The map side of `aggregate` for chunks. Rows are pre-aggregated in Arrow if each field has one simple type.
 
 Tasks may see different types, so their partial results are merged as Python values, like all other rows.
 """
@@ -25,7 +25,7 @@ _ROWS_PER_GROUP_MIN = 4  # Below this, partial results take longer to shuffle th
 
 
 class ChunkFolder:
-    """One run of `FoldChunks`. Its columns are those of the key, followed by the inputs of the reducers."""
+    """The state of `FoldChunks` in one task. Its batches have the key columns, followed by the reducers' inputs."""
 
     def __init__(self, key: Key, inputs: Key, results: Sequence[AggregateField]) -> None:
         self._key = key
@@ -107,15 +107,15 @@ def _zipped(columns: Sequence[list[Any]], rows: int, *, is_tuple: bool) -> Itera
     return columns[0]
 
 
-def _can_fold(reducer: str, kind: pa.DataType) -> bool:
-    is_number = pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_null(kind)
+def _can_fold(reducer: str, data_type: pa.DataType) -> bool:
+    is_number = pa.types.is_integer(data_type) or pa.types.is_floating(data_type) or pa.types.is_null(data_type)
     if reducer in ("Min", "Max"):
-        return bool(is_number or kind in (pa.string(), pa.date32()))
+        return bool(is_number or data_type in (pa.string(), pa.date32()))
     return reducer in ("Count", "First") or (reducer in ("Sum", "Mean") and is_number)
 
 
 def _partials(reducer: str, column: pa.Array | None, groups: Groups) -> list[tuple[object, ...]]:
-    """Return a reducer's item of the `Partials` of each group."""
+    """Return one reducer's partial result for each group, in the form that `Partials` stores."""
     counts = python_values(folding.count(column, groups))
     if column is None or reducer == "Count":
         return list(zip(counts))

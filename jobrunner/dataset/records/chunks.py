@@ -1,8 +1,8 @@
-"""The batches of records without a schema, which pass from one operator with expressions to the next.
+"""Chunks: batches of records without a schema, which are passed between operators that evaluate expressions.
 
 Only the fields that an operator names are converted to Arrow. The others stay in their records, whatever they hold.
 
-Later functions must not notice the reading ahead. While they handle a record, `task().split` and the position
+The buffering is invisible to later functions. While they handle a record, `task().split` and the position
 in a failure report are those of the input record that it came from.
 """
 
@@ -32,18 +32,18 @@ _Error = TypeVar("_Error", bound=BaseException)
 _FIRST_CHUNK_ROWS = 16
 _CHUNK_ROWS_MAX = 2_048
 _CHUNK_BYTES = 8 << 20
-_MEASURED_EVERY = 17  # Records between size samples. It is odd, in case large and small records alternate.
+_SIZE_SAMPLE_INTERVAL = 17  # Records between size samples. It is odd, in case large and small records alternate.
 _struct_fields = lru_cache(msgspec.structs.fields)
 
 
 class Chunk(msgspec.Struct):
-    """One or more records of one file. The `computed` fields replace or follow their own, once `rows` is called."""
+    """One or more records from the same file, and `computed` fields, which `rows` merges into the records."""
 
-    records: list[Any]  # They are never modified.
+    records: list[Any]  # The records are never modified.
     numbers: Integers  # The argument of `mark` for each record.
     mark: Callable[[int], CursorMark]
     computed: dict[str, MixedColumn] = {}
-    extracted: dict[str, MixedColumn] = {}  # The fields of the records that operators have read so far.
+    extracted: dict[str, MixedColumn] = {}  # A cache of the fields that operators have read so far.
     are_dicts: bool = False
 
     def __post_init__(self) -> None:
@@ -81,11 +81,11 @@ class Chunk(msgspec.Struct):
             return self.records
         rows = list(map(dict.copy, self.records))
         for name, column in self.computed.items():
-            deque(map(setitem, rows, repeat(name), column.values()), maxlen=0)  # A loop in C.
+            deque(map(setitem, rows, repeat(name), column.values()), maxlen=0)  # Faster than a Python loop.
         return rows
 
     def replay(self, steps: Steps) -> Iterator[Any]:
-        """Yield the `rows`, with the task's cursor at each."""
+        """Yield the rows, and point the task's cursor at the input position of each."""
         cursor = task_cursor()
         pinned_before = cursor.pinned
         rows = chain.from_iterable(steps.of([self.rows()]))
@@ -106,7 +106,7 @@ def records_in_chunks(chunks: Iterator[Chunk]) -> Iterator[object]:
 
 
 def chunk_of_list(records: list[object]) -> Chunk:
-    """Wrap the list that the task's reader has just returned. Nothing else holds its records, so none is copied."""
+    """Wrap the list that the task's reader has just returned. The records are not shared, so they are not copied."""
     positions = task_cursor().mark().source
     numbers = np.arange(len(records))
 
@@ -128,7 +128,7 @@ def chunk_of_batch(batch: pa.RecordBatch) -> Chunk:
 
 
 def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
-    """Yield copies of the records, which share no mutable value with the originals."""
+    """Yield chunks of copies of the records. The copies share no mutable value with the originals."""
     current = task()
     cursor = task_cursor()
     rows = _FIRST_CHUNK_ROWS
@@ -141,8 +141,8 @@ def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
             splits.append(current.split)
             marks.append(cursor.mark())
             copies.append(own_copy(record))
-            if len(copies) % _MEASURED_EVERY == 1:
-                size += item_bytes(record) * _MEASURED_EVERY
+            if len(copies) % _SIZE_SAMPLE_INTERVAL == 1:
+                size += item_bytes(record) * _SIZE_SAMPLE_INTERVAL
                 if size > _CHUNK_BYTES:
                     break
         if not copies:

@@ -1,7 +1,7 @@
 """Operators on the fields of rows: projections, `filter` by an expression, and `explode`.
 
-All but `Where` give dicts. `method` names the call in errors. Tasks report the fields that they have seen under it, so
-two calls in one job need different names.
+All operators except `Where` produce dicts. `method` identifies the call in error messages and in the tasks' reports of
+missing fields, so it must be unique within a job.
 """
 
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
@@ -49,7 +49,7 @@ class ProjectFields(Operator, frozen=True):
                 kept = {
                     name: column for name, column in (chunk.extracted | chunk.computed).items() if name not in named
                 }
-                if projection.unnested:  # A field that was missing may exist now.
+                if projection.unnested:  # Clear the cache, because unnesting may add a field that was missing.
                     kept = {}
                 kept |= {new: named[old] for old, new in projection.renamed.items()}
                 rows = list(map(self._reshaped, chunk.replay(Steps())))
@@ -82,7 +82,7 @@ class ProjectFields(Operator, frozen=True):
 
 
 class Where(Operator, frozen=True):
-    """The records for which the condition is true."""
+    """Keep the records for which the condition is true."""
 
     condition: Expression
     method: str = "filter"
@@ -109,16 +109,16 @@ class Where(Operator, frozen=True):
     def _is_true(self, result: object, chunk: "Chunk", row: int) -> bool:
         if result is None or is_missing(result):
             return False
-        if type(result).__name__ not in ("bool", "bool_"):  # NumPy's boolean has either name.
+        if type(result).__name__ not in ("bool", "bool_"):  # The name of NumPy's boolean depends on its version.
             problem = f"{self.condition} must be a boolean or None, not {result!r:.200} of type {type(result).__name__}"
             raise chunk.blame(Fatal(f"{self.method}: {problem}; write a comparison"), row)
         return bool(result)
 
 
 class KeepFields(Operator, frozen=True):
-    """Dicts with only the fields that later operators use.
+    """Remove the fields that no later operator uses from each dict.
 
-    Records stay whole until each name has occurred, because the error for a misspelt one lists the fields that exist.
+    Records stay whole until all `names` have been seen, because the error for a misspelled name lists all fields.
     """
 
     names: tuple[str, ...]
@@ -135,7 +135,7 @@ class KeepFields(Operator, frozen=True):
 
 
 class Explode(Operator, frozen=True):
-    """A row for each item of a list. Rows whose list is empty or None are dropped."""
+    """Yield a row for each item of a list field. Rows whose list is empty or None are dropped."""
 
     name: str
     method: str = "explode"

@@ -27,7 +27,7 @@ class ChunkEvaluator:
         self._method = method
         self._names = list(dict.fromkeys(name for expression in expressions for name in columns_in(expression)))
         self._fields = FieldReader(method, self._names)
-        self._nested: dict[tuple[str, str], tuple[str, FieldReader]] = {}  # By the struct's name and its field's.
+        self._nested: dict[tuple[str, str], tuple[str, FieldReader]] = {}  # Keyed by (struct name, field name).
         self._expressions = [rewritten(expression, self._flattened) for expression in expressions]
         # Expressions are grouped by the columns that they read, because each further column may split the rows again.
         self._positions: dict[tuple[str, ...], list[int]] = {}
@@ -40,7 +40,8 @@ class ChunkEvaluator:
         }
         calls = [node for expression in self._expressions for node in walk(expression) if isinstance(node, Call)]
         conditionals = [call for call in calls if call.name in _CONDITIONAL_CALLS]
-        self._branch_columns = set(columns_in(coalesce(None, *conditionals)))  # A single walk for all nested calls.
+        # `coalesce` only combines the calls into one tree, so that nested calls are visited once.
+        self._branch_columns = set(columns_in(coalesce(None, *conditionals)))
 
     def _flattened(self, expression: Expression) -> Expression:
         """Read each struct field as a separate column, so that the other fields need no Arrow type."""

@@ -14,19 +14,19 @@ FIELDS_MAX = 10_000
 
 
 class NoteFields(Operator, frozen=True):
-    """The records, unchanged. Their fields are noted for a step of the stage, until all `wanted` ones have occurred."""
+    """Pass the records through, and record their field names for `step` until all `wanted` names have been seen."""
 
     step: int
     wanted: tuple[str, ...] | None
     is_certain: bool
-    may_peek: bool  # Reading an item calls no function of the user.
+    may_peek: bool  # True if an item can be read without calling a user's function.
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         fields: KnownFields = {}
         noting = self._noting(items, fields)
 
         def noted() -> KnownFields:
-            if self.may_peek and not fields:  # As after limit(0).
+            if self.may_peek and not fields:  # Nothing may have been read yet, as with limit(0).
                 next(noting, None)
             return fields
 
@@ -48,7 +48,7 @@ class NoteFields(Operator, frozen=True):
 
     def names_in(self, item: Any, seen: set[object]) -> Collection[object]:
         """Return the fields of an item. Those in `seen` may be left out."""
-        row = {} if item is None else as_row(item)  # None often means "unparsable".
+        row = {} if item is None else as_row(item)  # Functions often return None for unparsable input, so ignore it.
         return [None] if row is None else row
 
 
@@ -70,11 +70,11 @@ class NoteBatchFields(NoteFields, frozen=True):
 
 
 class _SentFields(list[KnownFields]):
-    """A record that only holds the fields of a task."""
+    """A marker record that carries a task's known fields to the next stage."""
 
 
 class SendFields(Operator, frozen=True):
-    """The pairs for the next stage, followed by a pair with the known fields, whose key is None unless `has_keys`."""
+    """Pass the pairs through, and append a pair with the known fields. Its key is None unless `has_keys`."""
 
     steps: tuple[FieldStep, ...]
     has_keys: bool
@@ -82,27 +82,28 @@ class SendFields(Operator, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[object]:
         yield from items
         fields = known_fields(self.steps)
-        key = f"\0{fields!a}".encode() if self.has_keys else None  # `distinct` keeps one value for each key.
+        # Different sets of fields need different keys, because `distinct` keeps one value per key.
+        key = f"\0{fields!a}".encode() if self.has_keys else None
         yield key, _SentFields([fields])
 
 
 class ReceiveFields(Operator, frozen=True):
-    """The inverse of `SendFields`, which is the first step of its stage."""
+    """Remove the markers of `SendFields`, and record their fields for the stage's first `FieldStep`."""
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         fields: KnownFields = {}
         records = without_sent_fields(items, fields)
 
         def received() -> KnownFields:
-            deque(records, maxlen=0)  # A limit may have stopped before the fields.
+            deque(records, maxlen=0)  # Drain the input, because a limit may have stopped before the markers.
             return fields
 
         task().noted_fields[0] = received
-        return chain(records)  # Unlike a generator, it is not closed together with its consumer.
+        return chain(records)  # The chain keeps a consumer from closing the generator, which `received` still needs.
 
 
 def without_sent_fields(records: Iterator[object], fields: KnownFields) -> Iterator[object]:
-    """Yield the records of an earlier stage, and add what `SendFields` has put among them to `fields`."""
+    """Yield the records of an earlier stage without the markers of `SendFields`, which are added to `fields`."""
     for record in records:
         if type(record) is _SentFields:
             add_known(fields, *record)

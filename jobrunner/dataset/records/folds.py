@@ -1,8 +1,8 @@
 """The reducers of `aggregate`, as folds of Python values.
 
-`fold_of` replaces the reducers for which a job has special support in the shuffle, and those whose results in a dataset
-must equal those of Arrow columns. Map tasks only `gather`. A reduce task merges their partial results one at a time, so
-a fold may move its state to disk there.
+`fold_of` substitutes another implementation if a reducer relies on special support in the shuffle, or if its result
+would differ from the result for Arrow columns. Map tasks call only `_gather`. A reduce task merges their partial
+results one at a time, so `_merge` may spill its state to disk.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class _InstantOrder(reducers.BuiltinReducer, frozen=True):
     inner: reducers.BuiltinReducer
 
     def _gather(self, values: list[object]) -> object:
-        if any(issubclass(kind, datetime | tuple) for kind in set(map(type, values))):
+        if any(issubclass(value_type, datetime | tuple) for value_type in set(map(type, values))):
             values = list(map(pinned, values))
         return self.inner._gather(values)
 
@@ -133,8 +133,8 @@ class _QuantileFold(reducers.BuiltinReducer, frozen=True):
     q: float
 
     def _gather(self, values: list[Any]) -> bytes:
-        for kind in set(map(type, values)):
-            if kind is bool or not issubclass(kind, Real | Decimal) or kind.__name__ == "timedelta64":
+        for value_type in set(map(type, values)):
+            if value_type is bool or not issubclass(value_type, Real | Decimal) or value_type.__name__ == "timedelta64":
                 raise TypeError("a quantile needs numbers")
         numbers = [number + 0.0 for number in map(float, values) if number == number]  # The sum turns -0.0 into 0.0.
         return array("d", numbers).tobytes()
@@ -175,7 +175,7 @@ class _SpillingNumbers:
             self._spill()
 
     def select(self, ranks: list[int]) -> list[float]:
-        """Return the numbers at these positions in ascending order, and release the file."""
+        """Return the numbers with the given ranks in sorted order, and close the file."""
         if self._file is None:
             ordered = sorted(self._held)
             return [ordered[rank] for rank in ranks]

@@ -51,7 +51,7 @@ class ByKey(Keyed, frozen=True):
 
 
 class ByValue(Keyed, frozen=True):
-    """Pairs whose keys may also be lists, dicts and other values that are not valid keys of a shuffle."""
+    """Emit (key, record) pairs. The keys are converted by `frozen`, so lists and dicts can be keys too."""
 
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
         return ((frozen(key), record) for key, record in keyed_records(self.key, items))
@@ -66,9 +66,9 @@ class FirstOfGroups(operators.Operator, frozen=True):
 
 
 class ByOrder(Keyed, frozen=True):
-    """Pairs whose keys are in the order of `sort`. With `count`, only those that can be among the first `count`.
+    """Emit (encoded sort key, record) pairs. With `count`, drop records that cannot be among the first `count`.
 
-    Without `count`, a key ends with the record's position, so that a range of keys can end among equal ones.
+    Without `count`, a key ends with the record's position, so that equal keys can span several partitions.
     """
 
     descending: bool | tuple[bool, ...] = False
@@ -76,9 +76,9 @@ class ByOrder(Keyed, frozen=True):
     branch: int = 0
 
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
-        kinds = set[Kind]()
-        yield from self._pairs(KeyTypes(kinds.update).watch(keyed_records(self.key, items)))
-        yield None, sorted(kinds)
+        families = set[Kind]()
+        yield from self._pairs(KeyTypes(families.update).watch(keyed_records(self.key, items)))
+        yield None, sorted(families)
 
     def _pairs(self, keyed: Iterator[operators.Pair]) -> Iterator[tuple[bytes, object]]:
         encode = sort_encoder(self.descending)
@@ -107,7 +107,7 @@ class ByOrder(Keyed, frozen=True):
 
 
 class InOrder(Keyed, frozen=True):
-    """The records of `ByOrder`, whose tasks also send the kinds of their keys."""
+    """Yield the sorted records of `ByOrder`, after checking that no key field mixes strings and numbers."""
 
     has_headers = True
 
@@ -123,7 +123,7 @@ class InOrder(Keyed, frozen=True):
 
 
 class ByKeyThenOrder(Keyed, frozen=True):
-    """Pairs for a shuffle that sorts values. A value is the record's sort key with its position, and its pickle."""
+    """Emit (key, (sort key + position, pickled record)) pairs, for a shuffle that sorts the values of each key."""
 
     order: Key
     descending: bool | tuple[bool, ...] = False
@@ -146,7 +146,7 @@ class ByKeyThenOrder(Keyed, frozen=True):
 
 
 class MapGroups(operators.Apply, frozen=True):
-    is_sorted: bool = False  # The values are those of ByKeyThenOrder.
+    is_sorted: bool = False  # True if the values come from `ByKeyThenOrder`.
 
     method = "map_groups"
 
@@ -169,7 +169,7 @@ class MapGroups(operators.Apply, frozen=True):
     def several(self, result: object) -> Iterable[object]:
         if isinstance(result, tuple):
             raise Fatal(f"map_groups: the function returned the tuple {result!r:.200}: yield it, or return a list")
-        if isinstance(result, GeneratorType | chain):  # A timed generator is a chain.
+        if isinstance(result, GeneratorType | chain):  # `TimedCalls` wraps a generator in a chain.
             yielded = operators.records_of(result, self.method)
             return chain.from_iterable((item,) if isinstance(item, dict) else self._rows(item) for item in yielded)
         if as_row(result) is None:
@@ -205,7 +205,7 @@ def aggregating(key: Key, reducers: Mapping[str, Reducer]) -> tuple["Project", "
     results = []
     for name, reducer in reducers.items():
         field = parse_field(reducer.field)
-        column = 0  # Count() reads nothing, since every column has a value for each record.
+        column = 0  # Count() can use any column, since each has one value per record.
         if field is not None or not isinstance(reducer, Count):
             column = _column_for(field, fields)
         shown_field = ""
@@ -237,7 +237,7 @@ def _column_for(field: Field, fields: list[Field]) -> int:
 
 
 class Project(Keyed, frozen=True):
-    """Pairs of a key and the fields that the reducers read. If they read none, the value is None."""
+    """Emit pairs of a key and the fields that the reducers read. The value is None if they read no field."""
 
     inputs: Key | None
 
@@ -277,7 +277,7 @@ class Project(Keyed, frozen=True):
 
 
 class FoldChunks(Project, frozen=True):
-    """Like `Project`, for chunks. Where Arrow has folded many rows, a value is the `Partials` of those."""
+    """Like `Project`, for chunks. For rows that were pre-aggregated in Arrow, the value is a `Partials`."""
 
     aggregation: "Aggregation"
 
@@ -294,7 +294,7 @@ class Aggregation(msgspec.Struct, frozen=True):
     """The reducers of one `aggregate` call, which also serve as its combine function."""
 
     results: tuple[AggregateField, ...]
-    has_tuples: bool  # Each value of `Project` has several inputs.
+    has_tuples: bool  # True if each value from `Project` is a tuple of several fields.
     gets_partials: bool = False  # Some pairs come from `FoldChunks`.
 
     __jobrunner__ = FunctionTraits(functions=())
@@ -364,18 +364,18 @@ class Aggregation(msgspec.Struct, frozen=True):
 
 
 def _field_values(values: list[object], *, keeps_none: bool) -> list[object]:
-    """Return the values that a reducer receives of a field. Missing values of pandas and numpy count as None."""
-    kinds = set(map(type, values))
-    if not kinds <= CANONICAL_TYPES and any(map(may_be_missing, kinds)):
+    """Prepare a field's values for a reducer. Missing values of pandas and NumPy are treated as None."""
+    value_types = set(map(type, values))
+    if not value_types <= CANONICAL_TYPES and any(map(may_be_missing, value_types)):
         values = [None if is_missing(value) else value for value in values]
-        kinds.add(NoneType)
-    if NoneType in kinds and not keeps_none:
+        value_types.add(NoneType)
+    if NoneType in value_types and not keeps_none:
         return [value for value in values if value is not None]
     return values
 
 
 class FinishAggregation(operators.Operator, frozen=True):
-    """One row for each group. `key_names` has one name unless the key `is_tuple`, or none for a single group of all."""
+    """Emit one row per group. `key_names` names the key's fields, and is empty for a global aggregate."""
 
     aggregation: Aggregation
     key_names: tuple[str, ...]

@@ -1,11 +1,11 @@
-"""Joins.
+"""Shuffle joins and broadcast joins of Python records.
 
     shuffle     right ─► JoinSide ─┐                      broadcast   right ─► Store ─┐ (to every task)
                 left ──► JoinSide ─┴─► shuffle ─► Join                left ───► BroadcastJoin
 
-In a shuffle join, the right records of a key arrive first. They are buffered, on disk if they are many, and the left
+In a shuffle join, the right records of a key arrive first. They are buffered, on disk if necessary, and the left
 records stream past them. So memory is bounded even if both sides are large for one key. Records whose key is null come
-last. A semi or anti join needs only the keys of the right side, and not their repetitions.
+last. A semi or anti join needs only the distinct keys of the right side.
 
 Unmatched rows need the other side's field names, and the check for keys that cannot match needs both sides' types.
 Each map task therefore sends a summary to every reduce task, under the key None, which no record has in this shuffle.
@@ -34,7 +34,7 @@ from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.support.errors import Fatal
 
-Kind = tuple[int, str]  # The index of an element in a tuple key, or -1 for the key itself, and its kind of value.
+Kind = tuple[int, str]  # The position in a tuple key (-1 for a scalar key), and the type family of the value there.
 Match = tuple[object, Fields | None]  # A right record, and the fields that it adds to a row (None if it is not a row).
 Value = TypeVar("Value")
 
@@ -45,9 +45,9 @@ _KINDS: dict[type, str] = {
     str: "text", bytes: "bytes", Number: "a number", date: "a date", time: "a time of day",
     timedelta: "a duration",
 }  # fmt: skip
-_FOREIGN_KINDS = {"datetime64": _NAIVE, "timedelta64": _KINDS[timedelta], "UUID": "a UUID"}  # By the name of the class.
+_FOREIGN_FAMILIES = {"datetime64": _NAIVE, "timedelta64": _KINDS[timedelta], "UUID": "a UUID"}  # By class name.
 _OTHER = "other"
-_CHUNK_BYTES = 64 << 10  # Pickles that are loaded at once.
+_CHUNK_BYTES = 64 << 10  # The bytes of pickled records that are loaded at once.
 _RECENT_KEYS_MAX = 1_024
 _HELD_BYTES_MAX = 2 << 20  # Pickled size of the right records of one key that stay in memory.
 
@@ -56,7 +56,7 @@ class Summary(msgspec.Struct):
     """The field names and key types of some records of one side."""
 
     fields: Fields = {}  # The fields of the rows, in order of appearance. All values are None.
-    kinds: set[Kind] = set()
+    kinds: set[Kind] = set()  # The type families of the keys.
     has_other_records: bool = False  # Some records are not rows.
     known: KnownFields = {}
 
@@ -75,14 +75,14 @@ class Summary(msgspec.Struct):
             )
 
     def packed(self) -> tuple[object, ...]:
-        """Return a form whose pickle is the same in every attempt."""
+        """Return the summary as a tuple whose pickle is deterministic."""
         return tuple(self.fields), sorted(self.kinds), self.has_other_records, self.known
 
     def add_packed(self, packed: Sequence[Any]) -> None:
-        fields, kinds, has_other_records, known = packed
+        fields, families, has_other_records, known = packed
         add_known(self.known, known)
         self.add_fields(fields)
-        self.kinds.update(kinds)
+        self.kinds.update(families)
         self.has_other_records |= has_other_records
 
     @property
@@ -105,15 +105,15 @@ class Summary(msgspec.Struct):
 
 
 class KeyTypes:
-    """Detects null keys. For each new type of key, it also passes the kinds of the key's values to `on_kinds`."""
+    """Detects null keys, and reports the type families of each new key type to `on_families`."""
 
-    def __init__(self, on_kinds: Callable[[set[Kind]], None]) -> None:
-        self._on_kinds = on_kinds
-        self._are_null: dict[type | tuple[type, ...], bool] = {}  # By the types of keys without a datetime.
+    def __init__(self, on_families: Callable[[set[Kind]], None]) -> None:
+        self._on_families = on_families
+        self._are_null: dict[type | tuple[type, ...], bool] = {}  # A cache by key type, except for datetimes.
         self._reported: set[Kind] = set()
 
     def watch(self, pairs: Iterator[Pair]) -> Iterator[Pair]:
-        """Yield the pairs, and pass on the kinds of their keys."""
+        """Yield the pairs unchanged, and report the type families of their keys."""
         for pair in pairs:
             if type(pair[0]) not in self._are_null:
                 self.is_null(pair[0])
@@ -132,24 +132,24 @@ class KeyTypes:
             elements = dict(enumerate(key))
         else:
             elements = {-1: key}
-        kinds = {(position, _kind_of(value)) for position, value in elements.items() if value is not None}
-        if not kinds <= self._reported:
-            self._reported |= kinds
-            self._on_kinds(kinds)
-        is_null = len(kinds) < len(elements)
+        families = {(position, _family_of(value)) for position, value in elements.items() if value is not None}
+        if not families <= self._reported:
+            self._reported |= families
+            self._on_families(families)
+        is_null = len(families) < len(elements)
         if not any(isinstance(value, datetime) for value in elements.values()):  # Datetimes may be naive or aware.
             self._are_null[types] = is_null
         return is_null
 
 
-def _kind_of(value: object) -> str:
-    """Return the name of a value's kind, such as "a number". Only values of the same kind can be equal."""
+def _family_of(value: object) -> str:
+    """Return a value's type family, such as "a number". Only values of the same family can be equal."""
     if isinstance(value, datetime):
         if value.utcoffset() is None:
             return _NAIVE
         return _AWARE
-    if type(value).__name__ in _FOREIGN_KINDS:
-        return _FOREIGN_KINDS[type(value).__name__]
+    if type(value).__name__ in _FOREIGN_FAMILIES:
+        return _FOREIGN_FAMILIES[type(value).__name__]
     for base, name in _KINDS.items():
         if isinstance(value, base):
             return name
@@ -171,8 +171,8 @@ def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[
         message = f"{spec.name}: the key is a tuple {sides}, so nothing would match; a list of fields gives a tuple"
         yield message, right_are_tuples <= left_are_tuples
     for index in sorted({index for index, _ in right}):
-        lefts = {kind for position, kind in left if position == index}
-        rights = {kind for position, kind in right if position == index}
+        lefts = {family for position, family in left if position == index}
+        rights = {family for position, family in right if position == index}
         if not lefts or _OTHER in rights:
             continue
         if _KINDS[str] in rights:  # The fix is for the side that has text.
@@ -191,8 +191,8 @@ def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[
         elif rights.isdisjoint({_NAIVE, _AWARE}):
             fix += f', or read a CSV column as numbers with types={{"{field}": "int64"}}'
         yield f"{spec.name}: {problem}; {fix}", bool(lefts & {*rights, _OTHER})
-    # Text on one side and numbers on the other is an error too, so a single task of a broadcast join need not see both
-    # on the left.
+    # A task of a broadcast join may see only strings or only numbers on the left. Checking both sides together detects
+    # the mixture anyway.
     for message in mixed_keys(spec.name, (spec.left, left), (spec.right, right)):
         yield message, False
 
@@ -200,17 +200,17 @@ def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[
 def mixed_keys(method: str, *sides: tuple[Key, set[Kind]]) -> Iterator[str]:
     """Yield an error message for each named field of a key that has both text and numbers."""
     fields = {}
-    for key, kinds in sides:
-        for index, kind in kinds:
+    for key, families in sides:
+        for index, family in families:
             if key.fields and key.is_tuple == (index >= 0) and isinstance(key.fields[index], str):
-                fields[index, kind] = key.fields[index]
-    for index, kind in sorted(fields):
-        if kind == _KINDS[str] and (index, _KINDS[Number]) in fields:
-            yield f"{method}: the key {fields[index, kind]!r} has both text and numbers; convert it with cast()"
+                fields[index, family] = key.fields[index]
+    for index, family in sorted(fields):
+        if family == _KINDS[str] and (index, _KINDS[Number]) in fields:
+            yield f"{method}: the key {fields[index, family]!r} has both text and numbers; convert it with cast()"
 
 
 class _Merger:
-    """The records that a join emits. Raises Fatal if field names clash."""
+    """Builds the output records of a join from left and right records. Raises Fatal if field names clash."""
 
     def __init__(self, spec: JoinSpec, left: Summary, right: Summary, *, copies: bool) -> None:
         self._name = spec.name
@@ -268,9 +268,9 @@ class _Merger:
             else:
                 own_row = row
                 if copies_left:
-                    own_row = _with_own_values(row)
+                    own_row = _with_copied_values(row)
                 if copies_right:
-                    added = _with_own_values(added)
+                    added = _with_copied_values(added)
                 yield self.merged(own_row, added)
 
     def only_left(self, left: object) -> object:
@@ -310,7 +310,7 @@ def _is_flat(row: Fields) -> bool:
     return object_reuse.IMMUTABLE.issuperset(map(type, row.values()))
 
 
-def _with_own_values(row: Fields) -> Fields:
+def _with_copied_values(row: Fields) -> Fields:
     if _is_flat(row):
         return row
     return {name: object_reuse.copy_if_mutable(value) for name, value in row.items()}
@@ -320,16 +320,16 @@ def _with_own_values(row: Fields) -> Fields:
 
 
 class _Right(list[object]):
-    """A list of one right record. Left records are not wrapped, because the shuffle is fastest with flat values."""
+    """A wrapper that marks a right record. Left records are not wrapped, because flat values shuffle fastest."""
 
 
 class JoinSide(Operator, frozen=True):
-    """Pairs of a key and a record, followed by the task's summary."""
+    """Emit (key, record) pairs for one side of a join, followed by the task's `Summary`."""
 
     key: Key
     how: How
     is_left: bool
-    wanted: tuple[str, ...] | None  # If they are known, the only fields that later operators use.
+    wanted: tuple[str, ...] | None  # The fields that later operators use, or None if unknown.
     steps: tuple[FieldStep, ...] = ()
 
     def run(self, items: Iterator[Any]) -> Iterator[Pair]:
@@ -341,7 +341,7 @@ class JoinSide(Operator, frozen=True):
         has_only_keys = not is_left and self.how in ("semi", "anti")
         is_null = KeyTypes(summary.kinds.update).is_null
         known = summary.fields.keys()
-        recent = set[object]()  # The keys that were sent last. A hot key is nearly always among them.
+        recent = set[object]()  # Recently sent keys, which are not sent again. This removes most copies of a hot key.
         pairs = keyed_records(self.key, items)
         if has_only_keys:
             pairs = ((key, None) for key, _ in pairs)
@@ -394,7 +394,8 @@ class Join(Operator, frozen=True):
             results = self._join(merger, items)
         task().noted_fields[0] = left.known.copy
         blank = left.fields | right.fields
-        if not blank.keys() >= set(self.wanted or ()):  # The error for a misspelt name lists the fields that exist.
+        # Restore all field names, so that the error for a misspelled name can list them.
+        if not blank.keys() >= set(self.wanted or ()):
             results = (blank | row if type(row) is dict else row for row in results)
         yield from results
 
@@ -446,7 +447,7 @@ def _unmatched(merger: _Merger, records: Iterable[object]) -> Iterator[object]:
 
 
 class _RecordSpool:
-    """A list that can be iterated repeatedly. Its start is `held`, and the rest is in a temporary file."""
+    """A list that spills to disk. The first items are in `held`, and the rest are in a temporary file."""
 
     def __init__(self) -> None:
         from jobrunner.engine.functions.pickling import RowPickler
@@ -459,7 +460,7 @@ class _RecordSpool:
         self._file: IO[bytes] | None = None
 
     def add(self, item: Match) -> None:
-        if not self.held:  # Most keys have one record, whose size does not matter.
+        if not self.held:  # Most keys have one record, so keep the first without measuring it.
             self.held.append(item)
             return
         data = self._dump(item)
@@ -507,7 +508,7 @@ class _RecordSpool:
 
 
 class Summarize(Operator, frozen=True):
-    """One record, which lists the field names."""
+    """Emit a single record: the packed `Summary` of the input's field names."""
 
     steps: tuple[FieldStep, ...]
 
@@ -520,10 +521,10 @@ class Summarize(Operator, frozen=True):
 
 
 class BroadcastJoin(Operator, frozen=True):
-    """A join with records that every task holds in memory, or for a semi or an anti join their keys. It is not outer.
+    """A join that holds the right side in each task's memory (only its keys for semi and anti). It cannot be outer.
 
-    `edges` are the positions, among the stage's broadcast edges, of those that carry the right records. With a suffix,
-    `summary_edges` carry the left side's `Summarize`, since a name clashes if any left row has it.
+    `edges` are the positions, among the stage's broadcast edges, of the edges with the right records. With a suffix,
+    `summary_edges` carry the left side's summaries, since a name clashes if any left row has it.
     """
 
     spec: JoinSpec
@@ -547,11 +548,11 @@ class BroadcastJoin(Operator, frozen=True):
         FieldStep(method=self.spec.right.method, reads=self.spec.right.columns or ()).apply(known)
 
     def _filter(self, items: Iterator[object]) -> Iterator[object]:
-        right_kinds: set[Kind] = set()
-        is_null = KeyTypes(right_kinds.update).is_null
+        right_families: set[Kind] = set()
+        is_null = KeyTypes(right_families.update).is_null
         rights = self.right_records({})
         right_keys = {_lookup_key(key) for key, _ in keyed_records(self.spec.right, rights) if not is_null(key)}
-        is_null = KeyTypes(partial(_check_types, self.spec, right=right_kinds)).is_null
+        is_null = KeyTypes(partial(_check_types, self.spec, right=right_families)).is_null
         keeps_matched = self.spec.how == "semi"
         for key, record in keyed_records(self.spec.left, items):
             is_matched = not is_null(key) and _lookup_key(key) in right_keys
@@ -576,7 +577,7 @@ class BroadcastJoin(Operator, frozen=True):
                     read = reader.read
                 try:
                     matches = find(key)
-                except (TypeError, ValueError):  # `join` converts or refuses a key that a dict cannot take.
+                except (TypeError, ValueError):  # The key is unhashable, so `table.join` converts or rejects it.
                     yield from table.join(key, record)
                     continue
                 if matches is not None and is_confirmed and type(record) is dict and has_no_clash(record):
@@ -590,11 +591,11 @@ class BroadcastJoin(Operator, frozen=True):
 
 
 class _JoinTable:
-    """The right side of a broadcast join: its `records`, and their `keys`, with None for those that join nothing.
+    """The right side of a broadcast join: its `records` and their `keys`. A key that contains a null is None.
 
-    `rows` is a shortcut, with the added fields of the right rows by key. It is empty unless all right records are rows,
-    and no values need copying. If a key of one of the `settled_types` is not in `rows`, it has no match, and says
-    nothing new about the left side's types.
+    `rows` is a fast path that maps each key to the fields of its right rows. It is empty unless all right records are
+    rows, and no values need copying. If a key of one of the `settled_types` is not in `rows`, it has no match, and its
+    type has already been checked.
     """
 
     def __init__(self, join: BroadcastJoin) -> None:
@@ -623,7 +624,7 @@ class _JoinTable:
             self.rows = {}
 
     def join(self, key: object, left: object) -> Iterable[object]:
-        """Return the results for any left record."""
+        """Return the join results for one left record. This is the slow path, which handles all cases."""
         if type(key) in _PLAIN_KEYS and (self.rows or not self.records):
             self.settled_types.add(type(key))
         key = canonical(key)
@@ -659,7 +660,7 @@ class _JoinTable:
         return table
 
     def _keys_of(self, records: list[object]) -> list[object]:
-        """Return the keys for the table, with None for those that join nothing."""
+        """Return the lookup key of each record, or None if the key is or contains None."""
         is_null = KeyTypes(self._right.kinds.update).is_null
         keys = [key for key, _ in keyed_records(self._join.spec.right, iter(records))]
         examples = dict(zip(map(type, keys), keys, strict=True))
@@ -685,7 +686,7 @@ def _broadcast(edges: tuple[int, ...]) -> Iterator[Any]:
 
 
 def _lookup_key(key: object) -> object:
-    """Return a key under which a dict matches what a shuffle would, also for NaN. Raises UnsupportedKey."""
+    """Normalize a key so that dicts compare it as the shuffle does, even if it is NaN. Raises UnsupportedKey."""
     if type(key) in _PLAIN_KEYS or (type(key) is tuple and _PLAIN_KEYS.issuperset(map(type, key))):
         return key
     from jobrunner.engine.functions.keys import normalize_key

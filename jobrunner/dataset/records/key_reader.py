@@ -30,7 +30,7 @@ def keyed_records(by: Key, records: Iterator[object]) -> Iterator[tuple[Any, obj
 
 
 class KeyReader:
-    """A Key in one task. Pass the records through `prepare` and `runs`, and then call `read` once for each, in order.
+    """Reads the keys of records. Pass the records through `prepare` and `runs`, and call `read` on each in order.
 
     If `read` raises, call `recover`, which may replace `read` with a faster function. This keeps the common case, a
     dict with all the fields, free of calls to Python code.
@@ -49,7 +49,7 @@ class KeyReader:
             self.read = function.call
 
     def runs(self, records: Iterator[object]) -> Iterator[Iterator[object]]:
-        """Divide the records into runs. `read` may change before each, so that a key function is timed."""
+        """Split the records into runs. Fetch `read` again for each run: it may be replaced to time a key function."""
         if self._calls is None:
             yield records
             return
@@ -58,7 +58,7 @@ class KeyReader:
             yield run
 
     def prepare(self, records: Iterator[object]) -> Iterator[object]:
-        """Return the records. If the key has expressions, these are evaluated for a chunk of copies at a time."""
+        """Return the records to pass to `read`. Key expressions are evaluated ahead, on chunks of copied records."""
         if self._key.expressions:
             return self._evaluated(records)
         return records

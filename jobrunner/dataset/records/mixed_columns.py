@@ -1,7 +1,7 @@
 """The values of one field of rows without a schema, which may have several types.
 
 No result may depend on which rows share a batch. So each value has the Arrow type that it would have alone: a 1 stays
-an integer beside a 1.5, a Decimal keeps its scale, and a time keeps its zone.
+an integer even if another row has 1.5, a Decimal keeps its scale, and a time keeps its zone.
 """
 
 from collections.abc import Sequence
@@ -75,13 +75,13 @@ class MixedColumn:
         return taken
 
     def simple_array(self) -> pa.Array | None:
-        """Return the values as one array if that is quick and changes none of them, and otherwise None."""
+        """Return the values as one Arrow array if the conversion is cheap and lossless, and otherwise None."""
         if not self._arrays:
-            kinds = set(map(type, self.values())) - {NoneType}
-            if len(kinds) <= 1 and kinds <= _SIMPLE:
+            value_types = set(map(type, self.values())) - {NoneType}
+            if len(value_types) <= 1 and value_types <= _SIMPLE:
                 with suppress(ColumnTypeError):
                     array = column_of(self.values())
-                    if int not in kinds or array.type == pa.int64():
+                    if int not in value_types or array.type == pa.int64():
                         self._arrays = [array]
                         self._is_exact = True
         if self._is_exact and len(self._arrays) == 1:
@@ -89,7 +89,7 @@ class MixedColumn:
         return None
 
     def convert(self, name: str) -> None:
-        """Make the Arrow form of the field `name`. Raises ColumnTypeError, with its `row`."""
+        """Convert the values to Arrow. Raises ColumnTypeError, with the field's `name` and the failing row."""
         if self._arrays or self.simple_array() is not None:
             return
         try:
@@ -113,12 +113,12 @@ class MixedColumn:
             by_type.setdefault(array.type, []).append((rows, array))
         self._members, self._offsets = np.empty((2, sum(len(rows) for rows, _ in parts)), np.int64)
         arrays = list[pa.Array]()
-        for alike in by_type.values():
-            rows = np.concatenate([rows for rows, _ in alike])
+        for same_type in by_type.values():
+            rows = np.concatenate([rows for rows, _ in same_type])
             self._members[rows] = len(arrays)
             self._offsets[rows] = np.arange(len(rows))
-            arrays.append(pa.concat_arrays([array for _, array in alike]))
-        typed = [member for member, kind in enumerate(by_type) if kind != pa.null()] or [0]
+            arrays.append(pa.concat_arrays([array for _, array in same_type]))
+        typed = [member for member, data_type in enumerate(by_type) if data_type != pa.null()] or [0]
         if len(typed) == 1:
             arrays = [arrays[typed[0]].take(array_of(self._offsets, pa.int64(), self._members == typed[0]))]
         self._arrays = arrays
@@ -167,7 +167,7 @@ def alike_rows(codes: Sequence[Integers | None], count: int) -> list[Integers]:
 
 
 def _parts_of(values: list[Any], name: str) -> list[Part]:
-    """Convert the values of each type. Raises ColumnTypeError."""
+    """Group the values by type, and convert each group to an Arrow array. Raises ColumnTypeError."""
     if not _PLAIN.issuperset(map(type, values)):
         values = [_plain(value, name) for value in values]
     signatures = list(map(_type_signature, values))
@@ -175,8 +175,8 @@ def _parts_of(values: list[Any], name: str) -> list[Part]:
     codes = np.fromiter(map(numbers.__getitem__, signatures), np.int64, len(signatures))
     parts = []
     for rows in alike_rows([codes], len(values)):
-        alike = list(map(values.__getitem__, rows.tolist()))
-        parts.append((rows, column_of(alike, _operand_type(alike[0], name), name)))
+        same_type = list(map(values.__getitem__, rows.tolist()))
+        parts.append((rows, column_of(same_type, _operand_type(same_type[0], name), name)))
     return parts
 
 
@@ -189,34 +189,34 @@ def _plain(value: object, name: str) -> object:
 
 def _type_signature(value: Any) -> object:
     """Return a key that is quick to compute, and that only values with the same `_operand_type` share."""
-    kind = type(value)
-    if kind is int and value.bit_length() > 63:
+    value_type = type(value)
+    if value_type is int and value.bit_length() > 63:
         return value.bit_length(), value < 0, value == -(1 << 63)
-    if kind is Decimal:
+    if value_type is Decimal:
         return value.as_tuple().exponent, value.adjusted()
-    if kind is datetime:
+    if value_type is datetime:
         return str(value.tzinfo), value.utcoffset()
-    if kind is list:
-        return kind, *dict.fromkeys(map(_type_signature, value))
-    if kind is tuple:
-        return kind, *map(_type_signature, value)
-    if kind is dict:
-        return kind, tuple(value), *map(_type_signature, value.values())
-    if kind is np.ndarray:
+    if value_type is list:
+        return value_type, *dict.fromkeys(map(_type_signature, value))
+    if value_type is tuple:
+        return value_type, *map(_type_signature, value)
+    if value_type is dict:
+        return value_type, tuple(value), *map(_type_signature, value.values())
+    if value_type is np.ndarray:
         return str(value.dtype), value.ndim
-    return kind
+    return value_type
 
 
 def _operand_type(value: Any, name: str) -> pa.DataType:
     """Return the Arrow type in which a value survives a round trip unchanged. Raises ColumnTypeError."""
-    kind = type(value)
-    if kind in (Decimal, datetime):
+    value_type = type(value)
+    if value_type in (Decimal, datetime):
         return type_as_written(value)
-    if kind is UUID:
+    if value_type is UUID:
         return pa.uuid()
-    if kind is dict and {str}.issuperset(map(type, value)):
+    if value_type is dict and {str}.issuperset(map(type, value)):
         return pa.struct([(field, _operand_type(item, f"{name}.{field}")) for field, item in value.items()])
-    if kind is not list:
+    if value_type is not list:
         return column_of([value], None, name).type
     if value and all(type(item) is tuple and len(item) == 2 and item[0] is not None for item in value):
         keys, entries = zip(*value, strict=True)  # Arrow's maps become such lists of pairs.
@@ -226,7 +226,7 @@ def _operand_type(value: Any, name: str) -> pa.DataType:
 
 def _item_type(items: Sequence[object], name: str) -> pa.DataType:
     examples = {_type_signature(item): item for item in items if item is not None}
-    kinds = {_operand_type(item, name) for item in examples.values()}
-    if len(kinds) == 1:
-        return kinds.pop()
+    data_types = {_operand_type(item, name) for item in examples.values()}
+    if len(data_types) == 1:
+        return data_types.pop()
     return column_of(items, None, name).type
