@@ -1,7 +1,7 @@
 """The scan of a table or query in a database. Filters are pushed down as SQL where that cannot lose a row.
 
-The dataset still applies every filter. So a condition in SQL may keep more rows than its filter, but never fewer. That
-property survives AND and OR, but not NOT.
+The dataset still applies every filter. So a condition in SQL may keep more rows than its filter, but never fewer. AND
+and OR preserve that property, but NOT does not.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,7 +23,7 @@ from jobrunner.support.errors import SpecError
 _SYMBOLS = {"==": "=", "!=": "<>", "<": "<", "<=": "<=", ">": ">", ">=": ">="}
 _MIRRORED = {"==": "=", "!=": "<>", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 _NULL_TESTS = {"is_null": "IS NULL", "is_not_null": "IS NOT NULL"}
-_LISTED_VALUES_MAX = 1_000  # Every split holds the condition.
+_LISTED_VALUES_MAX = 1_000  # IN lists are limited because every split stores a copy of the condition.
 _COMPARISONS_MAX = 100  # SQLite limits the depth of an expression.
 
 

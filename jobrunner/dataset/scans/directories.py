@@ -1,4 +1,4 @@
-"""The files that a condition rules out by the names of their directories, for a source with or without a schema."""
+"""Partition pruning: skipping files by their `name=value` directories, for a source with or without a schema."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -40,22 +40,22 @@ def wanted_files(
     if isinstance(format, JsonLines):  # Its reader adds the partition columns itself.
         columns_of = partial(ColumnOptions.partition_columns, format)
     names = {name for file in files for name in columns_of(file)}.intersection(columns_in(condition))
-    texts = {name: text_column([file_columns(file).get(name) for file in files]) for name in names}
+    strings = {name: text_column([file_columns(file).get(name) for file in files]) for name in names}
     declared = _declared_types(format, files, context)
-    inferred = {name: directory_type(column) for name, column in texts.items()} | declared
+    inferred = {name: directory_type(column) for name, column in strings.items()} | declared
     as_text = dict.fromkeys(names, pa.string()) | declared
-    # Files that every load filters out remain new. If only those are left, their directory names may suggest a type
-    # that the condition does not accept.
+    # Files that are always filtered out are never marked as loaded. If no other files are new, the type inferred from
+    # their directory names may not suit the condition, so try strings too.
     choices = [inferred, as_text]
     if not may_know_columns(format) or (isinstance(format, Csv) and format.infer_types is False):
         choices.reverse()
     types = next((choice for choice in choices if _accepts(condition, choice)), choices[0])
     overridden: dict[InputFile, set[str]] = {}
 
-    def ranges_of(name: str, kind: pa.DataType) -> list[ValueRange]:
-        if name in texts and has_bounds(kind):
-            with suppress(value_texts.TextParseError):  # The job reports it.
-                values = bounds_of(value_texts.parse_texts(texts[name], kind))
+    def ranges_of(name: str, data_type: pa.DataType) -> list[ValueRange]:
+        if name in strings and has_bounds(data_type):
+            with suppress(value_texts.TextParseError):  # The job reports the error when it reads the file.
+                values = bounds_of(value_texts.parse_texts(strings[name], data_type))
                 pairs = zip(files, map(constant_range, values), strict=True)
                 return [UNKNOWN if name in overridden.get(file, ()) else known for file, known in pairs]
         return [UNKNOWN] * len(files)
@@ -79,10 +79,10 @@ def wanted_files(
 def _declared_types(
     format: FileInputFormat, files: Sequence[InputFile], context: ReadContext
 ) -> dict[str, pa.DataType]:
-    type_names = {name: kind for file in files for name, kind in file.partition_types}
+    type_names = {name: type_name for file in files for name, type_name in file.partition_types}
     if isinstance(format, ColumnOptions):
         type_names |= format.types
-    types = {name: value_texts.named_type(kind) for name, kind in type_names.items()}
+    types = {name: value_texts.named_type(type_name) for name, type_name in type_names.items()}
     if isinstance(format, JsonLines):
         types |= {field.name: field.type for field in format.table_schema((), context) or ()}
     return types
@@ -106,24 +106,24 @@ def _overridden(format: FileInputFormat, names: set[str], context: ReadContext, 
     differing = set[str]()
     if not file.bytes:
         return differing
-    texts = file_columns(file)
+    path_values = file_columns(file)
     if type(format) is JsonLines:
         format = JsonLines(encoding=format.encoding)
     elif isinstance(format, Csv):
         format = with_hints(replace(format, infer_types=False, types={}, columns=()), path_column=None)
-    with suppress(BadInput, BadCompression):  # The load that wants the file reports it.
+    with suppress(BadInput, BadCompression):  # A job that loads the file will report the error.
         if isinstance(format, Csv | ColumnFormat) and (stored := format.table_schema([file], context)) is not None:
             if names.isdisjoint(stored.names):
                 return differing
             format = replace(cast(Any, format), columns=sorted(names.intersection(stored.names)))
-        may_store_columns = not names.issubset(texts)
+        may_store_columns = not names.issubset(path_values)
         for records in open_range(format, ByteRange(file, 0, abs(file.bytes), context)):
             stored_values = {
                 (name, str(row[name])) for row in records if type(row) is dict for name in names if name in row
             }
-            differing.update(name for name, text in stored_values if text != str(texts.get(name)))
+            differing.update(name for name, text in stored_values if text != str(path_values.get(name)))
             may_store_columns |= bool(stored_values)
-            # Without this shortcut, every run would read all the files that it does not want.
+            # Stop early, or every run would read all excluded files in full.
             if not may_store_columns or differing == names:
                 break
     return differing

@@ -1,6 +1,6 @@
 """Opening the scan of a source whose columns are known.
 
-    open_scan(source) ──► Scan ──narrow(columns, filters)──► PrunedSource ──► .input for a stage, or .read() here
+    open_scan(source) ──► Scan ──narrow(columns, filters)──► PrunedSource ──► .input for a stage, or .read() locally
 
 A scan lists its files or loads its table once, and the job reads exactly what it was compiled for.
 """
@@ -51,7 +51,7 @@ def open_scan(
     if not may_know_columns(format):
         return None
     with gc_paused(freezes=False):
-        from jobrunner.dataset.scans import files, splits  # They import pyarrow.
+        from jobrunner.dataset.scans import files, splits  # Lazy, because they import pyarrow.
 
     urls = parse_urls("input", source.urls)
     resolved = checked_settings(settings)
@@ -120,4 +120,4 @@ def may_know_columns(format: InputFormat) -> bool:
     if type(format) is JsonLines:
         return format._has_schema
     is_inherited = owner.__module__.startswith("jobrunner.") and not type(format).__module__.startswith("jobrunner.")
-    return not is_inherited  # A user's subclass may read other records than its base.
+    return not is_inherited  # A user's subclass may produce records that do not match the inherited schema.

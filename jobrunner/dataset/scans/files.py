@@ -79,18 +79,18 @@ def open_files(
 
 
 def has_rows(format: Csv, files: Sequence[InputFile], section: InputSection) -> bool:
-    """Return False if the files have at most a header. A row that cannot be read counts too."""
+    """Return whether any file has a row after its header, even a malformed row."""
     untyped = replace(format, infer_types=False, types={})
     strict = replace(local_context(section), skip_record=None)
     readers = (open_range(untyped, ByteRange(file, 0, abs(file.bytes), strict)) for file in files if file.bytes)
     try:
         return any(any(reader) for reader in readers)
-    except JobrunnerError:  # The job reports it.
+    except JobrunnerError:  # The job reports the error when it reads the file.
         return True
 
 
 def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:
-    """Return the columns of outputs that have no parts, if their manifests record them."""
+    """Return the schema that the manifests of empty job outputs record, or None."""
     from jobrunner.commit.reader import NoOutput, open_output
 
     schemas = []
@@ -109,15 +109,15 @@ def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:
     return united_schema(schemas)
 
 
-def directory_type(texts: pa.Array) -> pa.DataType:
+def directory_type(strings: pa.Array) -> pa.DataType:
     """Infer a type in which different directory names stay different. As floats, 3.10 and 3.1 would be equal."""
-    if texts.null_count == len(texts):
+    if strings.null_count == len(strings):
         return pa.null()
-    kind = value_texts.infer_type(texts)
-    values = value_texts.parse_texts(texts, kind)
-    if pa.types.is_floating(kind) or len(values.unique()) < len(texts.unique()):
+    data_type = value_texts.infer_type(strings)
+    values = value_texts.parse_texts(strings, data_type)
+    if pa.types.is_floating(data_type) or len(values.unique()) < len(strings.unique()):
         return pa.string()
-    return kind
+    return data_type
 
 
 class _SelectedFile(msgspec.Struct, frozen=True):
@@ -132,7 +132,7 @@ class _FileScan(Scan):
     def __init__(
         self, urls: Sequence[str], format: FileInputFormat, listing: Listing, context: ReadContext, stored: pa.Schema
     ) -> None:
-        """`stored` has the columns in the files. Raises UnreadableSourceError."""
+        """`stored` is the schema of the files, without columns from their paths. Raises UnreadableSourceError."""
         self._urls = urls
         self._format = format
         self._warnings = listing.warnings
@@ -146,7 +146,7 @@ class _FileScan(Scan):
         if isinstance(format, ColumnFormat | ColumnOptions):
             selected = list(format.columns)
         if isinstance(format, ColumnOptions):
-            self._declared = {name: value_texts.named_type(kind) for name, kind in format.types.items()}
+            self._declared = {name: value_texts.named_type(type_name) for name, type_name in format.types.items()}
             if format._hints.path_column in stored.names:
                 raise format._path_column_error()
             if format._hints.path_column:
@@ -167,26 +167,26 @@ class _FileScan(Scan):
         self.metadata = metadata_of(stored)
 
     def _partition_values(self, name: str) -> pa.Array:
-        """Return a column with the value in the path of each file."""
-        texts = text_column([self._format._path_texts(file).get(name) for file in self._files])
+        """Return the value of a partition column for each file, parsed from its path."""
+        strings = text_column([self._format._path_texts(file).get(name) for file in self._files])
         recorded = []
         for file in self._files:
             if name in dict(file.partition_types) and (type_name := self._format.partition_columns(file).get(name)):
                 recorded.append((file.url, pa.schema({name: value_texts.named_type(type_name)})))
         if name in self._declared:
-            kind = self._declared[name]
+            data_type = self._declared[name]
         elif recorded:
-            kind = united_schema(recorded).field(name).type
+            data_type = united_schema(recorded).field(name).type
         elif isinstance(self._format, Csv) and self._format.infer_types is False:
-            kind = pa.string()
+            data_type = pa.string()
         else:
-            kind = self._context._expected.choose_type(name, texts, directory_type(texts), is_lenient=True)
+            data_type = self._context._expected.choose_type(name, strings, directory_type(strings), is_lenient=True)
         try:
-            return value_texts.parse_texts(texts, kind)
+            return value_texts.parse_texts(strings, data_type)
         except value_texts.TextParseError as error:
             url = shown_url(self._files[error.row].url)
             raise UnreadableSourceError(
-                f"input: {url}: column {name} in its path: {error.text!r} is not a valid {kind}"
+                f"input: {url}: column {name} in its path: {error.text!r} is not a valid {data_type}"
             ) from None
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
@@ -214,10 +214,10 @@ class _FileScan(Scan):
         is_kept = may_match(filters, self.schema, self._file_ranges, blocks=len(self._files))
         return list(map(_SelectedFile, compress(self._files, is_kept)))
 
-    def _file_ranges(self, name: str, kind: pa.DataType) -> list[ValueRange]:
-        if name not in self._partitions or not has_bounds(kind):
+    def _file_ranges(self, name: str, data_type: pa.DataType) -> list[ValueRange]:
+        if name not in self._partitions or not has_bounds(data_type):
             return [UNKNOWN] * len(self._files)
-        return list(map(constant_range, bounds_of(self._partitions[name].cast(kind))))
+        return list(map(constant_range, bounds_of(self._partitions[name].cast(data_type))))
 
     def _work(self, chosen: Sequence[_SelectedFile], columns: Sequence[str]) -> ScanWork | None:
         return None
@@ -245,7 +245,7 @@ class _ParquetScan(_FileScan):
     def __init__(
         self, urls: Sequence[str], format: Parquet, listing: Listing, context: ReadContext, hints: Sequence[Expression]
     ) -> None:
-        from jobrunner.data.formats.tabular.parquet_footers import Footers  # Other formats need no pyarrow.parquet.
+        from jobrunner.data.formats.tabular.parquet_footers import Footers  # Lazy: it imports pyarrow.parquet.
 
         files = [file for file in listing.files if file.bytes]
         self._footers = Footers(format)
@@ -270,12 +270,12 @@ class _ParquetScan(_FileScan):
         conditions = [hint for hint in hints if selected.issuperset(columns_in(hint))]
         if not conditions:
             return False
-        declared = {name: kind for name, kind in format.types.items() if name in names}
+        declared = {name: type_name for name, type_name in format.types.items() if name in names}
         strict = replace(context, _expected=replace(context._expected, optional=frozenset()))
         try:
             paths = _FileScan(urls, Parquet(types=declared), Listing(tuple(files)), strict, stored=pa.schema([]))
             chosen = [choice.file for choice in paths._choose(conditions)]
-        except SpecError:  # The files may have such a column too, with another type.
+        except SpecError:  # The files may store a column with a partition column's name and another type.
             return False
         self._footers.load(chosen)
         stored = self._footers.united_schema()
@@ -288,12 +288,12 @@ class _ParquetScan(_FileScan):
     def _positions(self) -> dict[InputFile, int]:
         return {file: position for position, file in enumerate(self._files)}
 
-    def _file_ranges(self, name: str, kind: pa.DataType) -> list[ValueRange]:
+    def _file_ranges(self, name: str, data_type: pa.DataType) -> list[ValueRange]:
         if name in self._partitions:
-            return super()._file_ranges(name, kind)
-        return [self._stored_range(file, name, kind) for file in self._files]
+            return super()._file_ranges(name, data_type)
+        return [self._stored_range(file, name, data_type) for file in self._files]
 
-    def _stored_range(self, file: InputFile, name: str, kind: pa.DataType) -> ValueRange:
+    def _stored_range(self, file: InputFile, name: str, data_type: pa.DataType) -> ValueRange:
         """Return a column's range without using statistics. Some writers put a partition column in the files too."""
         if file not in self._footers.groups or self._footers.has_column(file, name) or name in file_columns(file):
             return UNKNOWN
@@ -316,11 +316,11 @@ class _ParquetScan(_FileScan):
         """Prune row groups. `known` has the ranges of whole files, for columns without usable statistics."""
         footers = list(self._footers.of(files))
 
-        def ranges_of(name: str, kind: pa.DataType) -> list[ValueRange]:
+        def ranges_of(name: str, data_type: pa.DataType) -> list[ValueRange]:
             ranges = []
             for file, footer in zip(files, footers, strict=True):
                 if self._footers.has_column(file, name) and name not in self._declared:
-                    ranges += footer.value_ranges(name, kind)
+                    ranges += footer.value_ranges(name, data_type)
                 else:
                     ranges += [known[name][self._positions[file]]] * len(footer.groups)
             return ranges

@@ -31,19 +31,19 @@ if TYPE_CHECKING:
     from jobrunner.data.columns.metadata import ColumnMetadata
     from jobrunner.dataset.expressions.tree import Expression
 
-CONSTANT_BYTES = 32  # The size in memory that is assumed for a value that its file does not store.
+CONSTANT_BYTES = 32  # The assumed size in memory of a value that is not stored in its file, such as a partition value.
 
 
 class UnreadableSourceError(SpecError):
-    """The schema of a source cannot be read. No job may run, because the values would get other types without it."""
+    """A source's schema cannot be read. The job must not run, because its values would get different types."""
 
 
 class EmptySourceError(UnreadableSourceError):
-    """A source has no columns because it has no rows. A job may run."""
+    """A source has no schema because it is empty. The job can still run."""
 
 
 class PrunedSource(msgspec.Struct, frozen=True, dict=True):
-    """The selected columns of a source, which skips rows that its filters reject where it can.
+    """A source that is narrowed to some columns, and skips filtered rows where possible.
 
     input:              Gives batches with exactly these columns.
     context:            The context with which this process reads it.
@@ -64,7 +64,7 @@ class PrunedSource(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def size(self) -> TableSize | None:
-        """An upper bound for the rows and a generous estimate of their size in memory, or None."""
+        """An upper bound on the row count and a high estimate of the size in memory, or None if unknown."""
         return self.measure()
 
     def read(self) -> Iterator[pa.RecordBatch]:
@@ -72,7 +72,7 @@ class PrunedSource(msgspec.Struct, frozen=True, dict=True):
         format = input_format(self.input.format)
         if isinstance(format, FileInputFormat) and format._scan_listing:
             ranges = [ByteRange(file, 0, abs(file.bytes), self.context) for file in format._scan_listing.files]
-            for byte_range in ranges[:1]:  # The first file often has all the rows that are needed.
+            for byte_range in ranges[:1]:  # Do not prefetch yet, because the first file often has enough rows.
                 yield from open_range(format, byte_range).batches()
             with reading_ranges((format, byte_range) for byte_range in ranges[1:]):
                 for byte_range in ranges[1:]:

@@ -73,12 +73,13 @@ class _TableVersion:
         files = [narrowed.get(file.url, file) for file in files]
         return [file for file in files if file.groups != ()]
 
-    def _file_ranges(self, name: str, kind: pa.DataType) -> list[ValueRange]:
-        ranges = self._recorded_ranges(name, kind)
+    def _file_ranges(self, name: str, data_type: pa.DataType) -> list[ValueRange]:
+        ranges = self._recorded_ranges(name, data_type)
         return [ranges.get(file.url, UNKNOWN) for file in self.scan.files]
 
-    def _recorded_ranges(self, name: str, kind: pa.DataType) -> dict[str, ValueRange]:
-        if name not in self.schema.names or self.schema.field(name).type != kind:  # Another table has widened it.
+    def _recorded_ranges(self, name: str, data_type: pa.DataType) -> dict[str, ValueRange]:
+        # Another table of the source has added the column, or has a wider type for it.
+        if name not in self.schema.names or self.schema.field(name).type != data_type:
             return {}
         if name not in self._ranges:
             with table_errors("read", self.address):
@@ -91,13 +92,13 @@ class _TableVersion:
         """Return the files in which some row groups are skipped, by URL."""
         footers = [(file, footer) for file, footer in zip(files, self.footers(files), strict=True) if footer]
 
-        def ranges_of(name: str, kind: pa.DataType) -> list[ValueRange]:
-            recorded = self._recorded_ranges(name, kind)
+        def ranges_of(name: str, data_type: pa.DataType) -> list[ValueRange]:
+            recorded = self._recorded_ranges(name, data_type)
             ranges = []
             for file, footer in footers:
                 stored = self.stored_names(file, footer, [name])
                 if stored:
-                    ranges += footer.value_ranges(stored[0], kind)
+                    ranges += footer.value_ranges(stored[0], data_type)
                 else:
                     ranges += [recorded.get(file.url, UNKNOWN)] * len(footer.groups)
             return ranges
@@ -114,18 +115,18 @@ class _TableVersion:
         return narrowed
 
     def footers(self, files: Sequence[ScanFile]) -> list[Footer | None]:
-        """Return each file's footer, or None if it is damaged, missing or forbidden. The file's task reports that."""
+        """Return each file's footer, or None if it is unreadable. The task that reads the file reports the error."""
         sizes = {file.url: file.bytes for file in self.scan.files}
         unread = [InputFile(file.url, sizes[file.url], -1) for file in files if file.url not in self._footers]
         self._footers.update(zip((file.url for file in unread), map_files(_read_footer, unread), strict=True))
         return [self._footers[file.url] for file in files]
 
     def stored_names(self, file: ScanFile, footer: Footer, names: Sequence[str]) -> list[str]:
-        """Return the file's own names for those of the columns that are read from it."""
+        """Return the physical names of the given columns in a file, omitting columns that are not read from it."""
         fields = [field for field in self.scan.stored_schema if field.name in names]
         try:
             return list(snapshots.stored_names(file, fields, footer.source.schema_arrow).values())
-        except ValueError:  # The file's task reports it.
+        except ValueError:  # The task that reads the file reports the error.
             return []
 
     def work(self, files: Sequence[ScanFile], columns: Sequence[str]) -> ScanWork:

@@ -1,7 +1,8 @@
 """Which files or row groups may have a row that passes some filters, given the ranges of their columns.
 
-For each of these *blocks*, a condition may be true, may be false, or both. Whatever is unknown counts as possible. A
-comparison is evaluated on the bounds by the evaluator that later sees the rows, so both convert types in the same way.
+A *block* is a file or a row group. For each block, this module computes whether a condition may be true and whether it
+may be false. Without statistics, both are possible. A comparison is evaluated on the bounds by the evaluator that later
+sees the rows, so both convert types in the same way.
 """
 
 from collections.abc import Callable, Sequence
@@ -32,7 +33,7 @@ RangesOf = Callable[[str, pa.DataType], Sequence[ValueRange]]  # Takes the name 
 
 _LISTED_VALUES_MAX = 200  # A longer list in `is_in` is compared only by its smallest and largest value.
 _DEPTH_MAX = 50  # The deepest nesting of &, | and ~ that is analyzed. Deeper parts rule out nothing.
-_MONOTONIC = ("dt.year", "dt.date", "dt.truncate")  # They keep the order of times, unless clocks are set back.
+_MONOTONIC = ("dt.year", "dt.date", "dt.truncate")  # These preserve order, except when clocks are set back.
 
 
 def may_match(filters: Sequence[Expression], schema: pa.Schema, ranges_of: RangesOf, *, blocks: int) -> list[bool]:
@@ -64,16 +65,16 @@ class _Outcomes(NamedTuple):
 class _Bounds:
     """The ranges of a column as arrays. `low` and `high` are null where they are unknown."""
 
-    def __init__(self, ranges: Sequence[ValueRange], kind: pa.DataType) -> None:
+    def __init__(self, ranges: Sequence[ValueRange], data_type: pa.DataType) -> None:
         self.may_have_nulls = np.array([block.may_have_nulls for block in ranges], bool)
         self.may_have_values = np.array([block.may_have_values for block in ranges], bool)
         self.is_constant = np.array([block.is_constant for block in ranges], bool)
-        self.may_have_nans = self.may_have_values & pa.types.is_floating(kind)  # Statistics ignore them.
-        if has_bounds(kind):
-            self.low = array_of_bounds([block.low for block in ranges], kind)
-            self.high = array_of_bounds([block.high for block in ranges], kind)
+        self.may_have_nans = self.may_have_values & pa.types.is_floating(data_type)  # Min/max statistics ignore NaN.
+        if has_bounds(data_type):
+            self.low = array_of_bounds([block.low for block in ranges], data_type)
+            self.high = array_of_bounds([block.high for block in ranges], data_type)
         else:
-            self.low = self.high = pa.nulls(len(ranges), kind)
+            self.low = self.high = pa.nulls(len(ranges), data_type)
             self.is_constant &= ~self.may_have_values
 
 
@@ -167,7 +168,7 @@ class _RangeEvaluator:
 
     def _listed(self, subject: Expression, listed: Sequence[object]) -> _Outcomes:
         values = [value for value in listed if value is not None]
-        if any(value != value for value in values):  # NaN has no place in the order.
+        if any(value != value for value in values):  # NaN cannot be compared with bounds.
             return self._unknown
         if len(values) <= _LISTED_VALUES_MAX:
             may_be_true: Mask = np.zeros(self._blocks, bool)
@@ -182,7 +183,7 @@ class _RangeEvaluator:
         return _Outcomes(true=may_be_true, false=self._unknown.false)
 
     def _prefixed(self, condition: Call, bounds: _Bounds) -> _Outcomes:
-        """Test `starts_with`. In sorted order, the texts with a prefix are consecutive, and the prefix comes first."""
+        """Test `starts_with`. Strings that share a prefix sort consecutively, starting at the prefix itself."""
         subject = condition.operands[0]
         prefix = Literal(condition.options["prefix"])
         starts_early_enough = self._may_be_ordered(subject, prefix) | ~self._at(condition, bounds.low).false
@@ -190,8 +191,8 @@ class _RangeEvaluator:
 
     def _bounds(self, name: str) -> _Bounds:
         if name not in self._known:
-            kind = value_type(self._schema.field(name).type)
-            self._known[name] = _Bounds(self._ranges_of(name, kind), kind)
+            data_type = value_type(self._schema.field(name).type)
+            self._known[name] = _Bounds(self._ranges_of(name, data_type), data_type)
         return self._known[name]
 
     def _at(self, condition: Expression, values: pa.Array) -> _Outcomes:

@@ -17,7 +17,7 @@ from jobrunner.dataset.scans.interface import PrunedSource, Scan, UnreadableSour
 from jobrunner.support.errors import BadInput
 from jobrunner.support.settings.structs import InputSection
 
-_HEAD_SPLIT_BYTES = 1 << 20  # A split that is read in this process is first copied.
+_HEAD_SPLIT_BYTES = 1 << 20  # Splits that are read in this process are kept small, because each is copied first.
 
 
 def open_splits(urls: Sequence[str], format: InputFormat, section: InputSection) -> Scan | None:
