@@ -14,10 +14,11 @@
 
 Kernels compute only row numbers from the keys. All other columns follow with `take`, so they can have any type.
 
-Only `sorting` knows about order. Joins and aggregates give their rows in any order that is the same in every attempt.
-If a later operation can observe it, the planner carries hidden columns that define the order, and sorts by them.
+Only `sorting` knows about order. Joins and aggregates give their rows in an arbitrary but deterministic order. If a
+later operation can observe that order, the planner carries hidden columns that define the order, and sorts by them.
 
-Each operator holds at most a few times `task().buffer_bytes`, or else `spare_bytes`, and spills the rest.
+Each operator holds at most a few times `task().buffer_bytes`, or `task().spare_bytes` if that is more, and spills the
+rest.
 
 These modules import pyarrow, so a submitter loads them only for a plan that has a schema.
 """

@@ -2,11 +2,12 @@
 
     rows ─► FoldRows ─► ByHash ─► shuffle ─► MergeGroups ─► one row for each group
 
-A reducer has one or two *states*, such as the sum and the count of a mean. They are columns, which can be folded again.
+To *fold* rows is to reduce them to one row per group. A reducer has one or two *states*, such as the sum and the count
+of a mean. States are columns of partial results, which can be folded again.
 
-Two reducers need all values of a group, so their values cross the shuffle in batches of their own. The reduce task
-turns those into states in bounded memory, however large a group is: `Distinct` by removing duplicates, and `Quantile`
-by sorting.
+`Distinct` and `Quantile` need all values of a group, so their values cross the shuffle in separate batches. The reduce
+task turns these into states in bounded memory, however large a group is: `Distinct` by removing duplicates, and
+`Quantile` by sorting.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -62,8 +63,8 @@ Fold = Literal["count", "sum", "min", "max", "first", "list", "top", "moments", 
 Floats = npt.NDArray[np.float64]
 
 _ROWS_PER_GROUP = 16
-_FOLDED_ROWS_MIN = 1 << 15  # A fold has a fixed cost, which many small files would each pay.
-_GROUP_BYTES = 32  # What folding needs for each row, besides the row itself.
+_FOLDED_ROWS_MIN = 1 << 15  # Small batches are collected up to this size, because each fold has a fixed cost.
+_GROUP_BYTES = 32  # The memory overhead of folding, per row.
 
 
 class StateColumn(msgspec.Struct, frozen=True):
@@ -81,7 +82,7 @@ class StateColumn(msgspec.Struct, frozen=True):
 
     @property
     def values_name(self) -> str:
-        """The name of the values in the batches of a distinct count or a quantile."""
+        """The name of the column that carries the raw values for a distinct count or a quantile."""
         return f"{self.name} values"
 
     def start(self, rows: pa.RecordBatch, groups: Groups) -> pa.Array:
@@ -175,7 +176,7 @@ class GroupingSpec(msgspec.Struct, frozen=True):
     states: tuple[StateColumn, ...] = ()
 
     def start(self, rows: pa.RecordBatch, *, are_distinct: bool = False) -> pa.RecordBatch:
-        """Fold input rows. With `are_distinct`, their keys are not compared, and each becomes a partial result."""
+        """Fold input rows. With `are_distinct`, skip grouping, and turn each row into its own partial result."""
         if not self.states:
             return rows if are_distinct else self.merge(rows)
         keys = selected(rows, self.keys)
@@ -223,26 +224,26 @@ class _PartialsBuffer:
         self._bytes_max = bytes_max
         self._held: list[pa.RecordBatch] = []
         self._bytes = 0
-        self._waiting: list[pa.RecordBatch] = []  # Input rows. The more groups there are, the more are folded at once.
+        self._waiting: list[pa.RecordBatch] = []  # Unfolded input rows. More are collected if there are many groups.
         self._waiting_bytes = 0
-        self._missing_rows = 0
+        self._rows_until_fold = 0
         self._unfolded_rows = 0  # The number of further rows to pass on without folding.
 
     def add(self, rows: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
-        """Fold input rows, and yield the partial results that there is no room for."""
+        """Add input rows, and yield any partial results that no longer fit in the buffer."""
         if self._unfolded_rows > 0:
             self._unfolded_rows -= len(rows)
             yield self._grouping.start(rows, are_distinct=True)
             return
         self._waiting.append(rows)
         self._waiting_bytes += rows.nbytes + _GROUP_BYTES * len(rows)
-        self._missing_rows -= len(rows)
+        self._rows_until_fold -= len(rows)
         is_full = self._waiting_bytes > self._bytes_max
-        if self._missing_rows > 0 and not is_full:
+        if self._rows_until_fold > 0 and not is_full:
             return
         count = sum(map(len, self._waiting))
         self._fold_waiting()
-        if is_full and len(self._held[-1]) > 0.9 * count:  # Keys hardly repeat, so folding does not pay.
+        if is_full and len(self._held[-1]) > 0.9 * count:  # Keys rarely repeat, so stop folding for a while.
             self._unfolded_rows = _ROWS_PER_GROUP * count
             yield from self._held
             self._held = []
@@ -258,7 +259,7 @@ class _PartialsBuffer:
         self._waiting = []
         self._waiting_bytes = 0
         self._hold(self._grouping.start(rows))
-        self._missing_rows = max(_FOLDED_ROWS_MIN, _ROWS_PER_GROUP * len(self._held[-1]))
+        self._rows_until_fold = max(_FOLDED_ROWS_MIN, _ROWS_PER_GROUP * len(self._held[-1]))
 
     def drain(self) -> list[pa.RecordBatch]:
         if self._waiting:
@@ -276,7 +277,7 @@ class _PartialsBuffer:
 
 
 class FoldRows(OnBatches, frozen=True):
-    """Partial results, and the values of the reducers that need them all."""
+    """Pre-aggregate rows before the shuffle. For `Distinct` and `Quantile`, also emit batches of the values."""
 
     grouping: GroupingSpec
 
@@ -301,7 +302,7 @@ class FoldRows(OnBatches, frozen=True):
             yield from buffer.drain()
 
     def _values(self, rows: pa.RecordBatch, state: StateColumn) -> pa.RecordBatch:
-        """Return the keys and the values that count for a distinct count or a quantile."""
+        """Return the keys and values for a distinct count or a quantile, without nulls or a quantile's NaNs."""
         column = rows.column(state.source)
         if state.fold == "quantile":
             floats = _as_floats(column)
@@ -323,7 +324,7 @@ class FoldRows(OnBatches, frozen=True):
 def _merged(
     partials: Iterable[pa.RecordBatch], grouping: GroupingSpec, source: StoredBatches, level: int = 0
 ) -> Iterator[pa.RecordBatch]:
-    """Fold partial results, and yield each group once. The size of `source` is an upper bound for theirs."""
+    """Fold partial results, and yield each group once. `source` is used only as an upper bound on their size."""
     bytes_max = task().buffer_bytes // 2
     if fits_in_memory(source):
         bytes_max = max(bytes_max, 2 * source.bytes)
@@ -339,7 +340,7 @@ def _merged(
 
 
 class MergeGroups(Operator, frozen=True):
-    """One row for each group, with its keys and `results`. Without keys there is exactly one row."""
+    """Merge partial results into one row per group. Without keys, the result is exactly one row."""
 
     grouping: GroupingSpec
     results: tuple[ResultColumn, ...] = ()
@@ -436,8 +437,8 @@ def _quantiles(
             yield unfinished.result()
         bounds = np.array(starts)
         numbers = numbers_of(batch.column(state.values_name))
-        low_rows, high_rows, shares = _neighbors(np.diff(bounds), state.argument)
-        quantiles = _between(numbers[bounds[:-1] + low_rows], numbers[bounds[:-1] + high_rows], shares)
+        low_rows, high_rows, weights = _neighbors(np.diff(bounds), state.argument)
+        quantiles = _between(numbers[bounds[:-1] + low_rows], numbers[bounds[:-1] + high_rows], weights)
         yield take(selected(batch, keys), bounds[:-1]), quantiles
         unfinished = _LongGroup(batch.slice(starts[-1]), keys, state)
     if unfinished is not None:
@@ -460,8 +461,8 @@ class _LongGroup:
             self._rows += len(batch)
 
     def result(self) -> tuple[pa.RecordBatch, Floats]:
-        low_rows, high_rows, shares = _neighbors(np.array([self._rows]), self._state.argument)
-        quantiles = _between(self._value_at(low_rows[0]), self._value_at(high_rows[0]), shares)
+        low_rows, high_rows, weights = _neighbors(np.array([self._rows]), self._state.argument)
+        quantiles = _between(self._value_at(low_rows[0]), self._value_at(high_rows[0]), weights)
         return selected(self._start, self._keys).slice(0, 1), quantiles
 
     def _value_at(self, row: int) -> Floats:
@@ -473,13 +474,13 @@ class _LongGroup:
 
 
 def _neighbors(sizes: Integers, fraction: float) -> tuple[Integers, Integers, Floats]:
-    """Return the rows on both sides of the quantile of each group, and how far it is from the lower one."""
+    """Return the rows just below and above each group's quantile, and the weight for interpolating between them."""
     positions = fraction * (sizes - 1)
     low_rows = positions.astype(np.int64)
     return low_rows, np.minimum(low_rows + 1, sizes - 1), positions - low_rows
 
 
-def _between(lows: Floats, highs: Floats, shares: Floats) -> Floats:
+def _between(lows: Floats, highs: Floats, weights: Floats) -> Floats:
     with np.errstate(invalid="ignore", over="ignore"):
-        interpolated = lows + (highs - lows) * shares
-    return np.where((shares == 0) | (lows == highs), lows, interpolated)
+        interpolated = lows + (highs - lows) * weights
+    return np.where((weights == 0) | (lows == highs), lows, interpolated)

@@ -26,8 +26,8 @@ Columns = dict[str, pa.Array]
 
 BYTE_STRINGS = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 _OFFSET_BYTES = 4
-_KERNEL_ROW_BYTES = 64  # What an index or a grouping needs for each row, besides copies of the row.
-_PIECE_BYTES_MIN = 1 << 14  # Smaller batches cost more than they save.
+_KERNEL_ROW_BYTES = 64  # The memory overhead per row of indexing or grouping, excluding copies of the row.
+_PIECE_BYTES_MIN = 1 << 14  # Below this size, the overhead per batch outweighs the memory saved.
 
 
 def columns_of(batch: pa.RecordBatch) -> Columns:
@@ -63,7 +63,7 @@ def where(batch: pa.RecordBatch, mask: Mask) -> pa.RecordBatch:
 
 
 def kept_rows(batch: pa.RecordBatch, mask: Mask, names: Iterable[str] | None = None) -> Iterator[pa.RecordBatch]:
-    """Yield the rows that a mask selects, keeping their origins. With `names`, it has only those columns."""
+    """Yield a batch of the rows that a mask selects, and record their origins. `names` selects columns."""
     rows = np.flatnonzero(mask)
     kept = batch
     if names is not None:
@@ -86,10 +86,10 @@ def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
 def _concatenated_column(parts: Sequence[pa.Array]) -> pa.Array:
     try:
         return pa.concat_arrays(parts)
-    except pa.ArrowInvalid:  # Arrow unites a dictionary neither with plain values nor if it has a null entry.
-        kind = parts[0].type
-        decoded = [conform(part, without_dictionaries(kind)) for part in parts]
-        return conform(pa.concat_arrays(decoded), kind)
+    except pa.ArrowInvalid:  # Arrow cannot concatenate dictionaries with plain arrays, or if they have null entries.
+        data_type = parts[0].type
+        decoded = [conform(part, without_dictionaries(data_type)) for part in parts]
+        return conform(pa.concat_arrays(decoded), data_type)
 
 
 def flattened(lists: pa.Array) -> tuple[pa.Array, Integers]:
@@ -116,26 +116,26 @@ def row_bytes(batch: pa.RecordBatch) -> Integers:
 
 
 def _value_bytes(column: pa.Array) -> Integers | int:
-    kind = column.type
+    data_type = column.type
     if isinstance(column, pa.ExtensionArray):
         return _value_bytes(column.storage)
-    if kind in BYTE_STRINGS:
+    if data_type in BYTE_STRINGS:
         return integers_of(pc.binary_length(column)) + _OFFSET_BYTES
-    if pa.types.is_struct(kind):
+    if pa.types.is_struct(data_type):
         return sum(map(_value_bytes, column.flatten()))
-    if pa.types.is_nested(kind) and not pa.types.is_union(kind):
+    if pa.types.is_nested(data_type) and not pa.types.is_union(data_type):
         items, lengths = flattened(column)
-        if contains_type(items.type, BYTE_STRINGS.__contains__):  # One row may have all the long values.
+        if contains_type(items.type, BYTE_STRINGS.__contains__):  # An average would hide rows with long strings.
             ends = np.concatenate([[0], np.cumsum(np.broadcast_to(_value_bytes(items), len(items)))])
             return np.diff(ends[np.cumsum(lengths)], prepend=0) + _OFFSET_BYTES
         return lengths * int(items.nbytes) // max(1, len(items)) + _OFFSET_BYTES
-    if pa.types.is_dictionary(kind):
+    if pa.types.is_dictionary(data_type):
         column = column.indices
     return int(column.nbytes // max(1, len(column)))
 
 
 def piece_bytes(per_buffer: int = 8) -> int:
-    """Return the size limit of a batch that an operator makes, of which `per_buffer` fit in the task's buffer."""
+    """Return the size limit for an operator's batches, such that `per_buffer` batches fit in the task's buffer."""
     return max(task().buffer_bytes // per_buffer, _PIECE_BYTES_MIN)
 
 
@@ -146,7 +146,7 @@ def fits_in_memory(stored: StoredBatches) -> bool:
 
 
 def cut(batch: pa.RecordBatch, sizes: Integers) -> Iterator[pa.RecordBatch]:
-    """Yield slices for an operator that needs `sizes` bytes of memory for the rows."""
+    """Slice a batch so that each slice can be processed in memory. `sizes` has the bytes that each row needs."""
     for piece in pieces(sizes, piece_bytes(per_buffer=2)):
         yield from sliced(batch, piece.start, piece.stop - piece.start)
 
@@ -158,7 +158,7 @@ def take_in_pieces(batch: pa.RecordBatch, rows: Integers, bytes_max: int) -> Ite
 
 
 def chunks(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[pa.RecordBatch, bool]]:
-    """Yield the rows in batches of about `bytes_max` at most, and say which one is the last."""
+    """Regroup rows into batches of up to about `bytes_max`, and yield (batch, is_last) pairs."""
     held: list[pa.RecordBatch] = []
     held_bytes = 0
     for batch, size in _limited(batches, bytes_max):
@@ -191,7 +191,7 @@ def _limited(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tupl
 
 
 def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.RecordBatch]:
-    """Cut and join batches to `size` rows. The last has fewer, and so may those with very large rows."""
+    """Regroup rows into batches of `size` rows. The last batch, or a batch of very large rows, may have fewer."""
     held: list[pa.RecordBatch] = []
     held_rows = held_bytes = 0
     for batch in batches:

@@ -53,7 +53,7 @@ from jobrunner.support.errors import Fatal
 T = TypeVar("T")
 
 _ITEM_BYTES = 24  # The memory for one item of a list while it is exploded, or as a Python value.
-_COMPUTED_VALUES_MAX = 1 << 21  # In one batch, however many columns are computed.
+_COMPUTED_VALUES_MAX = 1 << 21  # The limit on rows times computed columns in one batch.
 
 
 def shown_row(batch: pa.RecordBatch, row: int) -> dict[str, object]:
@@ -130,7 +130,7 @@ class ProjectColumns(operators.OnBatches, frozen=True):
 
 
 class RowsWhere(operators.OnBatches, frozen=True):
-    """The rows for which a condition is true. With `columns`, only those columns of them."""
+    """Keep the rows for which a condition is true. If `columns` is given, drop all other columns."""
 
     condition: Expression
     columns: tuple[str, ...] | None = None
@@ -151,12 +151,12 @@ class RowsWhere(operators.OnBatches, frozen=True):
             yield from kept_rows(batch, is_true(results), self.columns)
 
 
-def is_condition(kind: pa.DataType) -> bool:
-    return value_type(kind) in (pa.bool_(), pa.null())
+def is_condition(data_type: pa.DataType) -> bool:
+    return value_type(data_type) in (pa.bool_(), pa.null())
 
 
-def no_condition(expression: Expression, kind: pa.DataType) -> str:
-    return f"{expression} has the type {kind}, but a condition must be a boolean; write a comparison"
+def no_condition(expression: Expression, data_type: pa.DataType) -> str:
+    return f"{expression} has the type {data_type}, but a condition must be a boolean; write a comparison"
 
 
 class ExplodeRows(operators.OnBatches, frozen=True):
@@ -183,12 +183,12 @@ class ExplodeRows(operators.OnBatches, frozen=True):
             yield from derived(exploded, batch, rows[piece])
 
 
-def no_list(name: str, kind: pa.DataType) -> str:
-    return f"the column {name!r} must be a list, but it has the type {kind}"
+def no_list(name: str, data_type: pa.DataType) -> str:
+    return f"the column {name!r} must be a list, but it has the type {data_type}"
 
 
 def check_order(expressions: Iterable[Expression], schema: pa.Schema) -> None:
-    """Raise ExpressionError if the values of an expression would be ordered otherwise than by their categories."""
+    """Raise ExpressionError for a sort expression that is an ordered categorical, whose order would be ignored."""
     categorical = {field.name for field in schema if contains_type(field.type, is_ordered_categorical)}
     for expression in expressions:
         if categorical.intersection(columns_in(expression)):
@@ -198,7 +198,7 @@ def check_order(expressions: Iterable[Expression], schema: pa.Schema) -> None:
 
 
 class OrderCheck(operators.OnBatches, frozen=True):
-    """The `check_order` of batches whose schema the plan does not know."""
+    """Apply `check_order` at run time, to batches whose schema the plan does not know."""
 
     expressions: tuple[Expression, ...]
 
@@ -212,7 +212,7 @@ class OrderCheck(operators.OnBatches, frozen=True):
 
 
 class Widen(operators.OnBatches, frozen=True):
-    """Batches of exactly this schema, whose types hold those of the input. Missing columns are null."""
+    """Convert batches to `schema`, whose types are at least as wide as the input's. Missing columns become null."""
 
     schema: pa.Schema
     method: str
@@ -231,7 +231,7 @@ class Widen(operators.OnBatches, frozen=True):
 def _with_results(
     batches: Iterator[pa.RecordBatch], compute: Callable[[Iterator[pa.RecordBatch]], Iterator[T]]
 ) -> Iterator[tuple[pa.RecordBatch, list[T]]]:
-    """Yield batches with the results of `compute`, which gives one for each row and may read ahead."""
+    """Yield each batch with its results from `compute`, which produces one result per row and may read ahead."""
     waiting: deque[pa.RecordBatch] = deque()
 
     def noted() -> Iterator[pa.RecordBatch]:
@@ -243,7 +243,7 @@ def _with_results(
     for first in results:
         batch = waiting.popleft()
         own_results = [first, *islice(results, len(batch) - 1)]
-        cursor = task_cursor()  # The cursor is at the last row, which a later failure must not blame.
+        cursor = task_cursor()  # Reset the cursor, so that a later failure is not attributed to the last row.
         cursor.leave()
         cursor.pinned = None
         yield batch, own_results
@@ -288,7 +288,7 @@ class FilterRows(operators.OnBatches, frozen=True):
 
 
 def _unchanged_rows(batches: Iterator[pa.RecordBatch]) -> Iterator[object]:
-    """Return rows for a function whose changes to them would be lost. Raises Fatal if it makes any."""
+    """Return the rows as dicts for a filter function. Raises Fatal if it modifies a row, as changes would be lost."""
 
     def checked_lists() -> Iterator[tuple[pa.RecordBatch, list[dict[str, object]]]]:
         for batch in operators.small_batches(batches):
@@ -303,9 +303,9 @@ def _unchanged_rows(batches: Iterator[pa.RecordBatch]) -> Iterator[object]:
 
 
 class EncodeKey(operators.OnBatches, frozen=True):
-    """Add a binary column that stands for the result of a key function, as for records without a schema.
+    """Add a binary column with the results of a key function, encoded as for records without a schema.
 
-    Its order is that of `sort` if `descending` is given, and otherwise that of `distinct`.
+    The keys are encoded for `sort` if `descending` is given, and otherwise for `distinct`.
     """
 
     name: str
@@ -325,7 +325,7 @@ class EncodeKey(operators.OnBatches, frozen=True):
 
 
 class EncodeColumns(operators.OnBatches, frozen=True):
-    """Replace columns by byte strings that compare as their values do: for nested or incompatible numeric types."""
+    """Replace key columns of nested or incompatible numeric types with byte strings that compare like the values."""
 
     names: tuple[str, ...]
 
@@ -342,7 +342,7 @@ class EncodeColumns(operators.OnBatches, frozen=True):
 
 
 class ToBatches(operators.Operator, frozen=True):
-    """Batches of a declared schema, made of rows."""
+    """Convert Python rows to batches of a declared schema."""
 
     schema: pa.Schema
     method: str
@@ -359,7 +359,7 @@ class ToBatches(operators.Operator, frozen=True):
 
 
 class ConformBatches(operators.OnBatches, frozen=True):
-    """Batches of a declared schema, made of those that a function has returned."""
+    """Convert the batches that a function has returned to its declared schema."""
 
     schema: pa.Schema
     method: str

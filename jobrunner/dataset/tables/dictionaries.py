@@ -1,4 +1,4 @@
-"""Late decoding: text that Parquet stores as a dictionary stays one until its rows have been filtered or grouped."""
+"""Late decoding: dictionary-encoded Parquet strings stay encoded until their rows have been filtered or grouped."""
 
 from collections.abc import Iterator
 
@@ -16,7 +16,7 @@ from jobrunner.engine.functions.context import task
 
 
 class DecodeText(OnBatches, frozen=True):
-    """Let the stage's source give these columns as dictionaries, in any of its batches, and decode them here."""
+    """Allow the stage's source to leave these columns dictionary-encoded, and decode them here."""
 
     names: tuple[str, ...]
 
@@ -24,12 +24,12 @@ class DecodeText(OnBatches, frozen=True):
         task().scan_hints.encoded = self.names
         for batch in items:
             present = set(batch.schema.names).intersection(self.names)
-            texts = {name: decoded(batch.column(name)) for name in present}
-            yield from derived(with_columns(batch, texts), batch)
+            strings = {name: decoded(batch.column(name)) for name in present}
+            yield from derived(with_columns(batch, strings), batch)
 
 
 def with_late_decoding(operators: tuple[Operator, ...], names: tuple[str, ...]) -> tuple[Operator, ...]:
-    """Add a `DecodeText` to the operators of a scan with these text columns, if some can work on dictionaries."""
+    """Insert a `DecodeText` after the leading operators, if any, that can process the columns `names` encoded."""
     end = 0
     for position, operator in enumerate(operators):
         if operator.functions or not _keeps_dictionaries(operator, set(names)):
@@ -42,7 +42,7 @@ def with_late_decoding(operators: tuple[Operator, ...], names: tuple[str, ...]) 
 
 
 def _keeps_dictionaries(operator: Operator, names: set[str]) -> bool:
-    """Return whether the encoding of these columns affects the type of no other column of the result."""
+    """Return whether an operator can take these columns encoded without changing the type of any other column."""
     if isinstance(operator, ProjectColumns):
         return all(
             (isinstance(output, Column) and output.name == name) or names.isdisjoint([name, *columns_in(output)])

@@ -19,7 +19,7 @@ from jobrunner.engine.shuffle.kernels.partition import mix, partition_of
 
 Part = tuple[int, pa.RecordBatch]
 
-LEVELS_MAX = 3  # How often the input of one task is divided into buckets.
+LEVELS_MAX = 3  # The maximum recursion depth when a task's input is divided into buckets.
 _SPLIT = f"{HIDDEN}split"
 _BUCKETS_MAX = 64
 _BRANCH_SHIFT = 60  # A position has the branch in its top bits, then the task, and then the row.
@@ -47,7 +47,7 @@ def broadcast(edges: Sequence[int]) -> Edges:
 
 
 class LoadBatches(Operator, frozen=True):
-    """The batches that the stage's parents have stored for this task."""
+    """Yield the batches that the stage's parents have stored for this task."""
 
     takes = "stored"
     gives = "batches"
@@ -62,7 +62,7 @@ class Partitioner(Operator, frozen=True):
 
 
 class StoreBatches(Partitioner, frozen=True):
-    """All batches in one partition, in order."""
+    """Send all batches to one partition, in order."""
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         return ((0, batch) for batch in items)
@@ -170,9 +170,9 @@ class CountRows(CountRecords, frozen=True):
 
 
 class RowNumbers(Operator, frozen=True):
-    """An operator that knows the number of each row in the whole dataset, however that is divided into tasks.
+    """The base of operators that need each row's index in the whole dataset, regardless of the number of tasks.
 
-    `edges` are the broadcast edges with the counts of each branch, of which this task reads number `branch`.
+    `edges` are the broadcast edges with the row counts of each branch. `branch` is the index of this task's branch.
     """
 
     edges: tuple[int, ...]
@@ -188,7 +188,7 @@ class RowNumbers(Operator, frozen=True):
 
 
 class EvenRanges(RowNumbers, frozen=True):
-    """Partitions of consecutive rows, whose sizes differ by at most one row."""
+    """Divide the rows into consecutive partitions whose sizes differ by at most one row."""
 
     takes = "batches"
     gives = "partitioned"
@@ -213,7 +213,7 @@ def _random_words(seed: int, numbers: Integers) -> Words:
 
 
 class ByRandomKey(RowNumbers, frozen=True):
-    """Pairs with distinct random keys, as decided by the seed and each record's number."""
+    """Give each record a unique pseudorandom key, which depends only on the seed and the record's index."""
 
     seed: int
 
@@ -268,7 +268,7 @@ class SampleRows(SampleRecords, frozen=True):
 
 
 class HeadRows(OnBatches, frozen=True):
-    """The first `count` rows after `offset` others."""
+    """Skip `offset` rows, and yield the next `count`."""
 
     count: int
     offset: int = 0
@@ -276,7 +276,7 @@ class HeadRows(OnBatches, frozen=True):
     stops_early = True
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        start = self.offset  # `start` and `stop` count from the start of the next batch.
+        start = self.offset  # `start` and `stop` are relative to the next batch.
         stop = start + self.count
         while stop > start and (batch := next(items, None)) is not None:
             if start < len(batch):

@@ -36,7 +36,7 @@ from jobrunner.dataset.tables.keys import (
 )
 from jobrunner.support.errors import Fatal
 
-# The mean is relative to one of the values, so that it loses no digits if they are large and close together.
+# "mean" is relative to "origin", one of the group's values, to keep precision for large values that are close together.
 MOMENTS = pa.struct(dict.fromkeys(("count", "origin", "mean", "squared_deviations"), pa.float64()))
 
 _INT64 = np.iinfo(np.int64)
@@ -44,7 +44,7 @@ _ROW_DIGITS = 19  # A sum of up to 2**63 values has at most this many more digit
 
 
 def count(column: pa.Array | None, groups: Groups) -> pa.Array:
-    """Count the values, or without a column the rows."""
+    """Count the non-null values of each group, or its rows if `column` is None."""
     if column is None or (valid := validity(decoded(column))) is None:
         return number_column(groups.sizes)
     return number_column(np.bincount(groups.ids[valid], minlength=len(groups.first_rows)))
@@ -59,30 +59,30 @@ def _present(values: Integers, valid: Mask | None) -> Integers:
 # --- sums ------------------------------------------------------------------------------------------------------------
 
 
-def sum_type(kind: pa.DataType) -> pa.DataType:
+def sum_type(data_type: pa.DataType) -> pa.DataType:
     """Return a type in which no sum of these numbers or durations can overflow, or else the widest decimal."""
-    kind = value_type(kind)
-    if pa.types.is_floating(kind):
+    data_type = value_type(data_type)
+    if pa.types.is_floating(data_type):
         return pa.float64()
-    if not pa.types.is_decimal(kind):
+    if not pa.types.is_decimal(data_type):
         return pa.decimal128(DIGITS_MAX, 0)
-    if kind.precision + _ROW_DIGITS <= DIGITS_MAX:
-        return pa.decimal128(DIGITS_MAX, kind.scale)
-    return pa.decimal256(WIDE_DIGITS_MAX, kind.scale)
+    if data_type.precision + _ROW_DIGITS <= DIGITS_MAX:
+        return pa.decimal128(DIGITS_MAX, data_type.scale)
+    return pa.decimal256(WIDE_DIGITS_MAX, data_type.scale)
 
 
-def total(column: pa.Array, groups: Groups, kind: pa.DataType) -> pa.Array:
-    """Add the values. `kind` is their `sum_type`, or int64 for counts."""
+def total(column: pa.Array, groups: Groups, data_type: pa.DataType) -> pa.Array:
+    """Sum the values of each group. `data_type` is their `sum_type`, or int64 for counts."""
     column = decoded(column)
     size = len(groups.first_rows)
     valid = validity(column)
     has_values = None
     if valid is not None:
         has_values = np.bincount(groups.ids[valid], minlength=size) > 0
-    if kind == pa.float64():
-        return array_of(np.bincount(groups.ids, float_values(column), size), kind, has_values)
+    if data_type == pa.float64():
+        return array_of(np.bincount(groups.ids, float_values(column), size), data_type, has_values)
     words = _signed_words(column)
-    width = kind.bit_width // 64
+    width = data_type.bit_width // 64
     low = np.ascontiguousarray(words[:, 0])
     is_narrow = pa.types.is_decimal(column.type) and column.type.precision <= WORD_DIGITS
     if (is_narrow or fit_one_word(words)) and _largest_magnitude(low) * len(words) <= _INT64.max:
@@ -91,12 +91,13 @@ def total(column: pa.Array, groups: Groups, kind: pa.DataType) -> pa.Array:
             sums += low.sum()
         else:
             np.add.at(sums, groups.ids, low)
-        return array_of(_widened(sums[:, np.newaxis], width), kind, has_values)
-    is_widest = kind.bit_width == 256 and words.shape[1] == width  # Only such a sum can need a further word.
-    sums = _long_sums(_widened(words, width + is_widest), groups)
+        return array_of(_widened(sums[:, np.newaxis], width), data_type, has_values)
+    # Sums of the widest type get an extra word, to detect overflow.
+    is_widest = data_type.bit_width == 256 and words.shape[1] == width
+    sums = _multiword_sums(_widened(words, width + is_widest), groups)
     if is_widest and not fit_one_word(sums[:, -2:]):
-        raise Fatal(f"aggregate: a sum overflows {kind}; cast the values to float64")
-    return array_of(sums[:, :width], kind, has_values)
+        raise Fatal(f"aggregate: a sum overflows {data_type}; cast the values to float64")
+    return array_of(sums[:, :width], data_type, has_values)
 
 
 def _signed_words(column: pa.Array) -> Integers:
@@ -111,7 +112,7 @@ def _largest_magnitude(numbers: Integers) -> int:
 
 
 def _widened(words: Integers, width: int) -> Integers:
-    """Return the same numbers with `width` words each. If that is fewer, they must fit."""
+    """Sign-extend or truncate numbers to `width` words each. The numbers must fit in that width."""
     kept = min(width, words.shape[1])
     result = np.empty((len(words), width), np.int64)
     result[:, :kept] = words[:, :kept]
@@ -119,8 +120,8 @@ def _widened(words: Integers, width: int) -> Integers:
     return result
 
 
-def _long_sums(words: Integers, groups: Groups) -> Integers:
-    """Add numbers of several words as digits of 32 bits, which leaves room for the carries of 2**31 rows."""
+def _multiword_sums(words: Integers, groups: Groups) -> Integers:
+    """Sum multiword integers in 32-bit limbs, which leaves room for the carries of 2**31 rows."""
     digits = words.view(np.uint32)
     size = len(groups.first_rows)
     result = np.empty((size, digits.shape[1]), np.uint32)
@@ -139,24 +140,24 @@ class SumOverflow(ArithmeticError):
         self.unscaled = unscaled
 
 
-def narrowed(sums: pa.Array, kind: pa.DataType) -> pa.Array:
+def narrowed(sums: pa.Array, data_type: pa.DataType) -> pa.Array:
     """Convert sums to float64, int64, a duration or a decimal of the same scale. Raises SumOverflow."""
-    if kind == pa.float64():
+    if data_type == pa.float64():
         return sums
     words = words_of(sums)
     allowed = range(_INT64.min, _INT64.max + 1)
-    if pa.types.is_decimal(kind):
-        allowed = range(1 - 10**kind.precision, 10**kind.precision)
+    if pa.types.is_decimal(data_type):
+        allowed = range(1 - 10**data_type.precision, 10**data_type.precision)
     is_long = (words[:, 1:] != words[:, :1] >> 63).any(axis=1)
     for row in np.flatnonzero(is_long).tolist():
         unscaled = int.from_bytes(words[row].tobytes(), "little", signed=True)
         if unscaled not in allowed:
             raise SumOverflow(row, unscaled)
-    return array_of(_widened(words, kind.bit_width // 64), kind, validity(sums))
+    return array_of(_widened(words, data_type.bit_width // 64), data_type, validity(sums))
 
 
 def moments(column: pa.Array, groups: Groups) -> pa.Array:
-    """Return the `MOMENTS` of float64 values, or of earlier results.
+    """Return the `MOMENTS` of each group, from float64 values or from partial `MOMENTS`.
 
     Source: Chan, Golub and LeVeque, Updating Formulae and a Pairwise Algorithm for Computing Sample Variances, 1979.
     """
@@ -180,7 +181,7 @@ def moments(column: pa.Array, groups: Groups) -> pa.Array:
 
 
 def mean_durations(sums: pa.Array, counts: Integers, *, unit: str, kind: pa.DataType) -> pa.Array:
-    """Divide sums in `unit`, and round them to the unit of `kind`. Raises SumOverflow."""
+    """Divide sums of durations in `unit` by their counts, rounding to the unit of type `kind`. Raises SumOverflow."""
     factor = 1_000 ** (UNITS.index(kind.unit) - UNITS.index(unit))
     means = np.zeros(len(counts), np.int64)
     for row, (total, count) in enumerate(zip(python_values(sums), counts.tolist(), strict=True)):
@@ -195,30 +196,30 @@ def mean_durations(sums: pa.Array, counts: Integers, *, unit: str, kind: pa.Data
 
 
 def _sort_ranks(column: pa.Array, *, is_largest: bool) -> Integers:
-    """Return numbers that are lowest for the smallest or for the largest values, and highest for NaN."""
+    """Return ranks for sorting in ascending order, or in descending order with `is_largest`. NaN is always last."""
     numbers = ranks(column)
     if is_largest:
         numbers = ~numbers
-    has_nan = _holds_nan(column)
+    has_nan = _contains_nan(column)
     if has_nan.any():
         return np.where(has_nan, _INT64.max, numbers)
     return numbers
 
 
-def _holds_nan(column: pa.Array) -> Mask:
+def _contains_nan(column: pa.Array) -> Mask:
     if pa.types.is_floating(value_type(column.type)):
         return np.isnan(float_values(decoded(column)))
     has_nan = np.zeros(len(column), np.bool_)
     if is_list(column.type):
         items, rows = list_items(column)
-        has_nan[rows[_holds_nan(items)]] = True
+        has_nan[rows[_contains_nan(items)]] = True
     return has_nan
 
 
 def largest(column: pa.Array, groups: Codes, count: int) -> pa.Array:
     """List the largest values of each group in descending order. NaN is listed only if there is no other value."""
     rows = _present(np.arange(len(column)), validity(decoded(column)))
-    has_nan = _holds_nan(column)[rows]
+    has_nan = _contains_nan(column)[rows]
     if has_nan.any():
         has_others = np.bincount(groups.numbers[rows[~has_nan]], minlength=groups.limit) > 0
         rows = rows[~(has_nan & has_others[groups.numbers[rows]])]
@@ -236,7 +237,10 @@ def largest(column: pa.Array, groups: Codes, count: int) -> pa.Array:
 
 
 def _may_be_lowest(numbers: Integers, groups: Codes, count: int) -> Mask:
-    """Rule out most numbers without sorting. Each group's bound is the largest minimum of `count` subsets."""
+    """Return a mask of the candidates for the `count` lowest numbers of each group, without sorting.
+
+    Each group is divided into `count` subsets. A number that exceeds the minima of all subsets cannot qualify.
+    """
     if count * groups.limit > len(numbers):
         return np.ones(len(numbers), np.bool_)
     minima = np.full(count * groups.limit, _INT64.max)
@@ -246,7 +250,7 @@ def _may_be_lowest(numbers: Integers, groups: Codes, count: int) -> Mask:
 
 
 def extreme(column: pa.Array, groups: Groups, *, is_largest: bool) -> pa.Array:
-    """Choose the first of the smallest or of the largest values. NaN is chosen only if there is no other."""
+    """Return each group's minimum or maximum. The first of equal values wins, and NaN only if all values are NaN."""
     numbers = _sort_ranks(column, is_largest=is_largest)
     valid = validity(decoded(column))
     rows, ids, numbers = (_present(values, valid) for values in (np.arange(len(column)), groups.ids, numbers))

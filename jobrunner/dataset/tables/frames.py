@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def in_format(batch: pa.RecordBatch, batch_format: str) -> object:
-    """Return the argument of a function. A frame or an array is a copy, which the function may modify."""
+    """Convert a batch to `batch_format`. Data frames and NumPy arrays are copies, which the function may modify."""
     if batch_format == "pandas":
         return to_frame(pa.Table.from_batches([batch])).copy()
     if batch_format == "numpy":
@@ -64,9 +64,9 @@ def _to_numpy(column: pa.Array) -> np.ndarray:
     return array
 
 
-def _has_nested_times(kind: pa.DataType) -> bool:
+def _has_nested_times(data_type: pa.DataType) -> bool:
     """Return whether a type nests times, which pyarrow converts to integers (in structs and maps) or to naive times."""
-    return bool(kind.num_fields) and contains_type(kind, lambda inner: hasattr(value_type(inner), "unit"))
+    return bool(data_type.num_fields) and contains_type(data_type, lambda inner: hasattr(value_type(inner), "unit"))
 
 
 def _objects(column: pa.Array | pa.ChunkedArray) -> np.ndarray:
@@ -75,12 +75,12 @@ def _objects(column: pa.Array | pa.ChunkedArray) -> np.ndarray:
     except NoPythonValue:
         if not find_spec("pandas") or contains_type(column.type, pa.time64("ns").equals):
             raise
-        values = column.to_pylist()  # The timestamps and durations of pandas have nanoseconds.
+        values = column.to_pylist()  # This returns pandas objects, which keep nanoseconds.
     return np.fromiter(values, object, len(column))
 
 
 def _loses_values(column: pa.Array) -> bool:
-    """Return whether pyarrow's own conversion would make floats of integers, or bytes of UUIDs."""
+    """Return whether pyarrow's own conversion would turn integers into floats, or UUIDs into bytes."""
     if pa.types.is_struct(column.type):
         return any(map(_loses_values, column.flatten()))
     if pa.types.is_map(column.type):
@@ -92,9 +92,9 @@ def _loses_values(column: pa.Array) -> bool:
 
 
 def batches_in(result: object, schema: pa.Schema | None) -> Iterator[pa.RecordBatch]:
-    """Yield copies of the batches in the result of a function, which may reuse its memory. Raises Fatal.
+    """Yield a function's result as batches. They are copies, because the function may reuse its memory. Raises Fatal.
 
-    Python objects in it are converted to the types of a declared `schema`.
+    Python objects in the result are converted to the types of a declared `schema`.
     """
     types = {field.name: field.type for field in schema or ()}
     try:
@@ -149,7 +149,7 @@ def _column(name: str, values: object, target: pa.DataType | None = None) -> pa.
     if isinstance(values, np.ndarray) and values.ndim == 1 and values.dtype.kind in "biufmM":
         column = pa.array(values)
         if isinstance(column.type, pa.TimestampType) and isinstance(target, pa.TimestampType):
-            return column.view(pa.timestamp(column.type.unit, target.tz))  # numpy has no zones, and gets times in UTC.
+            return column.view(pa.timestamp(column.type.unit, target.tz))  # NumPy times have no zone, and are in UTC.
         return column
     if hasattr(values, "__arrow_c_stream__"):  # A chunked array, or a series.
         return pa.chunked_array(values).combine_chunks()

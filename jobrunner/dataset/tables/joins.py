@@ -4,7 +4,7 @@
                 left ──► ByHash ─┴─► shuffle ─► ShuffleJoin               left ─────────────► BroadcastHashJoin
 
 If the right side of a shuffle join exceeds the task's memory, both sides are divided into buckets on disk. A bucket
-that is still too large has a hot key. Its right rows are indexed in chunks, and its left rows are read once for each.
+that is still too large has a hot key. Its right rows are indexed in chunks, and its left rows are read once per chunk.
 A broadcast side that turns out to be large stays on disk, and is read once for each chunk of left rows.
 
 Source: Kitsuregawa, Tanaka and Moto-oka, Application of Hash to Data Base Machine and Its Architecture, 1983.
@@ -61,7 +61,7 @@ _PROBES_PER_VALUE = 8
 class HashJoin(msgspec.Struct, frozen=True):
     """A join of sides whose keys have the same types. The result has the columns of `left` and then of `right`.
 
-    In an outer join, the left keys are among those columns. A right row without a match has its own key there.
+    In an outer join, the left keys are among those columns. For an unmatched right row, they contain the right key.
     """
 
     how: How
@@ -76,7 +76,7 @@ class HashJoin(msgspec.Struct, frozen=True):
 
 
 class _ArrayIndex:
-    """Numbers in [0, size) for distinct integers, in an array that covers their range."""
+    """Maps distinct integers to ids in [0, size), using a lookup array that covers their range."""
 
     def __init__(self, values: Integers, *, low: int, span: int) -> None:
         is_used = np.zeros(span, np.bool_)
@@ -88,15 +88,15 @@ class _ArrayIndex:
         self.size = len(used)
 
     def find(self, values: Integers) -> Integers:
-        offsets = (values - self._low).view(np.uint64)  # Smaller values wrap around.
+        offsets = (values - self._low).view(np.uint64)  # Values below the range wrap around to large offsets.
         np.minimum(offsets, np.uint64(len(self._table) - 1), out=offsets)
         return self._table.take(offsets.view(np.int64)).astype(np.int64)
 
 
 class _HashIndex:
-    """Numbers in [0, size) for distinct integers: the ranks of their hashes, whose high bits say where to search.
+    """Maps distinct integers to ids in [0, size): the ranks of their hashes, which are bucketed by their high bits.
 
-    pyarrow has no hash table that outlives a call.
+    This class is needed because pyarrow cannot reuse a hash table across calls.
     """
 
     def __init__(self, values: Integers) -> None:
@@ -131,14 +131,14 @@ def _integer_index(values: Integers) -> _ArrayIndex | _HashIndex:
 
 
 class _ValueIndex:
-    """Numbers in [0, size) for the distinct values of a result of `comparable`."""
+    """Maps the distinct values of a column from `comparable` to ids in [0, size)."""
 
     def __init__(self, column: pa.Array) -> None:
         present = column.drop_null()
         keys = fingerprints([present])
         self._index = _integer_index(keys)
         self.size = self._index.size
-        self._values: pa.Array | None = None  # The values by number. None for int64, which is its own fingerprint.
+        self._values: pa.Array | None = None  # The values by id. None for int64, whose hashes cannot collide.
         if column.type == pa.int64():
             return
         numbers = self._index.find(keys)
@@ -150,7 +150,7 @@ class _ValueIndex:
             self.size = len(self._values)
 
     def find(self, column: pa.Array) -> Integers:
-        """Return the number of each value, or _MISSING."""
+        """Return the id of each value, or _MISSING."""
         has_collisions = self.size > self._index.size
         if self._values is None:
             numbers = self._index.find(stored(column, np.dtype(np.int64)))
@@ -169,7 +169,7 @@ class _ValueIndex:
 
 
 class _KeyIndex:
-    """Numbers in [0, size) for the distinct keys of a batch. A key with a null has none."""
+    """Maps the distinct keys of a batch to ids in [0, size). A key that contains a null maps to _MISSING."""
 
     def __init__(self, batch: pa.RecordBatch, keys: Sequence[str]) -> None:
         self._columns = [_ValueIndex(comparable(batch.column(name))) for name in keys]
@@ -191,20 +191,23 @@ class _KeyIndex:
 
 
 class _HashTable:
-    """Right rows in memory. The rows with key number N are `rows[starts[N]:][:counts[N]]`, or else only `rows[N]`."""
+    """The right side of a join, indexed in memory.
+
+    The rows with key id N are `_rows[_starts[N]:][:_counts[N]]`, or just `_rows[N]` if all keys are unique.
+    """
 
     def __init__(self, matching: HashJoin, right: pa.RecordBatch) -> None:
         self._matching = matching
         self._index = _KeyIndex(right, matching.right_keys)
         self._keys = [right.column(name) for name in matching.right_keys]
         self._right = selected(right, matching.right.names)
-        self._is_key_matched = np.zeros(self._index.size + 1, np.bool_)  # Index -1, for _MISSING, is the last.
+        self._is_key_matched = np.zeros(self._index.size + 1, np.bool_)  # The extra entry is for _MISSING (-1).
         if matching.how in ("semi", "anti"):
             return
         numbers = self._index.numbers
         with_key = np.flatnonzero(numbers != _MISSING)
         self._is_unique = len(with_key) == self._index.size
-        # Both get one more entry, so that unmatched rows have something to point to.
+        # Both arrays get an extra entry, which serves as a placeholder for unmatched left rows.
         self._rows = np.zeros(len(with_key) + 1, np.int64)
         self._row_bytes = np.append(row_bytes(self._right), 0)
         if self._is_unique:
@@ -268,14 +271,14 @@ class _HashTable:
         starts = self._starts[numbers]
         counts = np.maximum(self._counts[numbers], 1)
         ends = np.cumsum(counts)
-        shifts = starts - (ends - counts)  # From a position in the result to one in `_rows`.
+        shifts = starts - (ends - counts)  # Adding these to result positions gives positions in `_rows`.
         for first in range(0, ends[-1], BATCH_ROWS):
             positions = np.arange(first, min(first + BATCH_ROWS, ends[-1]))
             owners = np.searchsorted(ends, positions, side="right")
             yield left_rows[owners], self._rows[positions + shifts[owners]]
 
     def unmatched_right(self) -> Iterator[pa.RecordBatch]:
-        """Yield what an outer join adds once all left rows have been looked up."""
+        """Yield the unmatched right rows of an outer join. Call it after all left rows have been looked up."""
         if self._matching.how != "outer":
             return
         rows = np.flatnonzero(~self._is_key_matched[self._index.numbers])
@@ -287,7 +290,7 @@ class _HashTable:
 def _joined(
     matching: HashJoin, left: Iterable[pa.RecordBatch], right: pa.RecordBatch | None
 ) -> Iterator[pa.RecordBatch]:
-    """Join with all right rows, of which there may be none."""
+    """Join left batches with a right side that fits in memory. `right` is None if that side is empty."""
     if right is None:
         for batch in left:
             yield from _left_only(matching, batch, np.zeros(len(batch), np.bool_))
@@ -309,7 +312,7 @@ def _left_only(matching: HashJoin, left: pa.RecordBatch, is_matched: Mask) -> It
 
 
 def _joined_in_chunks(matching: HashJoin, left: StoredBatches, right: StoredBatches) -> Iterator[pa.RecordBatch]:
-    """Join with right rows that do not fit in memory. It takes one bit for each left row."""
+    """Join with a right side that does not fit in memory, chunk by chunk. A bitmap tracks the matched left rows."""
     matched_bits: dict[int, Bytes] = {}  # By left batch.
     for chunk, _ in chunks(right, task().buffer_bytes // 2):
         table = _HashTable(matching, chunk)
@@ -346,9 +349,9 @@ def _joined_in_passes(matching: HashJoin, left: pa.RecordBatch, right: StoredBat
 
 
 class BroadcastHashJoin(OnBatches, frozen=True):
-    """A join with rows that every task receives. `edges` are the broadcast edges that carry them.
+    """A join whose right side is sent to every task, over the broadcast edges `edges`.
 
-    Unless they exceed `bytes_max`, a slot indexes them once for all its tasks of the stage.
+    Unless the right side exceeds `bytes_max`, a slot indexes it once for all its tasks of the stage.
     """
 
     matching: HashJoin
@@ -383,7 +386,7 @@ class ShuffleJoin(Operator, frozen=True):
 
     def _join(self, left: StoredBatches, right: StoredBatches, *, level: int) -> Iterator[pa.RecordBatch]:
         matching = self.matching
-        bytes_max = task().buffer_bytes // 2  # The index may be larger than the rows.
+        bytes_max = task().buffer_bytes // 2  # Leave room for the index, which may be larger than the rows.
         if fits_in_memory(right):
             yield from _joined(matching, left, concatenated(list(right)) if right.rows else None)
             return
@@ -395,6 +398,6 @@ class ShuffleJoin(Operator, frozen=True):
         lefts = spill_buckets(left, matching.left_keys, buckets=buckets, level=level)
         for left_bucket, right_bucket in zip(lefts, rights, strict=True):
             next_level = level + 1
-            if right_bucket.bytes > 0.9 * right.bytes:  # A hot key, which no hash divides.
+            if right_bucket.bytes > 0.9 * right.bytes:  # The bucket has a hot key, so rehashing would not split it.
                 next_level = LEVELS_MAX
             yield from self._join(left_bucket, right_bucket, level=next_level)

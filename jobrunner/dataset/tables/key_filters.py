@@ -2,9 +2,9 @@
 
     smaller side ─► CollectKeys ─► BuildKeyFilter (one task) ─► broadcast ─► ApplyKeyFilter, in the larger side's scan
 
-Each key becomes a *fingerprint* of 64 bits, which for a single integer or time is its value. Fingerprints in a narrow
-range make an exact bitmap, and others a Bloom filter. A filter also has the range of each key column, with which
-readers skip files and row groups. If there are too many keys, it has only the ranges.
+Each key becomes a *fingerprint* of 64 bits, which for a single integer or time is its value. Fingerprints are stored in
+an exact bitmap if their range is narrow, and otherwise in a Bloom filter. A filter also has the range of each key
+column, with which readers skip files and row groups. If there are too many keys, it has only the ranges.
 
 Source: Putze, Sanders and Singler, Cache-, Hash- and Space-Efficient Bloom Filters, 2007.
 """
@@ -31,16 +31,16 @@ from jobrunner.support.spec.file_counts import FILTERED
 KEYS_MAX = 1 << 24
 _FILTER_BYTES_MAX = 32 << 20
 _SKEW = 4  # A task may send this many times its share of KEYS_MAX.
-_BLOOM_BITS_PER_KEY = 16  # Then fewer than 1% of other keys pass.
+_BLOOM_BITS_PER_KEY = 16  # This gives a false positive rate below 1%.
 _BITMAP_BITS_PER_KEY = 256
-_CACHED_BITS = 1 << 23  # A bitmap of this size is fast however few keys it has.
+_CACHED_BITS = 1 << 23  # A bitmap up to this size fits in the CPU cache, so it is used even if it is sparse.
 _PATTERN_BITS = 12
-_TESTED_ROWS = 1 << 15  # The intermediate arrays then stay in the CPU cache.
+_SLICE_ROWS = 1 << 15  # Rows are tested in slices of this size, so that temporary arrays stay in the CPU cache.
 # If a larger share of a batch passes, copying those rows costs more than dropping the rest saves.
 _KEPT_SHARE_MAX = 0.8
-_UNTESTED_BATCHES = 7  # The number of batches that skip the filter after such a batch.
+_BYPASSED_BATCHES = 7  # The number of batches that skip the filter after such a batch.
 
-# The stages exchange batches of one column. It has one of these names, or else that of the key column that it bounds.
+# The stages exchange single-column batches with these column names. A key column's bounds use that column's name.
 _FINGERPRINTS = "fingerprints"
 _TOO_MANY = "too many"
 _BITMAP_START = "bitmap start"
@@ -58,18 +58,21 @@ _PATTERNS = _bit_patterns()
 
 
 class _BitSet(msgspec.Struct, frozen=True):
-    """A bitmap of the fingerprints from `start` on, whose last bit stays clear, or a Bloom filter of 2**N words."""
+    """A Bloom filter of 2**N words or, if `start` is set, a bitmap of the fingerprints from `start` on.
+
+    The last bit of a bitmap stays clear, because all fingerprints outside its range are mapped to that bit.
+    """
 
     words: Words
     start: int | None = None
 
     def _locate(self, keys: Integers) -> tuple[Integers, Words]:
-        """Return the word of each fingerprint, and its bits there."""
+        """Return the word index and the bit mask of each fingerprint."""
         if self.start is None:
             word_bits = len(self.words).bit_length() - 1
             hashes = (scattered(keys) >> np.uint64(64 - word_bits - _PATTERN_BITS)).view(np.int64)
             return hashes >> _PATTERN_BITS, _PATTERNS.take(hashes & (len(_PATTERNS) - 1), mode="wrap")
-        offsets = (keys - self.start).view(np.uint64)  # Smaller values wrap around.
+        offsets = (keys - self.start).view(np.uint64)  # Keys below `start` wrap around to large offsets.
         np.minimum(offsets, np.uint64(64 * len(self.words) - 1), out=offsets)
         return offsets.view(np.int64) >> 6, np.uint64(1) << (offsets & np.uint64(63))
 
@@ -79,8 +82,8 @@ class _BitSet(msgspec.Struct, frozen=True):
 
     def may_have(self, keys: Integers) -> Mask:
         may_match = np.empty(len(keys), np.bool_)
-        for start in range(0, len(keys), _TESTED_ROWS):
-            rows = slice(start, start + _TESTED_ROWS)
+        for start in range(0, len(keys), _SLICE_ROWS):
+            rows = slice(start, start + _SLICE_ROWS)
             places, bits = self._locate(keys[rows])
             may_match[rows] = self.words.take(places, mode="wrap") & bits == bits
         return may_match
@@ -94,40 +97,42 @@ def _columns_named(name: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.
     return (batch.column(0) for batch in batches if batch.schema.names == [name])
 
 
-def _has_range(kind: pa.DataType) -> bool:
+def _has_range(data_type: pa.DataType) -> bool:
     """Return whether a key type can prune by range. Floats cannot: NaN matches NaN, but statistics ignore it."""
-    is_time = pa.types.is_date(kind) or pa.types.is_timestamp(kind)
-    return bool(is_time or pa.types.is_integer(kind) or pa.types.is_decimal128(kind) or kind in BYTE_STRINGS)
+    is_time = pa.types.is_date(data_type) or pa.types.is_timestamp(data_type)
+    return bool(
+        is_time or pa.types.is_integer(data_type) or pa.types.is_decimal128(data_type) or data_type in BYTE_STRINGS
+    )
 
 
 def _widen(bounds: dict[str, pa.Array], name: str, column: pa.Array) -> None:
-    """Make `bounds[name]` the least and the greatest of its own values and those of a column."""
+    """Extend the [minimum, maximum] pair in `bounds[name]` to cover the values of a column."""
     extremes = pc.min_max(pa.chunked_array([column, bounds.get(name, column[:0])]))
     bounds[name] = pa.concat_arrays([pa.repeat(extremes[end], 1) for end in ("min", "max")])
 
 
 class CollectKeys(OnBatches, frozen=True):
-    """The fingerprints and bounds of keys without nulls, whose columns are named "0", "1" and so on."""
+    """Emit the fingerprints and bounds of a task's keys. The key columns have no nulls, and are named "0", "1", ..."""
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        room = min(KEYS_MAX, _SKEW * KEYS_MAX // task().stage_tasks)
+        keys_left = min(KEYS_MAX, _SKEW * KEYS_MAX // task().stage_tasks)
         bounds: dict[str, pa.Array] = {}
         for batch in filter(len, items):
             for field in batch.schema:
                 if _has_range(field.type):
                     _widen(bounds, field.name, batch.column(field.name))
-            if room >= 0:
+            if keys_left >= 0:
                 keys = fingerprints(batch.columns)
                 is_new = np.append(True, keys[1:] != keys[:-1])
-                room -= int(np.count_nonzero(is_new))
+                keys_left -= int(np.count_nonzero(is_new))
                 yield _named(_FINGERPRINTS, number_column(keys[is_new]))
-        if room < 0:
+        if keys_left < 0:
             yield _named(_TOO_MANY, pa.nulls(1))
         yield from map(_named, bounds, bounds.values())
 
 
 class BuildKeyFilter(Operator, frozen=True):
-    """The filter of all tasks' keys. It does not depend on their order."""
+    """Build one filter from the `CollectKeys` output of all tasks. The result is independent of the input order."""
 
     takes = "stored"
     gives = "batches"
@@ -200,7 +205,7 @@ class _KeyFilter:
 class ApplyKeyFilter(OnBatches, frozen=True):
     """Drop most rows whose `columns`, converted to `types`, are not in the filter of a broadcast edge.
 
-    prunes:          The columns are those of the stage's source, which need not read what is out of their range.
+    prunes:          The columns come directly from the stage's source, which may skip data outside the key ranges.
     precedes_groups: All rows of a key are kept or none, because an expression could fail on an incomplete group.
     """
 
@@ -218,17 +223,17 @@ class ApplyKeyFilter(OnBatches, frozen=True):
                 return
             for position, bounds in key_filter.bounds.items():
                 current.scan_hints.key_ranges += (KeyRange(self.columns[position], bounds.type, *bounds_of(bounds)),)
-        untested = 0
+        batches_to_bypass = 0
         for batch in filter(len, items):
-            if untested:
-                untested -= 1
+            if batches_to_bypass:
+                batches_to_bypass -= 1
                 yield batch
                 continue
             keys = list(map(conform, map(batch.column, self.columns), self.types))
             is_kept = key_filter.may_have(keys, checks_bounds=self.precedes_groups)
             kept = int(np.count_nonzero(is_kept))
             if kept > _KEPT_SHARE_MAX * len(batch) and not self.precedes_groups:
-                untested = _UNTESTED_BATCHES
+                batches_to_bypass = _BYPASSED_BATCHES
                 yield batch
             else:
                 current.count(FILTERED, len(batch) - kept)

@@ -1,9 +1,9 @@
 """Comparing, numbering and hashing the rows of key columns, with the rules of `functions/keys.py`.
 
 Each column is first reduced to integers, decimals or byte strings that compare as its values should: all NaNs are one
-value above infinity, -0.0 equals 0.0, and a time is its instant. Arrow's own kernels tell those values apart.
+value above infinity, -0.0 equals 0.0, and a time is its instant. Arrow's own kernels do not follow these rules.
 
-The rows of several columns then become one integer *code* each, so grouping and sorting work on a single array.
+The key columns of each row are then combined into one integer *code*, so grouping and sorting work on a single array.
 """
 
 from collections.abc import Sequence
@@ -34,14 +34,14 @@ from jobrunner.dataset.tables.batches import BYTE_STRINGS, concatenated, flatten
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
 
-_CODES_MAX = 1 << 32  # The limit for one column. Its product with the number of rows must fit in 63 bits.
+_CODES_MAX = 1 << 32  # The largest range of codes for one column. Multiplied by the row count, it must fit in 63 bits.
 _INT64_MAX = (1 << 63) - 1
-_HASHED_ROWS = 1 << 14  # The many intermediate arrays of a hash then stay in the CPU cache.
+_HASHED_ROWS = 1 << 14  # Rows are hashed in slices of this size, so that temporary arrays stay in the CPU cache.
 _ROWS_PER_CODE = 16
 _SIGN = np.int64(-1 << 63)
 _NULL_HASH = np.uint64(0x9E3779B97F4A7C15)
 _ODD_FACTOR = np.uint64(0xD6E8FEB86659FD93)
-_NAN_NUMBER = 0x7FF8000000000000  # What `comparable` makes of every NaN.
+_NAN_NUMBER = 0x7FF8000000000000  # The integer to which `comparable` maps every NaN.
 
 
 class SortKey(msgspec.Struct, frozen=True):
@@ -66,35 +66,35 @@ class Groups(msgspec.Struct, dict=True):
         return np.bincount(self.ids, minlength=len(self.first_rows))
 
 
-def is_comparable(kind: pa.DataType) -> bool:
+def is_comparable(data_type: pa.DataType) -> bool:
     """Return whether a type can be a key. These kernels compare the values of other types too, but slowly."""
-    kind = value_type(kind)
-    if isinstance(kind, pa.BaseExtensionType):
-        return is_comparable(kind.storage_type)
-    if pa.types.is_interval(kind):
+    data_type = value_type(data_type)
+    if isinstance(data_type, pa.BaseExtensionType):
+        return is_comparable(data_type.storage_type)
+    if pa.types.is_interval(data_type):
         return False
-    is_scalar = pa.types.is_primitive(kind) or pa.types.is_decimal(kind) or pa.types.is_null(kind)
-    return bool(is_scalar or pa.types.is_fixed_size_binary(kind) or kind in BYTE_STRINGS)
+    is_scalar = pa.types.is_primitive(data_type) or pa.types.is_decimal(data_type) or pa.types.is_null(data_type)
+    return bool(is_scalar or pa.types.is_fixed_size_binary(data_type) or data_type in BYTE_STRINGS)
 
 
 def comparable(column: pa.Array) -> pa.Array:
-    """Return int64, decimal128, decimal256 or byte strings with the equality, the order and the nulls of a column."""
-    kind = column.type
-    if kind == pa.int64() or kind in BYTE_STRINGS:
+    """Convert a column to int64, decimal128, decimal256 or byte strings, preserving equality, order and nulls."""
+    data_type = column.type
+    if data_type == pa.int64() or data_type in BYTE_STRINGS:
         return column
-    if pa.types.is_dictionary(kind):
+    if pa.types.is_dictionary(data_type):
         return comparable(column.dictionary_decode())
     if isinstance(column, pa.ExtensionArray):
         return comparable(column.storage)
-    if pa.types.is_decimal(kind):
-        if kind.bit_width < 128:
-            return column.cast(pa.decimal128(kind.precision, kind.scale))
+    if pa.types.is_decimal(data_type):
+        if data_type.bit_width < 128:
+            return column.cast(pa.decimal128(data_type.precision, data_type.scale))
         return column
-    if pa.types.is_fixed_size_binary(kind):
+    if pa.types.is_fixed_size_binary(data_type):
         return column.cast(pa.binary())
-    if pa.types.is_null(kind) or pa.types.is_boolean(kind):
+    if pa.types.is_null(data_type) or pa.types.is_boolean(data_type):
         return column.cast(pa.int64())
-    if not is_comparable(kind):
+    if not is_comparable(data_type):
         return encoded_keys(_nested_keys(column))
     return array_of(_ordered_numbers(column), pa.int64(), validity(column))
 
@@ -106,7 +106,7 @@ def encoded_keys(values: Sequence[object]) -> pa.Array:
 
 
 def _nested_keys(column: pa.Array) -> list[object]:
-    """Return tuples for lists, maps and structs. Their leaves are `comparable`, so Python can hold them all."""
+    """Convert lists, maps and structs to tuples. Leaves pass through `comparable`, so Python can represent them."""
     if pa.types.is_dictionary(column.type):
         return _nested_keys(column.dictionary_decode())
     if isinstance(column, pa.ExtensionArray):
@@ -126,19 +126,19 @@ def _nested_keys(column: pa.Array) -> list[object]:
 
 
 def _ordered_numbers(column: pa.Array) -> Integers:
-    kind = column.type
-    if pa.types.is_floating(kind):
-        floats = float_values(column) + 0.0  # The sum of -0.0 and 0.0 is 0.0.
+    data_type = column.type
+    if pa.types.is_floating(data_type):
+        floats = float_values(column) + 0.0  # Adding 0.0 turns -0.0 into 0.0.
         bits = floats.view(np.int64)
         bits[np.isnan(floats)] = _NAN_NUMBER
-        bits ^= (bits >> 63) & _INT64_MAX  # The magnitude of a negative float counts downwards.
+        bits ^= (bits >> 63) & _INT64_MAX  # Invert the magnitude bits of negative floats, so that they sort correctly.
         return bits
-    if kind == pa.uint64():
+    if data_type == pa.uint64():
         shifted: Integers = stored(column, np.dtype(np.int64)) ^ _SIGN
         return shifted
-    if pa.types.is_integer(kind):
-        return stored(column, numpy_type(kind)).astype(np.int64)
-    return stored(column, np.dtype(f"int{kind.bit_width}")).astype(np.int64, copy=False)
+    if pa.types.is_integer(data_type):
+        return stored(column, numpy_type(data_type)).astype(np.int64)
+    return stored(column, np.dtype(f"int{data_type.bit_width}")).astype(np.int64, copy=False)
 
 
 def float_values(column: pa.Array) -> npt.NDArray[np.float64]:
@@ -165,7 +165,7 @@ def fit_one_word(words: Integers) -> bool:
     if words.shape[1] == 1:
         return True
     signs = words[:, 0] >> 63
-    return all(np.array_equal(higher, signs) for higher in words.T[1:])  # NumPy is slow along a short axis.
+    return all(np.array_equal(higher, signs) for higher in words.T[1:])  # Word by word is faster in NumPy.
 
 
 def as_int64(column: pa.Array) -> Integers | None:
@@ -182,7 +182,7 @@ def as_int64(column: pa.Array) -> Integers | None:
 
 
 def ranks(column: pa.Array) -> Integers:
-    """Return numbers in the order of the values of a column. The numbers of nulls are arbitrary."""
+    """Return an integer for each row that sorts like the row's value. The integers for nulls are arbitrary."""
     column = comparable(column)
     numbers = as_int64(column)
     if numbers is None:
@@ -216,7 +216,7 @@ def _dictionary_codes(column: pa.Array, *, is_ordered: bool) -> Codes:
 
 
 def _dense_codes(numbers: Integers, order: Integers) -> Codes:
-    """Return the ranks of the distinct numbers, given the rows in their order.
+    """Return the dense rank of each number. `order` has the row indices that sort `numbers`.
 
     Sorting integers is several times as fast as Arrow's hash table, unless they have only a few values.
     """
@@ -229,7 +229,7 @@ def _dense_codes(numbers: Integers, order: Integers) -> Codes:
 
 
 def _compacted(codes: Codes) -> Codes:
-    """Return codes in the same order, whose limit is the number of distinct keys."""
+    """Renumber codes without gaps, preserving their order."""
     return _dense_codes(codes.numbers, stable_order(codes))
 
 
@@ -266,7 +266,8 @@ def _refined(codes: Codes, batch: pa.RecordBatch, keys: Sequence[SortKey], *, is
             codes = _compacted(codes)
             if codes.limit == len(batch):  # There are no ties left to break.
                 break
-        if codes.limit <= len(batch) < added.limit and _determines(codes, added):  # This saves the next sort.
+        # Skip a key that breaks no ties, because its wide range of codes would require another sort.
+        if codes.limit <= len(batch) < added.limit and _determines(codes, added):
             continue
         codes = Codes(codes.numbers * added.limit + added.numbers, codes.limit * added.limit)
     return codes
@@ -282,7 +283,7 @@ def _determines(codes: Codes, other: Codes) -> bool:
 def stable_order(codes: Codes) -> Integers:
     """Return the row numbers in the order of their codes. Equal codes keep their order."""
     rows = len(codes.numbers)
-    if codes.limit <= 1 << 16:  # numpy has a radix sort for these types.
+    if codes.limit <= 1 << 16:  # NumPy uses a radix sort for 8-bit and 16-bit integers.
         return np.argsort(codes.numbers.astype(np.min_scalar_type(codes.limit - 1)), kind="stable")
     row_bits = rows.bit_length()
     if codes.limit << row_bits > _INT64_MAX:
@@ -294,7 +295,7 @@ def stable_order(codes: Codes) -> Integers:
 
 
 def sort_order(batch: pa.RecordBatch, keys: Sequence[SortKey]) -> Integers:
-    """Return the row numbers in the order of the keys, which are not empty. The sort is stable."""
+    """Return the row numbers that stably sort a batch by one or more keys."""
     *leading, last = keys
     column = batch.column(last.name)
     numbers = None
@@ -302,7 +303,7 @@ def sort_order(batch: pa.RecordBatch, keys: Sequence[SortKey]) -> Integers:
         numbers = as_int64(comparable(column))
     if numbers is None or int(numbers.max()) - int(numbers.min()) < _CODES_MAX:
         return stable_order(row_codes(batch, keys))
-    # Ranking wide numbers, such as floats, takes a slow sort of its own. Their leading bits decide nearly all rows.
+    # Ranking wide numbers such as floats needs an extra sort. Instead, sort by their leading bits, and then fix ties.
     if last.descending:
         numbers = ~numbers
     codes = row_codes(batch, leading)
@@ -324,7 +325,7 @@ def sort_order(batch: pa.RecordBatch, keys: Sequence[SortKey]) -> Integers:
 
 
 def _equality_codes(batch: pa.RecordBatch, names: Sequence[str]) -> Codes:
-    """Return unordered codes. Numeric columns are compared first, and if few rows tie, other columns only for those."""
+    """Return unordered codes. If numeric columns distinguish most rows, other columns are compared only for ties."""
     keys = list(map(SortKey, names))
     cheap = [key for key in keys if pa.types.is_primitive(batch.column(key.name).type)]
     others = [key for key in keys if key not in cheap]
@@ -349,7 +350,7 @@ def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
     if not names:
         return Groups(np.zeros(rows, np.int64), np.zeros(1, np.int64))
     codes = _equality_codes(batch, names)
-    if codes.limit > rows // _ROWS_PER_CODE and (codes.numbers[1:] >= codes.numbers[:-1]).all():  # A sorted table.
+    if codes.limit > rows // _ROWS_PER_CODE and (codes.numbers[1:] >= codes.numbers[:-1]).all():  # Already sorted.
         starts = np.flatnonzero(np.append(True, codes.numbers[1:] != codes.numbers[:-1]))
         ids = np.zeros(rows, np.int64)
         ids[starts[1:]] = 1
@@ -402,7 +403,7 @@ def fingerprints(columns: Sequence[pa.Array]) -> Integers:
 
 
 def scattered(numbers: Integers) -> Words:
-    """Return a different word for each different number, with evenly distributed high bits. It is faster than `mix`."""
+    """Hash integers without collisions, with evenly distributed high bits. This is faster than `mix`."""
     words = numbers.view(np.uint64)
     hashes: Words = words >> np.uint64(32)
     hashes ^= words

@@ -6,9 +6,9 @@
     ByMergeKey  shuffles the new rows by key, and sends every task the ranges of their keys
     Search      reads the key and sequence columns of its share of the files that overlap those ranges
     Decide      joins these old rows with the new keys, sorts both together, and takes the first row of each key
-    Rewrite     reads the files that lose rows, and gives their other rows and the new rows that have won
+    Rewrite     reads the files with replaced or deleted rows, and emits their other rows and the winning new rows
 
-An edge carries several kinds of batches, which their hidden columns tell apart. The operators find the table in the
+An edge carries several kinds of batches, distinguished by their hidden columns. The operators find the table in the
 job's plan, so a job can be made before its output is known.
 """
 
@@ -77,7 +77,7 @@ from jobrunner.support.spec.file_counts import DELETED, INSERTED, MERGED, UPDATE
 
 _DELETES = f"{HIDDEN}deletes"  # A new row's `delete_if`, without nulls.
 _SEQUENCE = f"{HIDDEN}sequence"  # A new or an old row's `sequence_by`, with null for NaN.
-_FILE = f"{HIDDEN}file"  # The position of an old row's file times the number of tasks, plus the task that read it.
+_FILE = f"{HIDDEN}file"  # For an old row: file index * number of tasks + index of the task that read it.
 _ROW = f"{HIDDEN}row"  # An old row's position among the live rows of its file, or _KEPT_ROW.
 _RANGES = f"{HIDDEN}ranges"  # The only column of a batch with encoded KeyRanges.
 _HASHED = f"{HIDDEN}hashed_"
@@ -117,7 +117,7 @@ def _comparable_rows(batch: pa.RecordBatch, rule: MergeRule) -> pa.RecordBatch:
         return with_columns(batch, {_SEQUENCE: pa.nulls(len(batch))})
     sequence = batch.column(rule.sequence_by)
     if pa.types.is_floating(sequence.type):
-        # NaN often stands for a missing value, so like null it must lose against every real sequence.
+        # NaN often stands for a missing value, so treat it as null, which ranks below every other sequence value.
         sequence = pc.if_else(pc.is_nan(sequence), pa.nulls(len(batch), sequence.type), sequence)
     return with_columns(batch, {_SEQUENCE: sequence})
 
@@ -126,7 +126,7 @@ def _comparable_rows(batch: pa.RecordBatch, rule: MergeRule) -> pa.RecordBatch:
 
 
 class NewRecords(Operator, frozen=True):
-    """Batches with the table's types, as far as it has their columns, and with _DELETES and _SEQUENCE."""
+    """Convert new records to batches, using the table's types for known columns, and add _DELETES and _SEQUENCE."""
 
     rule: MergeRule
 
@@ -186,7 +186,7 @@ def _known_columns() -> KnownColumns | None:
 
 
 def _sequence_reader(rule: MergeRule) -> FieldReader:
-    """Return a reader that fails the job if no row has the sequence column, since they would all silently lose."""
+    """Return a reader that fails the job if no new row has the sequence column. Otherwise updates would be ignored."""
     return FieldReader("sequence_by", [name for name in [rule.sequence_by] if name is not None])
 
 
@@ -251,7 +251,8 @@ def _by_value(batch: pa.RecordBatch, on: Sequence[str]) -> Iterator[Part]:
         if pa.types.is_timestamp(column.type):
             column = column.cast(pa.timestamp("us", column.type.tz), safe=False)
         elif pa.types.is_decimal(column.type) or pa.types.is_integer(column.type):
-            whole = column.cast(pa.decimal256(76, 0), safe=False)  # The float for a fraction would depend on its scale.
+            # Drop the fraction, because its conversion to float would depend on the decimal's scale.
+            whole = column.cast(pa.decimal256(76, 0), safe=False)
             column = whole.cast(pa.float64(), safe=False)
         hashed[_HASHED + name] = column
     for partition, part in ByHash(tuple(hashed)).run(iter([with_columns(batch, hashed)])):
@@ -271,14 +272,14 @@ def _intervals(column: pa.Array, count: int) -> list[Interval]:
 
 
 def _coordinates(values: pa.Array) -> np.ndarray:
-    """Return floats whose distances resemble those of sorted values. For text, they are the first bytes that differ."""
+    """Map sorted values to floats with similar gaps. For strings, use the 8 bytes after their common prefix."""
     if pa.types.is_integer(values.type) or pa.types.is_decimal(values.type):
         return numbers_of(values.cast(pa.float64(), safe=False))
-    texts = values.cast(pa.large_binary())
-    pairs = zip(texts[0].as_py(), texts[-1].as_py(), strict=False)
+    strings = values.cast(pa.large_binary())
+    pairs = zip(strings[0].as_py(), strings[-1].as_py(), strict=False)
     shared = len(list(takewhile(lambda pair: pair[0] == pair[1], pairs)))
-    offsets = np.frombuffer(texts.buffers()[1], np.int64, len(texts) + 1, 8 * texts.offset)
-    data = np.append(np.frombuffer(texts.buffers()[2] or b"", np.uint8), np.uint8(0))
+    offsets = np.frombuffer(strings.buffers()[1], np.int64, len(strings) + 1, 8 * strings.offset)
+    data = np.append(np.frombuffer(strings.buffers()[2] or b"", np.uint8), np.uint8(0))
     positions = offsets[:-1, np.newaxis] + shared + np.arange(8)
     positions[positions >= offsets[1:, np.newaxis]] = -1  # The zero at the end pads short values.
     words: np.ndarray = data[positions].view(">u8").ravel()
@@ -302,7 +303,7 @@ def _key_ranges(batches: Iterable[pa.RecordBatch]) -> KeyRanges | None:
 
 
 class Search(Operator, frozen=True):
-    """The keys of old rows that may match, with _SEQUENCE, _FILE and _ROW. All tasks find the same candidates."""
+    """Emit the keys of the old rows that may match a new row, with _SEQUENCE, _FILE and _ROW."""
 
     rule: MergeRule
 
@@ -316,8 +317,8 @@ class Search(Operator, frozen=True):
         if not task().plan.merge_files:
             return
         files = _table_files()
-        # The tasks divide the candidates by position, without talking to each other. Each must therefore derive the
-        # same list, from the plan's files and the ranges of all new keys, or some file would be searched by none.
+        # The tasks divide the candidate files by index, without coordination. Each task must therefore derive the same
+        # list from the plan's files and the ranges of all new keys, or a file could be missed.
         keys = _key_ranges(chain.from_iterable(items))
         if keys is None or not files.scan.files:
             return
@@ -347,7 +348,7 @@ def _read_file(scan: SnapshotScan, number: int) -> Iterator[tuple[int, pa.Record
 
 
 class Decide(Operator, frozen=True):
-    """The new rows that have won, and the locations of all old rows that match. The first edge carries the old rows."""
+    """Emit the winning new rows, and the locations of all matching old rows. The first edge carries the old rows."""
 
     rule: MergeRule
 
@@ -364,7 +365,7 @@ class Decide(Operator, frozen=True):
             return
         partitions = task().output_partitions
         writers = min(partitions, 1 + new.bytes * partitions // _WRITER_BYTES)
-        writer = partitions - 1 - task().partition % writers  # The first tasks have the most files to rewrite.
+        writer = partitions - 1 - task().partition % writers  # Prefer the last tasks, which rewrite fewer files.
         rows = chain(self._matching(old, new), _batches_with(_DELETES, new))
         # New rows have a null _FILE, which sorts first, so a new row beats an old one with the same sequence.
         order = [*map(SortKey, self.rule.on), SortKey(_SEQUENCE, descending=True, nulls_last=True), SortKey(_FILE)]
@@ -411,7 +412,7 @@ def _common_type(new: Iterable[pa.RecordBatch]) -> pa.StructType | None:
 
 
 class _SortedGroups:
-    """The groups of equal values in some columns of consecutive sorted batches."""
+    """Finds the first row of each group in a stream of batches that are sorted by the columns `names`."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self._names = names
@@ -472,7 +473,7 @@ class _WinnerSelector:
 
 
 class _TieCheck:
-    """Fails the job unless the best new row of each key is unique. Without a sequence, all rows of a key tie."""
+    """Fails the job if different new rows tie for a key's highest sequence, or a key repeats without `sequence_by`."""
 
     def __init__(self, rule: MergeRule) -> None:
         self._rule = rule
@@ -534,7 +535,7 @@ def _first_difference(first: pa.Array, second: pa.Array) -> int | None:
 
 
 class Rewrite(Operator, frozen=True):
-    """The rows of the table's new files. The task's `Footprint` goes to the publisher."""
+    """Emit the rows for the table's new files, and report the task's `Footprint` to the publisher."""
 
     takes = "stored"
     gives = "batches"
@@ -561,7 +562,7 @@ class Rewrite(Operator, frozen=True):
 
 
 def _rows_by_file(locations: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, Integers]]:
-    """Yield each _FILE, with the rows that it loses in ascending order."""
+    """Yield each _FILE, with the sorted positions of the rows to remove from that file."""
 
     def pieces() -> Iterator[tuple[int, Integers]]:
         for batch in sorted_batches(locations, [SortKey(_FILE), SortKey(_ROW)]):

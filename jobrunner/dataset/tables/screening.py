@@ -1,7 +1,7 @@
 """The `on_error` of a Delta or Iceberg table: operators that reject the rows which would fail its writer or a merge.
 
 Rows are converted many at a time, and a range that fails is bisected to isolate the bad rows. A column that the
-table lacks is not the fault of one row, so it passes.
+table lacks is a schema problem rather than a bad row, so it is left to the writer.
 """
 
 from collections.abc import Callable, Iterator
@@ -35,7 +35,7 @@ _NOTHING_FITS = "no value of {!r} fits the table; declare its type in read_csv w
 
 
 class RecordScreen(Operator, frozen=True):
-    """The records that fit the table."""
+    """Keep the records that fit the table, and apply the error policy to the others."""
 
     policy: ErrorPolicy
     rule: MergeRule | None
@@ -65,19 +65,19 @@ class RecordScreen(Operator, frozen=True):
     def _parts(
         self, check: "_RowCheck", checked: Callable[[slice], T], count: int, place: Callable[[int], CursorMark]
     ) -> Iterator[T]:
-        """Yield the results of `checked` for ranges that cover all good rows, in order, and report the others."""
+        """Yield `checked(rows)` for each range of valid rows, in order, and report the invalid rows."""
         bad_records = task().bad_records
         bad_records.calls_of(self.policy).records += count
-        waiting = [slice(0, count)]
-        while waiting:
-            rows = waiting.pop()
+        stack = [slice(0, count)]
+        while stack:
+            rows = stack.pop()
             task().progress()
             try:
                 part = checked(rows)
             except ColumnTypeError as error:
                 middle = (rows.start + rows.stop) // 2
                 if middle > rows.start:
-                    waiting += [slice(middle, rows.stop), slice(rows.start, middle)]
+                    stack += [slice(middle, rows.stop), slice(rows.start, middle)]
                 else:
                     mark = place(rows.start)
                     if self.policy.on_error == "fail":
@@ -90,7 +90,7 @@ class RecordScreen(Operator, frozen=True):
 
 
 class BatchScreen(RecordScreen, frozen=True):
-    """The rows that fit the table. The columns `unparsed` come as the text of a CSV file, and get the table's types."""
+    """Like `RecordScreen`, for batches. It also parses the CSV strings in the `unparsed` columns."""
 
     unparsed: tuple[str, ...]
 
@@ -101,18 +101,18 @@ class BatchScreen(RecordScreen, frozen=True):
         check = _RowCheck(self.rule, self.fixed)
         for batch in filter(len, items):
             yield from self._parts(
-                check, partial(check.batch, batch, self.unparsed), len(batch), partial(_place_in, batch)
+                check, partial(check.batch, batch, self.unparsed), len(batch), partial(_mark_of_row, batch)
             )
 
 
 def _place(marks: list[CursorMark], records: list[object], row: int) -> CursorMark:
     mark = marks[row]
-    if mark.record is msgspec.UNSET:  # The cursor was at a whole batch.
+    if mark.record is msgspec.UNSET:  # The cursor pointed at a batch, so the record's position is unknown.
         return CursorMark(record=records[row])
     return CursorMark(mark.source, mark.index, records[row])
 
 
-def _place_in(batch: pa.RecordBatch, row: int) -> CursorMark:
+def _mark_of_row(batch: pa.RecordBatch, row: int) -> CursorMark:
     return CursorMark(task_cursor().origins.get(id(batch)), row, shown_row(batch, row))
 
 
@@ -176,9 +176,9 @@ class _RowCheck:
                 raise field_error(name, "it is missing or None, but the table does not allow nulls")
 
 
-def _parsed(texts: pa.Array, field: pa.Field) -> pa.Array:
-    """Accept the texts that a CSV source would, such as 3.0 for an integer."""
+def _parsed(strings: pa.Array, field: pa.Field) -> pa.Array:
+    """Parse strings to a field's type as leniently as a CSV source does, which accepts "3.0" for an integer."""
     try:
-        return parse_texts(texts, field.type, is_inferred=True)
+        return parse_texts(strings, field.type, is_inferred=True)
     except TextParseError:
-        return conform(parse_texts(texts, infer_type(texts)), field.type, field.name)
+        return conform(parse_texts(strings, infer_type(strings)), field.type, field.name)

@@ -3,7 +3,7 @@
     rows ─┬─► SampleKeys ─┐ (broadcast)
           └─────────────► ByRange ─► shuffle ─► Sort
 
-A large sort passes the samples of all its tasks through one task with `ThinSample`, so that the others read little.
+In a large sort, a single `ThinSample` task first reduces the samples, to keep the broadcast small.
 
 The rows are stored first, unless they come straight from columnar files, whose key columns are simply read twice.
 
@@ -51,8 +51,8 @@ _SORT_EXPANSION = 6  # Sorting narrow rows takes this many times their memory.
 _MERGED_RUNS_MAX = 32
 _STAGE_KEYS = 16_384  # The size of the sample that every task receives, unless there are many tasks or reducers.
 _TASK_KEYS = 1_024
-_GOLDEN_RATIO = np.uint64(0x9E3779B97F4A7C15)  # This number and the next are fractions of 2^64.
-_SCATTER = 0x6A09E667F3BCC909  # The square root of 2.
+_GOLDEN_RATIO = np.uint64(0x9E3779B97F4A7C15)  # The fractional part of the golden ratio, times 2**64.
+_SCATTER = 0x6A09E667F3BCC909  # The fractional part of the square root of 2, times 2**64.
 _WEIGHT = "__jobrunner_weight__"
 _POSITION = "__jobrunner_position__"
 
@@ -84,7 +84,7 @@ def sorted_batches(batches: Iterable[pa.RecordBatch], keys: Sequence[SortKey]) -
 
 
 class _BatchCursor:
-    """The next rows of a sorted run."""
+    """A read buffer for one sorted run."""
 
     def __init__(self, run: Iterable[pa.RecordBatch], *, bytes_min: int) -> None:
         self.held: list[pa.RecordBatch] = []
@@ -146,7 +146,7 @@ class Sort(OnBatches, frozen=True):
 
 
 class TopRows(OnBatches, frozen=True):
-    """The first `count` rows of `Sort`. If they outgrow the task's buffer, it sorts and spills."""
+    """Yield the first `count` rows in sort order. If they outgrow the task's buffer, fall back to an external sort."""
 
     keys: tuple[SortKey, ...]
     count: int
@@ -168,9 +168,9 @@ class TopRows(OnBatches, frozen=True):
 
 
 def _positions(branch: int, progress: Floats) -> Floats:
-    """Return positions in the dataset for rows that are the fraction `progress` of the way through this task.
+    """Convert each row's `progress` through this task, from 0 to 1, to a position in the whole dataset.
 
-    They are fractions of the branch, because a sample that reads the files again may have other splits than the sort.
+    A position is the branch index plus a fraction, because the sampling stage may have different splits than the sort.
     """
     return branch + (task().partition + progress) / task().stage_tasks
 
@@ -213,8 +213,8 @@ class SampleKeys(Partitioner, frozen=True):
 def _sampled(numbers: Integers, stride: int) -> Integers:
     """Sample one in `stride` row numbers, and return their indexes. A larger stride selects a subset of them.
 
-    Multiples of the golden ratio are evenly spread but have no period, so they also find a key of every second row.
-    Each task starts elsewhere, or tasks with sorted rows would all sample the same quantiles.
+    Multiples of the golden ratio are evenly spread but have no period, so periodic keys do not bias the sample. Each
+    task uses a different offset, or tasks with sorted rows would all sample the same quantiles.
     """
     origin = np.uint64(task().partition * _SCATTER % (1 << 64))
     fractions = numbers.astype(np.uint64) * _GOLDEN_RATIO + origin
@@ -222,7 +222,7 @@ def _sampled(numbers: Integers, stride: int) -> Integers:
 
 
 class ThinSample(Operator, frozen=True):
-    """Store evenly spaced rows of the sorted samples, with the weights of those between them. It can spill."""
+    """Reduce the sorted samples to evenly spaced rows, which take over the weights of the dropped rows."""
 
     keys: tuple[SortKey, ...]
 
@@ -255,9 +255,10 @@ def _shortened(keys: pa.RecordBatch) -> pa.RecordBatch:
 
 
 class ByRange(Partitioner, frozen=True):
-    """Partitions that are in the order of the keys. `edges` are the broadcast edges that carry `SampleKeys`.
+    """Partition rows by key range. `edges` are the broadcast edges that carry the output of `SampleKeys`.
 
-    With `breaks_ties`, a key that starts several partitions is spread over them, in the order of its rows.
+    With `breaks_ties`, a key that is the lower bound of several partitions is spread over them, in the order of its
+    rows.
     """
 
     keys: tuple[SortKey, ...]
@@ -278,7 +279,7 @@ class ByRange(Partitioner, frozen=True):
 
 
 class _Cuts:
-    """The lower bounds of all partitions but the first, for the consecutive batches of one task."""
+    """The cut points between partitions. One instance assigns partitions to all batches of a task, in order."""
 
     def __init__(self, by: ByRange, sample: pa.RecordBatch, partitions: int) -> None:
         self._by = by
@@ -312,7 +313,7 @@ class _Cuts:
         self._seen_rows += len(batch)
         positions = _positions(self._by.branch, np.minimum(numbers / self._expected_rows, 1.0))
         starts = np.searchsorted(cut_codes, key_codes, side="left")
-        # Each pair of a key's first cut and a position becomes one integer, so that one search handles all keys.
+        # Pack (index of the key's first cut, position rank) into one integer, so that one search handles all keys.
         ascending = np.sort(self._positions)
         width = len(ascending) + 1
         cut_pairs = np.searchsorted(cut_codes, cut_codes) * width + np.searchsorted(ascending, self._positions, "right")
@@ -332,7 +333,7 @@ def group_pieces(batches: Iterable[pa.RecordBatch], keys: Sequence[str]) -> Iter
 
 
 class RowGroups(Operator, frozen=True):
-    """The groups of sorted batches as a reduce function receives them: a key, and an iterator of dicts."""
+    """Convert sorted batches to the groups that a reduce function receives: a key and an iterator of dicts."""
 
     keys: tuple[str, ...]
     is_tuple: bool
