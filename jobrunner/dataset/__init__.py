@@ -8,11 +8,12 @@
     plan       the nodes                         tables/       operators on Arrow batches, for rows with a schema
     scans/     a source's schema, and pruning    records/      operators on Python values, for all other records
     planning/  nodes to stages                   keys, fields  comparing Python values; reading their fields
-    results    running, explain(), previews      checks        what must hold for the job to commit
+    results    running, explain(), previews      checks        the conditions for committing the output
     small_queries  the rule for running a query in this process
 
-Scheduling, the shuffle, recovery and the commit are those of any job. Operators ship with the job. They hold only the
-user's functions and options, and never a line number or a stage name, so that an edit elsewhere does not change them.
+Scheduling, the shuffle, recovery and the commit are those of any job. Operators are pickled with the job. They contain
+only the user's functions and options, never a line number or a stage name, so that an unrelated edit of the user's
+program does not change their pickles.
 
 May use: `client` and all below it. A submitter imports pyarrow and numpy only for a plan with a schema.
 Start reading at `dataset.py`.

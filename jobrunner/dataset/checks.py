@@ -2,9 +2,9 @@
 
     each check ─► RecordFindings ─► CheckVerdict, in one task ─(broadcast)─► the stages that write
 
-`CheckVerdict` emits no records. Its edge keeps the output from being written before all checks have passed, and makes
-the masters repeat the checks if lost rows are recomputed differently. `min_rows` needs no stage, because the job's
-counters have the number of rows.
+`CheckVerdict` emits no records. Its broadcast edge keeps the output from being written before all checks have passed,
+and makes the masters repeat the checks if lost rows are recomputed differently. `min_rows` needs no stage, because the
+job's counters have the number of rows.
 """
 
 from collections import Counter, defaultdict
@@ -19,7 +19,7 @@ from jobrunner.support.error_text import counted
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.file_counts import TO_WRITE
 
-Finding = tuple[str, int, list[str]]  # The name of a check, its number of rows in one task, and the first of them.
+Finding = tuple[str, int, list[str]]  # The check's name, the number of offending rows in one task, and examples.
 
 _SHOWN_ROWS = 3
 
@@ -52,7 +52,7 @@ class BatchFindings(RecordFindings, frozen=True):
 
 
 class CheckVerdict(Operator, frozen=True):
-    """Fail the job if there is any finding. The counts come first, because a long message is cut."""
+    """Fail the job if any check has found rows. The message starts with the counts, because it may be truncated."""
 
     def run(self, items: Iterator[Finding]) -> Iterator[object]:
         counts = Counter[str]()
@@ -70,7 +70,7 @@ class CheckVerdict(Operator, frozen=True):
 
 
 class RecordCounter(Operator, frozen=True):
-    """The records, unchanged. They count towards `min_rows`."""
+    """Pass the records through, and count them for `min_rows`."""
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         rows = 0

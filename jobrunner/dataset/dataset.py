@@ -140,7 +140,7 @@ class Dataset(Generic[T]):
     def __reduce__(self) -> NoReturn:
         raise TypeError("a task cannot use a Dataset; join() it, or use the list that its collect() returns")
 
-    if not TYPE_CHECKING:  # Type checkers would accept any name.
+    if not TYPE_CHECKING:  # Type checkers would accept any attribute if they saw `__getattr__`.
         __iter__ = None  # Python would otherwise iterate through `__getitem__`.
 
         def __getattr__(self, name):
@@ -332,8 +332,8 @@ class Dataset(Generic[T]):
         Args:
             fn: A function, a class, or an object such as `Model(path)`. A `setup_slot` method runs once per process.
                 It returns a dict of arrays, a pyarrow table, a pandas or Polars frame, or None.
-            batch_size: The rows in each batch but a task's last, unless they are too large for memory. By default, as
-                many as the input delivers at once.
+            batch_size: The number of rows per batch. A task's last batch, or a batch of very large rows, may have
+                fewer. By default, as many as the input delivers at once.
             batch_format: "arrow" for a `pyarrow.RecordBatch`, "pandas" for a frame, or "numpy" for a dict of arrays.
             schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
                 before the job starts, and run on columns. A result that does not fit fails the job.
@@ -412,7 +412,7 @@ class Dataset(Generic[T]):
         return self._project(nodes.Projection(dict(columns), keeps_others=False), "select", ", ".join(arguments))
 
     def with_columns(self, /, **expressions: Expression | str) -> "Dataset[Row]":
-        """Return a dataset with the named `expressions` as new or replaced columns. All of them see the original row.
+        """Return a dataset with the named `expressions` as new or replaced columns. Each is computed from the input.
 
         Examples:
             >>> jr.from_items([{"a": 1, "b": 2}]).with_columns(c=jr.col("a") + jr.col("b")).collect()
@@ -546,7 +546,7 @@ class Dataset(Generic[T]):
         if str(right) != str(left):
             keys += f", right_on={right}"
         call = nodes.called("join", f"{keys}, how={how!r}")
-        if left.function is None and right.function is None:  # "id" matches ["id"].
+        if left.function is None and right.function is None:  # Treat the keys "id" and ["id"] as equivalent.
             left = replace(left, is_tuple=len(left.fields) > 1)
             right = replace(right, is_tuple=len(right.fields) > 1)
         spec = nodes.JoinSpec(
@@ -601,7 +601,7 @@ class Dataset(Generic[T]):
 
         Args:
             seed: With the same seed, the same input gives the same order, whatever the number of tasks. By default,
-                each action draws a seed when it submits its job, so retried tasks agree.
+                each action draws a seed when it submits its job, so retried tasks produce the same order.
 
         Returns:
             A dataset with the same records and schema.
@@ -630,7 +630,7 @@ class Dataset(Generic[T]):
         return Dataset(nodes.UnionNode(nodes.called("union"), (self._node, other._node)))
 
     def limit(self, n: int, offset: int = 0) -> "Dataset[T]":
-        """Return a dataset of the `n` records after the first `offset`, however many tasks read them.
+        """Return a dataset of at most `n` records, after skipping the first `offset` records of the whole dataset.
 
         The steps that follow run in a single task, up to the next shuffle.
 
@@ -1017,7 +1017,7 @@ class Dataset(Generic[T]):
         delete_if: str | None = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
-        """Run the job and write the rows to PostgreSQL or SQLite, in one transaction. It needs the extra of that name.
+        """Run the job and write the rows to PostgreSQL or SQLite, in one transaction. It needs the database's extra.
 
         Args:
             url: "postgresql://USER@HOST/DATABASE" or "sqlite:///PATH". A password belongs in PGPASSWORD or ~/.pgpass.
@@ -1235,7 +1235,7 @@ class GroupedDataset(Generic[T]):
 
         Args:
             fn: A function or class. `records` is a single-pass iterator, so a group need not fit in memory. A key of
-                several fields is a tuple. It may also return a single row, a pyarrow table or a data frame.
+                several fields is a tuple. `fn` may also return a single row, a pyarrow table or a data frame.
                 A returned dict that holds only arrays is a table of those columns. A yielded dict is always one row.
             sort_by: The key by which the records of a group are ordered, as in `Dataset.sort`.
             descending: With `sort_by`, True puts the greatest first.
@@ -1319,7 +1319,7 @@ def _named_expressions(method: str, expressions: Mapping[str, object]) -> list[t
 
 
 def _refuse_uncalled(method: str, fn: object) -> None:
-    """Catch `col("day").dt.month`, which is a property in pandas."""
+    """Raise SpecError for a method that was not called, as in `col("day").dt.month` (a property in pandas)."""
     if inspect.ismethod(fn) and is_method_of_expression(fn):
         raise SpecError(f"{method}: {fn.__name__} is a method; call it with parentheses, as in {fn.__name__}()")
 

@@ -1,4 +1,4 @@
-"""A table as text for a terminal, for `show()` and `jobrunner head`.
+"""Formatting a table as text for a terminal, for `show()` and `jobrunner head`.
 
 id     name    price
 int64  string  decimal128(10, 2)
@@ -56,8 +56,8 @@ def _column_lines(field: pa.Field, column: pa.ChunkedArray, *, width: int, value
     heading = [_fitted(field.name, width), _fitted(str(field.type), width)]
     cells = [_fitted(text, value_width) for text in _texts(column)]
     column_width = max(map(cell_len, [*heading, *cells]))
-    kind = field.type
-    if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind):
+    data_type = field.type
+    if pa.types.is_integer(data_type) or pa.types.is_floating(data_type) or pa.types.is_decimal(data_type):
         cells = [text.rjust(column_width) for text in cells]
     return [set_cell_size(text, column_width) for text in (*heading, "-" * column_width, *cells)]
 
@@ -83,7 +83,7 @@ def _texts(column: pa.ChunkedArray) -> list[str]:
 
 
 def _cell_text(cell: pa.ChunkedArray) -> str:
-    """Let Arrow print a value that Python cannot hold, such as a time with nanoseconds."""
+    """Format one cell. Arrow formats values that Python cannot represent, such as a time with nanoseconds."""
     with suppress(NoPythonValue):
         return _text(python_values(cell)[0])
     with suppress(pa.ArrowException):
@@ -99,8 +99,8 @@ def _text(value: object) -> str:
 
 
 def _fitted(text: str, width: int) -> str:
-    """Escape a text, and cut it to a width."""
-    start = text[: 2 * width + 1]  # A value may have many megabytes.
+    """Escape unprintable characters, and truncate the result to `width`."""
+    start = text[: 2 * width + 1]  # Truncate before escaping, because a value may be many megabytes long.
     escaped = "".join(character if character.isprintable() else ascii(character)[1:-1] for character in start)
     if start == text and cell_len(escaped) <= width:
         return escaped

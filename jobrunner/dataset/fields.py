@@ -1,11 +1,11 @@
 """The fields of records without a schema, and reading them by name.
 
-A row that lacks a field has None there, as in SQL. But if no record has the field, its name is a mistake, and the
-job fails. No single task can tell, so tasks report what they have seen (see protocol/tally.py).
+A row that lacks a field has None there, as in SQL. But if no record has the field, the name is probably misspelled, and
+the job fails. No single task can detect this, so tasks report the fields they have seen (see protocol/tally.py).
 
-A field still counts as existing after a filter has dropped all records that have it. So a task notes the names before
-an operator drops records, follows them through the `FieldStep`s of its stage, and sends them to the next stage. The
-operators for this are in `records/field_notes.py`.
+A field is still considered to exist after a filter has dropped all records that have it. So a task notes the names
+before an operator drops records, follows them through the `FieldStep`s of its stage, and sends them to the next stage.
+The operators for this are in `records/field_notes.py`.
 """
 
 import sys
@@ -20,9 +20,9 @@ from jobrunner.dataset.plan import describe_clashes
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.support.errors import Fatal
 
-# Each field name, and whether it certainly belongs to the dataset. A field is uncertain if only results of a function
-# that a filter has dropped had it, since those are often error records. A join uses uncertain fields only if it gets no
-# records. The name None stands for records that are not rows.
+# Maps each field name to whether it certainly belongs to the dataset. A field is uncertain if it occurred only in
+# function results that were then filtered out, since these are often error records. A join uses the uncertain fields of
+# a side only if that side is empty. The name None stands for records that are not rows.
 KnownFields = dict[object, bool]
 
 _Error = TypeVar("_Error", bound=BaseException)
@@ -52,7 +52,7 @@ class FieldReader:
             return [self.field(record, name) for record in records]
         if name in self.unseen:
             self.field(next((record for record in records if name in record), records[0]), name)
-        return list(map(dict.get, records, repeat(sys.intern(str(name)))))  # Identical keys compare fastest.
+        return list(map(dict.get, records, repeat(sys.intern(str(name)))))  # Interned strings compare fastest.
 
     def field(self, record: Any, name: str) -> object:
         """Return a field, or None if the row lacks it. Raises Fatal for a record that is not a row."""
@@ -97,10 +97,10 @@ class FieldStep(msgspec.Struct, frozen=True, kw_only=True):
     dropped: Sequence[str] = ()
     renamed: Mapping[Any, str] = {}
     added: Sequence[str] = ()
-    join: str = ""  # Set if the noted fields are those that this join adds.
+    join: str = ""  # The name of the join, if this step is a join that adds the fields noted for it.
 
     def apply(self, fields: KnownFields) -> KnownFields:
-        """Report the fields that the operation reads as found, and return those of its result."""
+        """Mark the fields that the operation reads as found, and return the fields of its result."""
         for name in fields.keys() & self.reads:
             dismiss(_no_record_has(self.method, str(name)))
         kept = [name for name in fields if self.keeps_others and name not in self.dropped]
@@ -112,7 +112,7 @@ def add_known(fields: KnownFields, others: KnownFields) -> None:
 
 
 def known_fields(steps: Sequence[FieldStep]) -> KnownFields:
-    """Return the fields after the first steps of the task's stage, once its records have passed them. Raises Fatal."""
+    """Return the fields that exist after `steps`. Call it once the task's records have passed them. Raises Fatal."""
     fields: KnownFields = {}
     for position, step in enumerate(steps):
         fields = step.apply(fields)

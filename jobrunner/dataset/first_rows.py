@@ -33,13 +33,13 @@ _FORMATS = {
     ".feather": "arrow", ".ipc": "arrow", ".orc": "orc", ".avro": "avro", ".csv": "csv", ".tsv": "csv",
     ".json": "jsonl", ".jsonl": "jsonl", ".ndjson": "jsonl", ".warc": "warc", ".seq": "sequence",
 }  # fmt: skip
-_SCANNED_OUTPUTS = ("parquet", "arrow")  # The types of other outputs are in their manifests.
+_SCANNED_OUTPUTS = ("parquet", "arrow")  # These files store their types. For other outputs, the manifest does.
 _FILES_EXAMINED = 20
 _ROWS_EXAMINED = 1_000
 
 
 def first_rows(url: str, count: int, *, format: str | None, settings: Settings) -> pa.Table:
-    """Return up to `count` rows. Records that are not rows get a column or two. Raises SpecError or CorruptData."""
+    """Return up to `count` records as a table, even if they are not rows. Raises SpecError or CorruptData."""
     use_config_dir(settings.storage.config_dir)
     try:
         if format is None and is_database_url(url):
@@ -56,7 +56,7 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
             return _table_of_records(_records(url, resolved, settings), count, is_pair=False)
         batches = scan.narrow(scan.schema.names, []).read()
         return pa.Table.from_batches(HeadRows(count).run(batches), scan.schema)
-    except TaskError as error:  # There is no job that could have failed.
+    except TaskError as error:  # TaskError would wrongly suggest that a job has run.
         raise SpecError(error.message) from error
     except OSError as error:
         raise SpecError(shown_url(f"{url} cannot be read: {error.strerror or error}")) from error
@@ -67,7 +67,7 @@ def _output_at(url: str) -> Output | None:
         return None
     try:
         return open_output(url)
-    except (NoOutput, CorruptData):  # Spark writes a _SUCCESS too. The check of the input reports any real problem.
+    except (NoOutput, CorruptData):  # The _SUCCESS may be Spark's. Input validation reports any real problem later.
         return None
 
 
@@ -79,7 +79,7 @@ def _format_name(output: Output) -> str:
 
 
 def _table_of_output(output: Output, count: int) -> pa.Table:
-    """Use the types that the job's rows had, if they were known before it ran and the format has kept the values."""
+    """Read the first rows of a job's output, with the schema in its manifest if there is one and the values fit it."""
     entry = output.manifest.format_of(output.name)
     if entry is not None and entry.schema:
         with suppress(ColumnTypeError):
@@ -132,7 +132,7 @@ def _first_values(names: set[object], rows: Iterator[dict[object, object]]) -> d
     examples: dict[object, object] = {}
     if not names:
         return examples
-    with suppress(JobrunnerError, OSError):  # These rows are not shown, so their faults do not matter.
+    with suppress(JobrunnerError, OSError):  # These rows are not shown, so errors in them are ignored.
         for row in islice(rows, _ROWS_EXAMINED):
             examples |= {name: row[name] for name in names - examples.keys() if row.get(name) is not None}
             if len(examples) == len(names):

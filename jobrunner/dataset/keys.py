@@ -21,7 +21,7 @@ CANONICAL_TYPES = frozenset({NoneType, bool, int, float, Decimal, str, bytes, da
 
 
 def canonical(key: object) -> object:
-    """Return a key with None for each missing value of pandas or numpy, and with its times `pinned`."""
+    """Normalize a key: missing values of pandas and NumPy become None, and datetimes are converted by `pinned`."""
     if isinstance(key, tuple):
         return _with_items(canonical, key)
     if is_missing(key):
@@ -29,14 +29,14 @@ def canonical(key: object) -> object:
     return pinned(key)
 
 
-class _Pin(tzinfo):
+class _PinnedOffset(tzinfo):
     """A fixed UTC offset that keeps the original datetime, for `unpinned`."""
 
     def __init__(self, original: datetime) -> None:
         self.original = original
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _Pin, (self.original,)
+        return _PinnedOffset, (self.original,)
 
     def utcoffset(self, moment: datetime | None) -> timedelta | None:
         return self.original.utcoffset()
@@ -49,7 +49,7 @@ class _Pin(tzinfo):
 
 
 def pinned(value: object) -> object:
-    """Return a value whose times, also inside tuples, compare as instants. `unpinned` restores it.
+    """Give ambiguous datetimes, also in tuples, a fixed offset so that they compare as instants. See `unpinned`.
 
     When clocks are set back, Python treats both occurrences of a local time as equal to each other, and as unequal to
     every time in another zone.
@@ -61,11 +61,11 @@ def pinned(value: object) -> object:
     plain = datetime.combine(value, value.timetz())
     if plain.replace(fold=1 - plain.fold).utcoffset() == plain.utcoffset() or getattr(value, "nanosecond", 0) > 0:
         return value
-    return plain.replace(tzinfo=_Pin(value), fold=0)
+    return plain.replace(tzinfo=_PinnedOffset(value), fold=0)
 
 
 def unpinned(value: Any) -> Any:
-    if type(value) is datetime and type(value.tzinfo) is _Pin:
+    if type(value) is datetime and type(value.tzinfo) is _PinnedOffset:
         return value.tzinfo.original
     if isinstance(value, tuple):
         return _with_items(unpinned, value)
@@ -86,7 +86,7 @@ def _with_items(convert: Callable[[object], object], value: tuple[object, ...]) 
 # --- the order of sort() ---------------------------------------------------------------------------------------------
 
 _FLIP = bytes(range(255, -1, -1))
-_LAST = b"\xfe"  # Above every tag of functions/keys.py, flipped or not.
+_LAST = b"\xfe"  # Sorts after every type tag of engine/functions/keys.py, whether or not its bits are flipped.
 
 
 def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
@@ -119,7 +119,7 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
 
 
 def frozen(value: Any) -> object:
-    """Convert any value to a valid key, such that two values are equal exactly if their keys are.
+    """Convert any value to a valid shuffle key. Two keys are equal if and only if their values are.
 
     A value of an unknown type is returned as is, for the shuffle to accept or reject.
     """
@@ -131,7 +131,7 @@ def frozen(value: Any) -> object:
         return ("list", *map(frozen, value))
     if isinstance(value, set | frozenset):
         return ("set", *sorted(map(frozen, value), key=sort_encoder(False)))
-    if hasattr(type(value), "__pydantic_fields__"):  # Models differ even in the fields that they do not write.
+    if hasattr(type(value), "__pydantic_fields__"):  # Also compare the fields that a model excludes from serialization.
         return _frozen_row(f"class {type(value).__qualname__}", dict(value))
     row = as_row(value)
     if row is not None:
@@ -149,14 +149,14 @@ def frozen(value: Any) -> object:
     return canonical(value)
 
 
-def _frozen_row(kind: str, row: Mapping[object, object]) -> tuple[object, ...]:
+def _frozen_row(tag: str, row: Mapping[object, object]) -> tuple[object, ...]:
     """Return a key that sorts by the fields in order of name, with None first.
 
-    A row that lacks a field has None there, so such fields are left out. Where two keys first have different names, the
+    Fields that are None are omitted, like missing fields. Where two keys first have different names, the
     row with the earlier name has a value and the other has None. Names are therefore encoded in descending order.
     """
     fields = zip(map(_descending_name, row), map(frozen, row.values()), strict=True)
-    parts: list[object] = [kind]
+    parts: list[object] = [tag]
     for name, value in sorted(fields, key=itemgetter(0), reverse=True):
         if value is not None:
             parts += name, value

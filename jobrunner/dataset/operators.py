@@ -4,7 +4,7 @@
 
 Each operator turns one iterator into another. Those that call user code are generators rather than `map` and `filter`,
 which would mistake a StopIteration for the end of the input. A function may yield one mutable object repeatedly, so an
-operator that holds records must copy them.
+operator that buffers records must copy them.
 """
 
 import base64
@@ -51,15 +51,15 @@ Group = tuple[Any, Iterator[Any]]  # A key and its values, whose types depend on
 
 _BATCH_RECORDS = 4_096  # The default size of a batch that is made from records.
 _BATCH_BYTES = 8 << 20  # A batch of large records ends at about this size.
-_MEASURED_RECORDS = 16  # The size is estimated from one record in this many.
-_LIST_ROWS = 1_024  # Rows that become dicts at once. They are still in the CPU cache when a function receives them.
+_SIZE_SAMPLE_INTERVAL = 16  # The size is estimated from one record in this many.
+_LIST_ROWS = 1_024  # The number of rows converted to dicts at once: few enough to stay in the CPU cache until used.
 _POSITION = struct.Struct(">HIQ")  # Branch, task, and a number within the task. It sorts in the order of the dataset.
-_RUN_RECORDS = 64  # Consecutive records that share a key in `ByPosition`.
+_RUN_RECORDS = 64  # The number of consecutive records that share a key in `ByPosition`.
 _UNAWAITED = frozenset({CoroutineType, AsyncGeneratorType})
 
 
 class Operator(msgspec.Struct, frozen=True):
-    """One operation in a stage's chain. It takes and gives records, unless its class says otherwise."""
+    """One operation in a stage's chain. `takes` and `gives` name the forms of its input and output items."""
 
     takes: ClassVar[Takes | Literal["chunks"]] = "records"
     gives: ClassVar[Gives | Literal["chunks"]] = "records"
@@ -80,7 +80,7 @@ class Operator(msgspec.Struct, frozen=True):
 
     @property
     def functions(self) -> tuple[object, ...]:
-        """The user's functions that it calls. By default, those of its arguments."""
+        """The user's functions that the operator calls. By default, they are collected from its fields."""
         functions = list[object]()
         for argument in self._arguments():
             if isinstance(argument, Expression):
@@ -97,7 +97,7 @@ class Operator(msgspec.Struct, frozen=True):
         )
 
     def for_branch(self, branch: int) -> Self:
-        """Return the operator for one of the stages whose outputs, in order, make up a dataset."""
+        """Return the operator for the given branch of a dataset. `planning/branches.py` explains branches."""
         if "branch" in self.__struct_fields__:
             return msgspec.structs.replace(self, branch=branch)
         return self
@@ -120,7 +120,7 @@ class OnBatches(Operator, frozen=True):
 
 
 class Fused(msgspec.Struct, frozen=True):
-    """The map or reduce function of a stage. The first operator receives what it `takes`."""
+    """A chain of operators as the map or reduce function of a stage. `takes` is the form of the stage's input."""
 
     operators: tuple[Operator, ...]
     takes: Takes
@@ -144,7 +144,7 @@ class Fused(msgspec.Struct, frozen=True):
         return "dataset"
 
     def __deepcopy__(self, memo: object) -> "Fused":
-        return self  # Each operator prepares its own function for a task.
+        return self  # No copy is needed, because each operator prepares its own function for each task.
 
     def __call__(self, stream: Iterable[object]) -> Iterator[object]:
         with suppress(OutsideTask):
@@ -155,39 +155,39 @@ class Fused(msgspec.Struct, frozen=True):
 
 
 def run_chain(
-    operators: Iterable[Operator], items: Iterator[Any], kind: str, closings: list[Iterator[object]]
+    operators: Iterable[Operator], items: Iterator[Any], item_form: str, closings: list[Iterator[object]]
 ) -> Iterator[object]:
-    """Chain operators, converting the items to what each takes. The input is of a `kind` such as "batches"."""
+    """Chain operators, converting items between them as needed. `item_form` is the input's form, such as "batches"."""
     for operator in operators:
         if operator.takes == "chunks":
-            items = _as_chunks(items, kind)
-        elif kind == "chunks" or operator.takes == "records":
-            items = _as_records(items, kind)
+            items = _as_chunks(items, item_form)
+        elif item_form == "chunks" or operator.takes == "records":
+            items = _as_records(items, item_form)
         if isinstance(operator, MapBatches):
-            items = operator.batches_of(items, are_batches=kind == "batches")
+            items = operator.batches_of(items, are_batches=item_form == "batches")
         items = operator.start(items, closings)
-        kind = operator.gives
-    if kind == "chunks":
-        return _as_records(items, kind)
+        item_form = operator.gives
+    if item_form == "chunks":
+        return _as_records(items, item_form)
     return items
 
 
-def _as_chunks(items: Iterator[Any], kind: str) -> Iterator[object]:
+def _as_chunks(items: Iterator[Any], item_form: str) -> Iterator[object]:
     from jobrunner.dataset.records.chunks import chunk_of_batch, chunk_of_list, chunks_of
 
-    if kind == "lists":
+    if item_form == "lists":
         return map(chunk_of_list, filter(len, items))
-    if kind == "batches":
+    if item_form == "batches":
         return map(chunk_of_batch, filter(len, items))
-    if kind == "records":
+    if item_form == "records":
         return chunks_of(items)
     return items
 
 
-def _as_records(items: Iterator[Any], kind: str) -> Iterator[object]:
-    if kind == "batches":
+def _as_records(items: Iterator[Any], item_form: str) -> Iterator[object]:
+    if item_form == "batches":
         return records_in(items)
-    if kind != "chunks":
+    if item_form != "chunks":
         return items
     from jobrunner.dataset.records.chunks import records_in_chunks
 
@@ -197,7 +197,7 @@ def _as_records(items: Iterator[Any], kind: str) -> Iterator[object]:
 def _finish(closings: list[Iterator[object]], steps: tuple[FieldStep, ...]) -> Iterator[object]:
     """Call the close() methods that were not reached because a `Head` stopped early, and discard their records."""
     deque(chain.from_iterable(closings), 0)
-    known_fields(steps)  # Reports the fields that only dropped records had.
+    known_fields(steps)  # Called for its side effect: it marks the fields of dropped records as found.
     yield from ()
 
 
@@ -219,7 +219,7 @@ def dict_rows(batch: "pa.RecordBatch") -> list[dict[str, object]]:
 
 
 def watched(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iterator[object]:
-    """Return the records that were converted from batches, and move the task's cursor to each in turn."""
+    """Iterate over the records of (batch, records) pairs, advancing the task's cursor for error reports."""
 
     def parts() -> Iterator[Iterable[object]]:
         steps = Steps()
@@ -247,7 +247,7 @@ def slices_of(batches: Iterable["pa.RecordBatch"], rows_max: int | None) -> Iter
 
 
 def records_of(result: object, method: str) -> Iterable[object]:
-    """Return the records in the result of a function that may give any number of them. Raises Fatal."""
+    """Return the records in the result of a function such as that of `flat_map`. Raises Fatal."""
     if result is None:
         return ()
     if isinstance(result, list | tuple):
@@ -265,7 +265,7 @@ def records_of(result: object, method: str) -> Iterable[object]:
 
 
 def _refuse_unawaited(result: object, method: str) -> None:
-    """Raise Fatal if a function has only called an async function, whose body has therefore not run."""
+    """Raise Fatal if a function has returned a coroutine or an async generator, whose body has not run."""
     if isinstance(result, CoroutineType):
         result.close()
         raise Fatal(f"{method}: the function returned a coroutine: {AWAIT_IT}")
@@ -289,7 +289,7 @@ def rows_in_frame(frame: object, method: str) -> Iterator[object]:
 
 
 class CarriedRows(Operator, frozen=True):
-    """The rows of batches as dicts. Vectors of float32 become `Float32List`s, so that they keep their type."""
+    """Convert batches to dicts. Vectors of float32 become `Float32List`s, so that they keep their type."""
 
     takes = "batches"
 
@@ -356,7 +356,7 @@ class Apply(Operator, frozen=True):
         raise NotImplementedError
 
     def several(self, result: object) -> Iterable[object]:
-        """Return the items in the result of setup(), of close(), or of a function that gives any number of them."""
+        """Return the output items for a result that may contain many, such as the result of setup() or close()."""
         return records_of(result, self.method)
 
     def awaited(self, record: object, result: object) -> Iterable[object]:
@@ -480,7 +480,7 @@ class FlatMap(Apply, frozen=True):
 
 
 class MapBatches(Apply, frozen=True):
-    """`batch_size` is the number of rows in a batch. With None, batches that exist are passed as they are."""
+    """Call a function on batches of `batch_size` rows. If that is None, incoming batches keep their size."""
 
     batch_size: int | None = None
     batch_format: BatchFormat = "arrow"
@@ -492,7 +492,7 @@ class MapBatches(Apply, frozen=True):
     gives = "batches"
 
     def batches_of(self, items: Iterator[Any], *, are_batches: bool) -> Iterator[object]:
-        """Yield the function's arguments."""
+        """Regroup the input into batches of the size and format that the function expects."""
         from jobrunner.dataset.tables.batches import GrowingSlices, full_batches
         from jobrunner.dataset.tables.frames import in_format
 
@@ -523,7 +523,7 @@ class MapBatches(Apply, frozen=True):
     def several(self, result: object) -> Iterable["pa.RecordBatch"]:
         from jobrunner.dataset.tables.frames import batches_in
 
-        if isinstance(result, GeneratorType | chain):  # A timed generator is a chain.
+        if isinstance(result, GeneratorType | chain):  # `TimedCalls` wraps a generator in a chain.
             return chain.from_iterable(map(self.several, result))
         if result is None:
             return ()
@@ -534,18 +534,18 @@ class MapBatches(Apply, frozen=True):
 def own_rows(
     records: Iterator[object], size: int | None = None, *, starts_small: bool = False
 ) -> Iterator[list[object]]:
-    """Yield lists of copies of the records, with rows as dicts. Large records make short lists.
+    """Yield lists of copies of the records, with rows as dicts. The lists are shorter if the records are large.
 
     Without `size`, `starts_small` makes the lengths double from 1.
     """
-    copies = map(_own_row, records)
-    if size == 1:  # Nothing is read ahead.
+    copies = map(_copied_row, records)
+    if size == 1:  # No record is buffered, so errors can keep their exact positions.
         yield from ([row] for row in copies)
     rows: list[object] = []
     held_bytes = 0
     bytes_max = 2 * task().buffer_bytes if size else _BATCH_BYTES
     length = size or (1 if starts_small else _BATCH_RECORDS)
-    while run := list(islice(copies, min(length - len(rows), _MEASURED_RECORDS))):
+    while run := list(islice(copies, min(length - len(rows), _SIZE_SAMPLE_INTERVAL))):
         rows += run
         held_bytes += object_reuse.item_bytes(run[0]) * len(run)
         if len(rows) == length or held_bytes >= bytes_max:
@@ -557,7 +557,7 @@ def own_rows(
         yield from read_ahead(rows)
 
 
-def _own_row(record: object) -> object:
+def _copied_row(record: object) -> object:
     row = as_row(record)
     if row is None:
         return object_reuse.copy_if_mutable(record)
@@ -570,7 +570,7 @@ def _own_row(record: object) -> object:
 
 
 class Head(Operator, frozen=True):
-    """The first `count` records after `offset` others."""
+    """Skip `offset` records, and yield the next `count`."""
 
     count: int
     offset: int = 0
@@ -582,25 +582,25 @@ class Head(Operator, frozen=True):
 
 
 class Store(Operator, frozen=True):
-    """Pairs that keep the order of the records, since they all have one key."""
+    """Emit each record with the key None, so that the next stage receives the records in order."""
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[None, object]]:
         return zip(repeat(None), items)
 
 
 class Load(Operator, frozen=True):
-    """The records of a stage that ends with `Store`."""
+    """Yield the records of an earlier stage that ends with `Store`."""
 
     def run(self, items: Iterator[tuple[None, object]]) -> Iterator[object]:
         return map(itemgetter(1), items)
 
 
 class _SplitMark(list[Any]):
-    """The fields of a SplitInfo."""
+    """A marker in a stream of records, with the fields of the SplitInfo for the records that follow."""
 
 
 class MarkSplits(Operator, frozen=True):
-    """The records of a source, with a mark wherever `task().split` changes, so that it can be stored with them."""
+    """Insert a `_SplitMark` wherever `task().split` changes, so that a later stage can restore the split."""
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         current = task()
@@ -624,7 +624,7 @@ class RestoreSplits(Operator, frozen=True):
 
 
 class Ungroup(Operator, frozen=True):
-    """The values of all groups of a reduce stage."""
+    """Yield the values of all groups of a reduce stage, without their keys."""
 
     def run(self, items: Iterator[Group]) -> Iterator[object]:
         return chain.from_iterable(map(itemgetter(1), items))
@@ -641,7 +641,7 @@ def run_positions(branch: int, length: int) -> Iterator[bytes]:
 
 
 class ByPosition(Operator, frozen=True):
-    """Pairs whose keys are in the order of the dataset."""
+    """Key each record by its position, so that the keys sort in the order of the dataset."""
 
     branch: int = 0
 
@@ -653,7 +653,7 @@ class ByPosition(Operator, frozen=True):
 
 
 class ToOutput(Operator, frozen=True):
-    """The records, unchanged. They must be rows or pairs."""
+    """Pass the records through, after checking that the first is a row or a pair."""
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         return chain(map(_row_or_pair, islice(items, 1)), items)
@@ -672,7 +672,7 @@ def _row_or_pair(record: object) -> object:
 
 
 class ToLines(Operator, frozen=True):
-    """Pairs for a text format. A record that is neither a pair nor a row is a line of its own."""
+    """Prepare records for a text format. A record that is neither a pair nor a row is written as a whole line."""
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         for first in islice(items, 1):
@@ -697,7 +697,7 @@ def _whole_line(record: object) -> tuple[object, str]:
 
 
 class ToCount(Operator, frozen=True):
-    """One line with the number of records."""
+    """Emit one line with the number of records."""
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[str, str]]:
         last = deque(enumerate(items, 1), maxlen=1)  # Counts without a Python loop.
@@ -715,14 +715,14 @@ class BatchesToCount(ToCount, frozen=True):
 
 
 class BatchesToOutput(OnBatches, frozen=True):
-    """The batches, unchanged."""
+    """Pass the batches through to the output."""
 
     def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
         return items
 
 
 class ToPickles(Operator, frozen=True):
-    """One line for each record, with its pickle in Base64. The first starts with the job and its class order."""
+    """Emit each record as a line with its pickle in Base64. The first line also has the job id and `class_order()`."""
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, str]]:
         from jobrunner.engine.functions.pickling import RowPickler, class_order

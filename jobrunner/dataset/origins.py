@@ -1,10 +1,10 @@
-"""Where in the input the rows of a batch come from, so that a failure can name the place.
+"""Tracing the rows of a batch back to their positions in the input, for error reports.
 
     the source's batch ─► filter ─► projection ─► join ─► dicts for a function
            row 7       ◄── row 2 ◄──── row 2   ◄─ row 5
 
-An operator yields a batch through `derived`, which notes the row numbers for as long as the next operator works on it.
-Nothing is looked up unless a row fails. For a batch without such a note, the report names only the file.
+An operator yields a batch through `derived`, which records the parent's row numbers while the next operator runs.
+Nothing is looked up unless a row fails. For a batch without a recorded origin, the report names only the file.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def task_cursor() -> RecordCursor:
 def derived(
     batch: pa.RecordBatch, parent: pa.RecordBatch, rows: Integers | range | None = None
 ) -> Iterator[pa.RecordBatch]:
-    """Yield a batch that is made of these rows of `parent`, or by default of all its rows."""
+    """Yield `batch`, and record that it derives from the given `rows` of `parent` (by default, all rows)."""
     origins = task_cursor().origins
     origin = origins.get(id(parent))
     if origin is None or batch is parent:
@@ -81,13 +81,13 @@ def derived(
 
 
 def sliced(batch: pa.RecordBatch, start: int, length: int) -> Iterator[pa.RecordBatch]:
-    """Yield one slice of a batch."""
+    """Yield one slice of a batch, and record its origin."""
     piece = batch.slice(start, length)
     return derived(piece, batch, range(start, start + len(piece)))
 
 
 def point_at(batch: pa.RecordBatch, row: int, record: object) -> None:
-    """Make the failure report name the position of a row, whose values are `record`, if that is known."""
+    """Make the failure report show `record` at the input position of a batch's row, if that position is known."""
     cursor = task_cursor()
     if origin := cursor.origins.get(id(batch)):
         cursor.pinned = CursorMark(origin, row, record)

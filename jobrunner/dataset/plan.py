@@ -36,7 +36,7 @@ JoinStrategy = Literal["shuffle", "broadcast left", "broadcast right"]
 BatchFormat = Literal["arrow", "pandas", "numpy"]
 
 HIDDEN = "__jobrunner_"  # The prefix of the columns that the planner adds.
-TOP_RECORDS_MAX = 10_000  # Up to this limit after sort(), each task keeps only its own first records.
+TOP_RECORDS_MAX = 10_000  # The largest limit for which sort().limit() runs as a top-N in each task.
 _NOT_USER_CODE = ("jobrunner.", "contextlib")  # Some of our functions are decorated with context managers.
 
 
@@ -47,7 +47,7 @@ class CallSite(msgspec.Struct, frozen=True):
     arguments: str
     place: str  # Such as "report.py:12".
     function: str = ""  # The name of the user's function, unless it is a lambda.
-    step: str = ""  # Set for a stage that only prepares for the call, as "sample" does for a sort.
+    step: str = ""  # The name of a preparatory stage, such as "sample" for a sort. Otherwise empty.
 
     @property
     def word(self) -> str:
@@ -75,8 +75,8 @@ def called(method: str, arguments: str = "", function: str = "") -> CallSite:
 class Key(msgspec.Struct, frozen=True):
     """What to read of each record: the result of `function`, or else `fields`.
 
-    Several fields are read as a tuple, and so is a single one if `is_tuple`. Without either, every key is ().
-    `method` is named in errors. Keys may hold expressions, so `==` must not compare them.
+    Several fields are read as a tuple, as is a single field if `is_tuple`. With no fields and no function, the key is
+    (). `method` appears in error messages. Do not compare Keys with `==`, because they may contain expressions.
     """
 
     method: str
@@ -135,7 +135,7 @@ class Key(msgspec.Struct, frozen=True):
 
 
 def parse_field(field: object) -> Field:
-    """Return the name of a bare column, and any other field of a key or of a reducer as it is."""
+    """Normalize a field of a key or reducer: `col(name)` becomes `name`, and anything else is unchanged."""
     assert isinstance(field, str | Expression | None), field
     if isinstance(field, Column):
         return field.name
@@ -171,7 +171,7 @@ class JoinSpec(msgspec.Struct, frozen=True):
     right: Key
     how: How
     suffix: str | None
-    left_fields: tuple[object, ...] | None = None  # These two apply if a side has no records to take its fields from.
+    left_fields: tuple[object, ...] | None = None  # The field names to assume for a side that has no records.
     right_fields: tuple[object, ...] | None = None
 
     @property
@@ -193,7 +193,7 @@ class JoinSpec(msgspec.Struct, frozen=True):
         )
 
     def right_names(self, left: "pa.Schema", right: "pa.Schema") -> dict[str, str]:
-        """Return the columns that the right side adds: their names in the result, and in the right side."""
+        """Map the result name of each column that the right side adds to its name on the right side."""
         if self.filters:
             return {}
         added = [name for name in right.names if name not in self.shared]
@@ -216,7 +216,7 @@ class JoinSpec(msgspec.Struct, frozen=True):
     def divisible(self, left: range, right: range) -> tuple[tuple[int, ...], ...]:
         """Return the sides of the join whose rows may be divided among tasks, each as the positions of its edges.
 
-        The other side is replicated, so a task cannot tell that one of its rows has no match in any task.
+        The other side is replicated, so no task can detect its unmatched rows. The join must not need those rows.
         """
         if self.how == "inner":
             return tuple(left), tuple(right)
@@ -235,10 +235,10 @@ def describe_clashes(names: Sequence[object]) -> str:
 class Projection(msgspec.Struct, frozen=True, eq=False):
     """The arguments of one call of `select`, `with_columns`, `drop`, `rename` or `unnest`."""
 
-    computed: Mapping[str, Expression] = {}  # They all see the input row, and replace or follow its columns.
+    computed: Mapping[str, Expression] = {}  # New or replaced columns, all computed from the input row.
     keeps_others: bool = True
     dropped: tuple[str, ...] = ()
-    renamed: Mapping[str, str] = {}  # The new names by the old ones, which apply all at once.
+    renamed: Mapping[str, str] = {}  # Maps old names to new names. All renames apply simultaneously.
     unnested: tuple[str, ...] = ()
 
     @property
@@ -333,9 +333,9 @@ class ReadNode(Node, frozen=True, eq=False):
     source: Input
     # Set if the job writes a table, and reads only these new files. Other jobs read all files of an incremental source.
     incremental: IncrementalOptions | None = None
-    is_for_checks: bool = False  # As in Source.
+    is_for_checks: bool = False  # True if only checks read this source.
     expected: ExpectedColumns | None = None
-    hints: tuple[Expression, ...] = ()  # Conditions that later filters check, so rows that fail one need not be read.
+    hints: tuple[Expression, ...] = ()  # Conditions of later filters. The source may skip rows that do not meet them.
 
 
 class FilterNode(Node, frozen=True, eq=False):
@@ -481,7 +481,7 @@ class ShuffleNode(Node, frozen=True, eq=False):
     seed: int | None
 
     def draw_seed(self) -> int:
-        """Return the seed for one submission. Its top bit makes the order independent of any `sample`."""
+        """Return the seed for one submission. The top bit is set so that it differs from the seed of any `sample`."""
         return (int.from_bytes(os.urandom(8)) if self.seed is None else self.seed) | 1 << 63
 
 
@@ -519,7 +519,7 @@ def is_selection(node: Node) -> bool:
 
 
 def sees_order(node: Node, *, is_ordered: bool) -> list[bool]:
-    """Return for each input whether its order affects the result. With `is_ordered`, the result's order counts too."""
+    """Return for each input whether its order affects the result's values or, with `is_ordered`, their order."""
     match node:
         case AggregateNode():
             return [any(map(_reducer_sees_order, node.reducers.values()))]
@@ -540,7 +540,7 @@ def _reducer_sees_order(reducer: Reducer) -> bool:
 
 
 def ordered_nodes(root: Node, *, is_ordered: bool) -> set[Node]:
-    """Return the nodes whose order can be observed. `is_ordered` says whether that of `root` can."""
+    """Return the nodes whose record order is observable. `is_ordered` says whether the root's order is."""
     ordered = set[Node]()
     if is_ordered:
         ordered.add(root)
@@ -571,13 +571,13 @@ def with_reads(root: Node, change: Callable[[ReadNode], ReadNode]) -> Node:
 def topological(root: Node, inputs_of: Callable[[Node], Sequence[Node]] = attrgetter("inputs")) -> list[Node]:
     """Return each node that `root` depends on once, after its inputs."""
     order: dict[Node, None] = {}
-    waiting = [root]
-    while waiting:
-        missing = [node for node in inputs_of(waiting[-1]) if node not in order]
+    stack = [root]
+    while stack:
+        missing = [node for node in inputs_of(stack[-1]) if node not in order]
         if missing:
-            waiting.append(missing[0])
+            stack.append(missing[0])
         else:
-            order[waiting.pop()] = None
+            order[stack.pop()] = None
     return list(order)
 
 

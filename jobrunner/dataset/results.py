@@ -1,6 +1,6 @@
 """Running a dataset's job, reading its records back, and describing it.
 
-`collect` and `count` have no channel of their own. Their job commits a temporary output like any other, which the
+`collect` and `count` return their results through storage: the job commits an ordinary temporary output, which the
 submitter reads and deletes.
 """
 
@@ -67,7 +67,7 @@ T = TypeVar("T")
 
 PREVIEW_ROWS = 10
 PREVIEW_INPUT_RECORDS = 1_000
-_UNSHARED = (
+_UNSHARED_DIRECTORY_MESSAGE = (
     "output: collect(), take() and count() pass their result through a temporary directory, which the workers' hosts "
     "cannot see; set the cluster's output.temporary_url to storage that they share with this machine, or name a new "
     'directory there, as in output="s3://bucket/tmp/1"'
@@ -75,7 +75,7 @@ _UNSHARED = (
 
 
 class Explanation(str):
-    """Text that a prompt or a notebook shows as it is, without quotes."""
+    """A string that the REPL or a notebook displays without quotes or escapes."""
 
     __slots__ = ()
 
@@ -97,8 +97,8 @@ def default_settings() -> Settings | Mapping[str, object] | None:
 
 
 def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContextManager[None]:
-    """Let an embedded cluster import Arrow while this process does so for planning."""
-    from jobrunner.client.launch.run import expecting_run  # Workers import this module too.
+    """Begin to start an embedded cluster, so that it imports its modules while this process plans the job."""
+    from jobrunner.client.launch.run import expecting_run  # Lazy, because workers import this module too.
 
     formats = [input_format(node.source.format) for node in reads_of(root)]
     preload = ["jobrunner.dataset.operators", *(type(format).__module__ for format in formats if is_built_in(format))]
@@ -117,7 +117,7 @@ def _expecting_query(root: Node, options: CollectOptions) -> AbstractContextMana
 
 
 class Runs:
-    """The runs of one dataset. It remembers the last one, for `explain`."""
+    """Runs the jobs of one dataset, and remembers the latest run for `explain`."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -168,7 +168,7 @@ class Runs:
         is_local = _is_scan(node) and options.keys() <= {"settings"}
         if node in plan.schemas:
             if is_local:
-                return _scan_here(plan)
+                return _scan_in_process(plan)
             return self._table(plan, options)
         if is_local:
             return Runs(node)._records(plan, {**options, "inline": True, "slots": 1})
@@ -201,7 +201,7 @@ class Runs:
         return self._read_back(compiled, options, read)
 
     def _read_back(self, compiled: CompiledPlan, options: CollectOptions, read: Callable[[JobResult], T]) -> T:
-        """Run a job, and read its output before that is deleted."""
+        """Run a job, and call `read` on its result before the temporary output is deleted."""
         job = job_from_graph(compiled.graph, **select_options(TaskOptions, options))
         with _with_output(options) as given:
             try:
@@ -212,7 +212,7 @@ class Runs:
             except TaskError as error:
                 is_unshared = error.fields.get("kind") == NO_ACCESS_ERROR and str(given["output"]) in error.message
                 if is_unshared and not options.get("output"):
-                    raise SpecError(_UNSHARED) from None
+                    raise SpecError(_UNSHARED_DIRECTORY_MESSAGE) from None
                 raise
             self._remember(compiled, result)
             return read(result)
@@ -232,7 +232,7 @@ class Runs:
 
 @contextmanager
 def _with_output(options: CollectOptions) -> Iterator[dict[str, Any]]:
-    """Yield the options with an output. Unless it is the user's own, it is deleted afterwards."""
+    """Yield the options with `output` set. If the user gave none, it is a temporary directory, deleted on exit."""
     from jobrunner.cluster.run_directory import temporary_output
 
     given: dict[str, Any] = {**options}
@@ -270,7 +270,7 @@ def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobRe
 
 
 def _run(job: Job, options: dict[str, Any]) -> JobResult:
-    from jobrunner.client.launch.run import run_from_python  # Workers import this module too.
+    from jobrunner.client.launch.run import run_from_python  # Lazy, because workers import this module too.
 
     return run_from_python(job, _run_options(job, options))
 
@@ -288,7 +288,7 @@ def _is_scan(node: LimitNode) -> bool:
 
 
 @storage_errors("input")
-def _scan_here(plan: ResolvedPlan) -> pa.Table:
+def _scan_in_process(plan: ResolvedPlan) -> pa.Table:
     """Compute a limit of a plain scan in this process. It reads no further than it must."""
     limit = plan.root
     assert isinstance(limit, LimitNode)
@@ -307,7 +307,7 @@ def _scan_here(plan: ResolvedPlan) -> pa.Table:
 
 @exclusive()
 def _unpickle(job: Job, writer: str | None, lines: list[str]) -> list[Any]:
-    """Decode the lines of ToPickles. The class order of a resumed job also holds for the parts that it has reused."""
+    """Decode the lines of ToPickles. A resumed job's `class_order()` also applies to the parts that it reused."""
     from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
     from jobrunner.engine.shipping.packing.pickling import snapshot_of
 
@@ -317,7 +317,7 @@ def _unpickle(job: Job, writer: str | None, lines: list[str]) -> list[Any]:
     _, order, memo_size = max(headers, key=lambda header: (header[0] == writer, header[0]))
     register_classes(snapshot_of(job._graph).classes)
     order_classes(tuple(order), memo_size)
-    sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])  # The name of this program on a worker.
+    sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])  # Workers import `__main__` under this alias.
     return load_rows(b"".join(base64.b64decode(line.rpartition(" ")[2]) for line in lines))
 
 
@@ -369,7 +369,7 @@ def as_text(first_rows: pa.Table | list[object]) -> str:
 
 
 def notebook_html(node: Node, limited: LimitNode) -> str:
-    """Return the schema and the plan of a node, and the rows of its limit if they need none of the user's functions."""
+    """Render a node's schema and plan as HTML, with a preview of `limited` if that calls no user function."""
     from jobrunner.client.remote.notebook import table_html
 
     parts = []

@@ -1,7 +1,7 @@
-"""The rule by which a query runs in the calling process: it needs nothing from a cluster, and it reads little.
+"""Deciding whether a query runs in the calling process. It does if it reads little and needs no cluster feature.
 
-A source with a schema is measured when the query is compiled. Any other is measured in the job's plan, so that it is
-listed only once.
+A source with a schema is measured when the query is compiled. Other sources are measured from the job's plan, so that
+their files are listed only once.
 """
 
 import glob
@@ -35,9 +35,9 @@ _LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_err
 _CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")
 
 
-@exclusive()  # IN_TASK is also set while another thread runs a task.
+@exclusive()  # Wait for inline tasks in other threads, which also set IN_TASK.
 def needs_cluster(root: Node, options: CollectOptions) -> bool:
-    """Return whether a query must run where its options say, however little it reads. Raises SpecError."""
+    """Return whether a query's options, functions or sources prevent running it as a small query. Raises SpecError."""
     given = {name for name, value in options.items() if value is not None}
     if given - _LOCAL_OPTIONS or IN_TASK in os.environ or any(node.functions for node in topological(root)):
         return True
@@ -51,13 +51,13 @@ def needs_cluster(root: Node, options: CollectOptions) -> bool:
 
 
 def looks_large(reads: Iterable[ReadNode]) -> bool:
-    """Return whether the items and local files of these sources are too many to read whole. It imports no Arrow."""
+    """Return whether these sources' items or local files are too large for a small query, without importing Arrow."""
     size = 0
     for node in reads:
         if isinstance(node.source.format, Items) and len(node.source.format.items) > RECORDS_MAX:
             return True
         for path in _local_paths(node):
-            with suppress(OSError):  # Planning reports it.
+            with suppress(OSError):  # Planning reports the error later.
                 size += _FILE_BYTES + os.path.getsize(path)
             if size > SMALL_BYTES_MAX:
                 return True

@@ -186,7 +186,7 @@ def read_json(
 
     Args:
         urls: A file, directory, glob or URL, or a list of them.
-        schema: The fields of the objects. A missing field is None. Another field or type makes the record a bad one.
+        schema: The fields of the objects. A missing field is None. An extra field or a wrong type is a bad record.
         columns: The columns to read. By default, all of them.
         types: The types of some columns, also of `name=value` directories, as in {"zip": "string"}.
         include_file_paths: The name of an additional column with the path of each row's file.
@@ -328,7 +328,7 @@ def read_database(
     partition_on: str | None = None,
     columns: Sequence[str] = (),
 ) -> Dataset[Row]:
-    """Return a dataset of the rows of a table or query in PostgreSQL or SQLite. It needs the extra of that name.
+    """Return a dataset of the rows of a table or query in PostgreSQL or SQLite. It needs the database's extra.
 
     Args:
         url: "postgresql://USER@HOST/DATABASE" or "sqlite:///PATH". A password belongs in PGPASSWORD or ~/.pgpass.
@@ -420,7 +420,8 @@ def _read(
     parsed = parse_urls("urls", urls)
     if not parsed:
         raise SpecError(f"{method}() needs at least one file, glob, directory or URL")
-    if type(format) is Csv and format.infer_types is None:  # Files that cannot be sampled must not silently give text.
+    # Require type inference, so that files that cannot be sampled are not silently read as strings.
+    if type(format) is Csv and format.infer_types is None:
         format = replace(format, infer_types=True)
     first = shown_url(parsed[0])
     if len(first) > _SHOWN_CHARS:
