@@ -248,6 +248,8 @@ class SharedUiServer:
 
 def _load(context: ssl.SSLContext, section: WebSection) -> None:
     try:
+        # A context that fails to load a key has already dropped its certificate, so try a scratch context first.
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(section.tls_cert, section.tls_key)
         context.load_cert_chain(section.tls_cert, section.tls_key)
     except OSError as error:  # Includes ssl.SSLError.
         files = f"{section.tls_cert} and {section.tls_key}"

@@ -1,5 +1,7 @@
 """The HTTP front end over real sockets: public paths, authentication and response headers."""
 
+import asyncio
+import ssl
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from http.cookies import SimpleCookie
@@ -10,9 +12,10 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.web.access.authorization import COOKIE_S, Caller
 from jobrunner.cluster.web.api.rest import TABLE
-from jobrunner.cluster.web.servers.frontend import HEADERS, HealthCheck, HttpFrontEnd, UiServer
+from jobrunner.cluster.web.servers.frontend import HEADERS, HealthCheck, HttpFrontEnd, UiServer, _load
 from jobrunner.cluster.web.static_files import read_static_files
 from jobrunner.protocol.host import ui_address
 from jobrunner.protocol.rpc.tokens import AccessRole, GrantKind
@@ -161,3 +164,22 @@ def test_web_listen_requires_tls_or_proxy(tmp_path: Path) -> None:
     ):
         with pytest.raises(SpecError, match=reason):
             ui_address(section)
+
+
+def test_half_replaced_certificate_leaves_the_old_one_in_use(tmp_path: Path) -> None:
+    old = make_certificates(tmp_path / "old")
+    new = make_certificates(tmp_path / "new")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    _load(context, WebSection(tls_cert=old.cert, tls_key=old.key))
+    with pytest.raises(SpecError, match="cannot be used"):
+        _load(context, WebSection(tls_cert=new.cert, tls_key=old.key))
+    trusting_old = ssl.create_default_context(cafile=old.ca)
+    trusting_old.check_hostname = False
+
+    async def main() -> None:
+        async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", ssl=context) as server:
+            _, writer = await asyncio.open_connection(*server.sockets[0].getsockname(), ssl=trusting_old)
+            writer.close()
+            await writer.wait_closed()
+
+    run(main)
