@@ -1,17 +1,17 @@
-"""Delta Lake and Iceberg tables. Their libraries read and write the metadata, and jobrunner the Parquet files.
+"""Delta Lake and Iceberg tables. deltalake and pyiceberg handle the metadata; jobrunner handles the Parquet files.
 
     submitter    LakehouseTable.load() ─► TableSnapshot ─► scan(): splits, or layout(): what tasks must write
     tasks        scan.py reads the splits, and writer.py writes files that fit the layout. Neither needs the libraries
     publisher    commit/lakehouse/ ─► TableSnapshot.commit()
 
     formats.py          the public classes Delta and Iceberg
-    output.py           the formats with which tasks write, which a plan stores instead of those classes
+    output.py           the internal output formats that replace those classes in a plan
     table.py            the interface to a table, and the values that plans store
     delta_log.py        the implementation on deltalake
     iceberg_catalog.py  the implementation on pyiceberg, with the other iceberg_*.py and catalog_requests.py
     increments.py       the rows appended since a version, with delta_history.py and iceberg_history.py
     evolution.py        the schema that a table has after a job with `schema_mode`
-    merging.py          the ranges of keys with which a merge rules out files
+    merging.py          the key ranges that let a merge skip files
     schemas.py          the Arrow types that tables can store, and field ids
 
 Only `formats.py`, `output.py` and `table.py` may be imported without pyarrow and the libraries.

@@ -27,9 +27,9 @@ TIMEOUT_S = 60.0
 
 
 def send_once(request: Callable[[], T]) -> T:
-    """Return the result of a request. Raises its error, or TimeoutError, after which it may still take effect.
+    """Send a request and return its result. After a TimeoutError, the request may still take effect.
 
-    Each kind of catalog has its own client library, so only a thread can limit the wait for all of them.
+    The request runs in a thread, because the catalogs' client libraries have no common way to set a timeout.
     """
     response: Future[T] = Future()
 

@@ -1,4 +1,4 @@
-"""What the commits of a Delta table did to its rows. deltalake does not expose their actions, so this reads the log.
+"""The files that each commit of a Delta table added and removed, read from the log because deltalake omits them.
 
 Source: Delta Transaction Log Protocol, "Add File and Remove File".
 """
@@ -47,7 +47,7 @@ def entry_digest(log: str, version: int) -> str:
 
 
 def read_history(log: str, start: TablePosition, end: int, url_of: Callable[[str], str]) -> list[HistoryEntry]:
-    """See `TableSnapshot.history_since`. `url_of` converts a path in the log."""
+    """See `TableSnapshot.history_since`. `url_of` converts a data file's path in the log to a URL."""
     digests = {start.digest, entry_digest(log, start.version)} - {""}
     if end < start.version or len(digests) > 1:
         raise BrokenHistoryError("was rolled back, or replaced by a copy with another history")

@@ -1,4 +1,4 @@
-"""Delta tables, through deltalake. A job's mark is an application transaction whose id is the job id.
+"""Delta tables, through deltalake. A `JobMark` is stored as an application transaction whose id is the job id.
 
 deltalake commits whatever it is given, without looking at the files, and enforces no constraint on them. `layout`
 therefore rejects every table whose rules go beyond types and nullability.
@@ -79,7 +79,7 @@ _EPOCH = date(1970, 1, 1)
 _MARKS: dict[JobOutcome, int] = {JobOutcome.ABORTED: 0, JobOutcome.COMMITTED: 1}
 _JOB = "jobrunner.job"  # This key and the next are in the commit's info, for the table's history.
 _OUTCOME = "jobrunner.outcome"
-_PREPARED = "jobrunner.prepared."  # With a job id, it names the version that has prepared the job's new columns.
+_PREPARED = "jobrunner.prepared."  # Followed by a job id. Records the version that `_prepare` committed for the job.
 _ABSOLUTE = re.compile(r"[a-z][a-z0-9+.-]*:/")
 _ESCAPED_BYTES = re.compile(rb"(\\u00[0-9A-Fa-f]{2})+")  # See findings/delta_binary_partitions_escaped.sh.
 _READER_FEATURES = {
@@ -115,7 +115,7 @@ _COLUMN_RULES = {
 # If old log entries were deleted, a delayed request could recreate one, and would appear to have committed.
 _KEEP_LOG = PostCommitHookProperties(cleanup_expired_logs=False)
 _UNESCAPED = "/=+,@()!$&';:"  # The punctuation that deltalake leaves as it is in the paths of the log.
-# deltalake reports the answer of a store only in the text of its errors.
+# deltalake reports an object store's HTTP status only in its error messages.
 _BUSY = re.compile(r"429 Too Many Requests|503 Service Unavailable")
 _MISDIRECTED = re.compile(r"400 Bad Request|403 Forbidden|redirect without LOCATION")
 _DENIED = re.compile(r"(?!.*after \d+ retries).*(400 Bad Request|401 Unauthorized|403 Forbidden)")
@@ -123,16 +123,16 @@ _BROKEN = re.compile(r"status code: (408|500|502|504)|HTTP error: |redirect with
 
 
 class RequestDenied(PermissionError):
-    """The store has refused every try of a request, so none can be in flight."""
+    """The store denied every attempt to send a request, so the request cannot still be in flight."""
 
 
 class DeltaLog(LakehouseTable):
     def __init__(self, address: TableAddress) -> None:
         super().__init__(address)
-        misread = "[%?#]"
+        ambiguous_pattern = "[%?#]"
         if is_local(address.name):
-            misread = "%[0-9A-Fa-f]{2}"
-        if re.search(misread, address.name):
+            ambiguous_pattern = "%[0-9A-Fa-f]{2}"
+        if re.search(ambiguous_pattern, address.name):
             raise SpecError(f"{address} has a path that deltalake would misread as an escaped URL: rename it")
 
     def load(self, version: int | None = None) -> TableSnapshot | None:
@@ -159,7 +159,7 @@ class DeltaLog(LakehouseTable):
             _additions(change, columns),
             "error",
             columns,
-            commit_properties=_marked(mark, change),
+            commit_properties=_commit_properties(mark, change),
             post_commithook_properties=_KEEP_LOG,
         )
         _send(location, lambda options: create(storage_options=options))
@@ -188,7 +188,7 @@ class _DeltaSnapshot(TableSnapshot):
         self._partition = table.metadata().partition_columns
 
     def _request(self, action: Callable[[DeltaTable], T]) -> T:
-        """Call a method that accesses the store. Every try uses this snapshot's version and current credentials."""
+        """Run an action that accesses the store, with retries. Each attempt uses this version and fresh credentials."""
 
         def request(options: dict[str, str]) -> T:
             if options != self._options or self._table.version() != self.version:
@@ -305,7 +305,7 @@ class _DeltaSnapshot(TableSnapshot):
             self._refuse("uses column mapping")
 
     def compacted_schema(self) -> pa.Schema:
-        self._check_features()  # Constraints need no check, because the rows have met them before.
+        self._check_features()  # Constraints need no check, because existing rows already satisfy them.
         schema = with_only_ids(self._schema)
         for field in map(schema.field, self._partition):
             if not pa.types.is_integer(field.type) and field.type not in (pa.string(), pa.date32()):
@@ -341,8 +341,8 @@ class _DeltaSnapshot(TableSnapshot):
         if mode == "overwrite":
             self._check_removable(self._actions())
         partition = tuple(map(PartitionField, self._partition))
-        named = self._settings.get("delta.dataSkippingStatsColumns", "").split(",")
-        kept = (*self._partition, *(name.partition(".")[0].strip("` ") for name in named if name))
+        statistics_columns = self._settings.get("delta.dataSkippingStatsColumns", "").split(",")
+        kept = (*self._partition, *(name.partition(".")[0].strip("` ") for name in statistics_columns if name))
         return TableLayout(encode_schema(with_only_ids(self._schema)), partition, self.table_id, kept_columns=kept)
 
     def _is_enabled(self, setting: str) -> bool:
@@ -353,7 +353,7 @@ class _DeltaSnapshot(TableSnapshot):
         raise SpecError(f"{self._address} {reason}, which jobrunner cannot write: {fix}")
 
     def _check_removable(self, actions: Sequence[dict[str, Any]]) -> None:
-        """Reject files that would stay in the table, because deltalake would remove them under another spelling."""
+        """Raise SpecError for a path that deltalake would escape differently, and so fail to remove from the table."""
         for action in actions:
             path = action["path"]
             if not _is_removable(path):
@@ -389,7 +389,7 @@ class _DeltaSnapshot(TableSnapshot):
             if entry.get(_JOB) == job:
                 return int(entry["version"]) > version
             if entry.get("operation") == "RESTORE" and entry["version"] <= version:
-                version = int(entry["operationParameters"].get("version") or -1)  # It may name only a time.
+                version = int(entry["operationParameters"].get("version") or -1)  # -1: restored by timestamp.
         return False
 
     def is_placeholder(self) -> bool:
@@ -410,7 +410,7 @@ class _DeltaSnapshot(TableSnapshot):
                 "overwrite" if change.mode == "overwrite" else "append",
                 schema,
                 self._partition,
-                commit_properties=_marked(mark, change),
+                commit_properties=_commit_properties(mark, change),
                 post_commithook_properties=_KEEP_LOG,
             )
         )
@@ -438,7 +438,7 @@ class _DeltaSnapshot(TableSnapshot):
             old = {field.to_json() for field in self._table.schema().fields}
             new = [field for field in schema.fields if field.to_json() not in old]
             self._request(lambda table: table.alter.add_columns(new, **options))
-        elif _has_local_times(schema) and not has_feature:
+        elif _has_naive_timestamps(schema) and not has_feature:
             feature = TableFeatures.TimestampWithoutTimezone
             options["allow_protocol_versions_increase"] = True
             self._request(lambda table: table.alter.add_feature(feature, **options))
@@ -446,7 +446,7 @@ class _DeltaSnapshot(TableSnapshot):
             return self
         _sync_log(self.location, self.version + 1)
         failpoint("table.schema.prepared")
-        # Not the latest version, which may have the job's mark.
+        # Do not load the latest version: another attempt may already have committed the job's mark there.
         return _load(self._address, self.version + 1)
 
     def is_unchanged_since(self, version: int | None, job: JobId) -> bool:
@@ -458,7 +458,7 @@ class _DeltaSnapshot(TableSnapshot):
         """Do nothing: the only file of a transaction is its entry in the log."""
 
     def _removals(self, change: TableChange) -> list[RemoveAction]:
-        """Return the actions that remove files. Those of the mode "overwrite" are left to deltalake."""
+        """Return the actions that remove files. In the mode "overwrite", deltalake generates them itself."""
         old = []
         if change.mode == "overwrite_partitions":
             written = {tuple(stored_value(pa.scalar(value)) for value in file.partition) for file in change.added}
@@ -466,9 +466,9 @@ class _DeltaSnapshot(TableSnapshot):
         elif urls := set(change.removed):
             old = [action for action in self._actions() if self._url_of(action["path"]) in urls]
         self._check_removable(old)
-        if marked := [action["path"] for action in old if action["has_deletions"]]:
+        if affected := [action["path"] for action in old if action["has_deletions"]]:
             raise SpecError(
-                f"{self._address} has a deletion vector for {marked[0]}, so deltalake cannot remove that file alone: "
+                f"{self._address} has a deletion vector for {affected[0]}, so deltalake cannot remove that file alone: "
                 f"{REWRITE_FIX}"
             )
         now_ms = time.time_ns() // 1_000_000
@@ -484,7 +484,7 @@ class _DeltaSnapshot(TableSnapshot):
         ]
 
     def _typed_partition(self, stored: Sequence[Any]) -> tuple[Any, ...]:
-        """Convert the `stored_value`s of a table that jobrunner can write, which are text, integers and dates."""
+        """Convert `stored_value`s to Python values. Writable tables are partitioned only by str, int and date."""
         values = []
         for name, value in zip(self._partition, stored, strict=True):
             if value is not None and pa.types.is_date32(self._schema.field(name).type):
@@ -498,7 +498,7 @@ def _is_removable(path: str) -> bool:
     return quote(unquote(path), _UNESCAPED) == path and "//" not in path
 
 
-def _has_local_times(schema: Schema) -> bool:
+def _has_naive_timestamps(schema: Schema) -> bool:
     fields = list(pa.schema(schema.to_arrow()))
     return any(pa.types.is_timestamp(field.type) and not field.type.tz for _, field in walk(fields))
 
@@ -511,7 +511,7 @@ def _has_variant(declared: str | dict[str, Any]) -> bool:
     return any(map(_has_variant, inner))
 
 
-def _marked(mark: JobMark, change: TableChange) -> CommitProperties:
+def _commit_properties(mark: JobMark, change: TableChange) -> CommitProperties:
     """Return the properties of a commit without retries. Its transactions have no timestamp, so they never expire."""
     info = {_JOB: mark.job, _OUTCOME: mark.outcome.value}
     transactions = [Transaction(mark.job, _MARKS[mark.outcome])]
@@ -594,7 +594,7 @@ def _send(url: str, call: Callable[[dict[str, str]], T]) -> T:
 
 
 def _storage_options(url: str) -> dict[str, str]:
-    """Return the endpoint and current credentials with which files are read, in deltalake's terms."""
+    """Return deltalake's storage options: the same endpoint and credentials that jobrunner uses for data files."""
     if scheme_of(url) != "s3":
         return {}
     filesystem, path = open_filesystem(url)

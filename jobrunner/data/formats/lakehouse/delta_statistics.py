@@ -1,8 +1,8 @@
 """The statistics of a Delta data file, from its Parquet footer.
 
-Readers skip files by their bounds, so a bound is written only if every engine agrees that it holds. Lists and maps
-have no statistics, and booleans and bytes have only null counts.
-Source: Delta Transaction Log Protocol, section "Per-file Statistics".
+Readers skip files by their bounds, so a bound is written only if every engine agrees that it is valid. Lists and maps
+have no statistics, and booleans and bytes have only null counts. Source: Delta Transaction Log Protocol, section
+"Per-file Statistics".
 """
 
 import json
@@ -93,7 +93,7 @@ def _bound(value: Any, kind: pa.DataType, *, is_upper: bool) -> object:
             return date.fromordinal(_EPOCH.toordinal() + value)
         if pa.types.is_timestamp(kind):
             return _time_bound(value, kind, is_upper=is_upper)
-    except (ValueError, OverflowError):  # Engines disagree on the spelling of years outside 1 to 9999.
+    except (ValueError, OverflowError):  # Engines disagree on the format of years outside 1 to 9999.
         return None
     return None
 

@@ -3,7 +3,8 @@
     the table as the submitter found it + the types of the rows ──► evolved_schema ──► the layout of the job's files
     the table at the commit + that layout ──► next_layout ──► `TableChange.new_layout`
 
-Tasks and the publisher each derive the layout, and agree because the masters give all parts the same types of rows.
+Tasks and the publisher derive the layout independently. They agree because the masters unify the row types of all
+parts.
 """
 
 from itertools import count
@@ -32,14 +33,14 @@ def fitted_schema(target: LakehouseTarget, rows: pa.Schema) -> pa.Schema:
     given = with_stored_types(rows, target.address.kind)
     if target.schema_mode == "merge":
         nullable = [rebuild(field, lambda inner: inner.with_nullable(True)) for field in given]
-        return _extended(_found_schema(target), pa.schema(nullable))
+        return _extended(_existing_schema(target), pa.schema(nullable))
     if target.layout is None:
         return given
     old = {field.name: field for field in target.layout.schema}
     return pa.schema([_replacement(target, field, old.get(field.name)) for field in given])
 
 
-def _found_schema(target: LakehouseTarget) -> pa.Schema:
+def _existing_schema(target: LakehouseTarget) -> pa.Schema:
     if target.layout is None:
         return pa.schema([])
     return target.layout.schema
@@ -50,7 +51,7 @@ def _extended(known: pa.Schema, other: pa.Schema) -> pa.Schema:
 
 
 def _replacement(target: LakehouseTarget, new: pa.Field, old: pa.Field | None) -> pa.Field:
-    """Return a column for a schema that replaces the table's. A column that keeps its type keeps its field ids."""
+    """Return a column of the new schema for schema_mode="overwrite". It keeps its field ids if its type is the same."""
     if old is None:
         return new
     assert target.layout is not None
@@ -62,7 +63,7 @@ def _replacement(target: LakehouseTarget, new: pa.Field, old: pa.Field | None) -
 
 
 def evolved_schema(target: LakehouseTarget, rows: pa.Schema) -> pa.Schema:
-    """Return the schema of a table that is created or evolves for these rows. `unstorable` may still reject it."""
+    """Return the table's schema after these rows are written. `unstorable` may still reject the schema."""
     fields = list(fitted_schema(target, rows))
     if target.schema_mode == "merge":
         fields = typed_fields(fields)
@@ -75,7 +76,7 @@ def evolved_schema(target: LakehouseTarget, rows: pa.Schema) -> pa.Schema:
 
 
 def typed_fields(fields: list[pa.Field]) -> list[pa.Field]:
-    """Return the fields without those that have only None, [] or {}, also in structs. A later job may add them."""
+    """Recursively drop the fields of unknown type, whose values are all None, [] or {}. A later job may add them."""
 
     def change(field: pa.Field) -> pa.Field:
         if not pa.types.is_struct(field.type):
@@ -96,7 +97,7 @@ def _has_values(kind: pa.DataType) -> bool:
 
 
 def missing_column(layout: TableLayout, schema: pa.Schema) -> str:
-    """Return why `schema` cannot replace that of a table whose metadata refers to columns, or ""."""
+    """Return an error message if `schema` lacks a column that the table's metadata refers to, or else ""."""
     ids = {field.name: field_id(field) for field in schema}
     for field in layout.schema:
         if field.name in layout.kept_columns and ids.get(field.name, "missing") != field_id(field):
@@ -108,7 +109,7 @@ def missing_column(layout: TableLayout, schema: pa.Schema) -> str:
 
 
 def next_layout(target: LakehouseTarget, written: TableLayout, current: TableLayout) -> TableLayout | None:
-    """Return the layout that a commit of files with the layout `written` sets, or None if the table keeps its own.
+    """Return the table's new layout after a commit of files with the layout `written`, or None if it is unchanged.
 
     Raises SpecError if another writer has changed the table so that the files do not fit.
     """
@@ -124,7 +125,7 @@ def next_layout(target: LakehouseTarget, written: TableLayout, current: TableLay
     reason = reason or mismatch(list(written.schema), list(schema))
     is_changed = not schema.equals(current.schema, check_metadata=True)
     if is_changed:
-        reason = reason or unstorable(schema, target.address.kind) or _taken_id(target, schema, current)
+        reason = reason or unstorable(schema, target.address.kind) or _field_id_conflict(target, schema, current)
     if reason:
         raise SpecError(f"{target.address} changed while the job ran, and {reason}: run the job again")
     if not is_changed:
@@ -132,8 +133,8 @@ def next_layout(target: LakehouseTarget, written: TableLayout, current: TableLay
     return TableLayout(encode_schema(schema), current.partition, current.table_id)
 
 
-def _taken_id(target: LakehouseTarget, schema: pa.Schema, current: TableLayout) -> str:
-    """Return which new field has an id that another writer has used, or "". Readers would mix up their values."""
+def _field_id_conflict(target: LakehouseTarget, schema: pa.Schema, current: TableLayout) -> str:
+    """Return an error message if another writer has assigned a new field's id to a different field, or else ""."""
     first_new = 1
     if target.layout is not None:
         first_new = target.layout.last_field_id + 1

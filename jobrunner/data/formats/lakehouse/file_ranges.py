@@ -25,7 +25,7 @@ from jobrunner.data.formats.tabular.value_ranges import (
 
 _PHYSICAL_NAME = b"delta.columnMapping.physicalName"
 _TEXT_TYPES = (pa.string(), pa.binary())
-_AFTER_ALL_TEXT = b"\xff"  # No UTF-8 has this byte.
+_AFTER_ALL_TEXT = b"\xff"  # This byte never occurs in UTF-8.
 _TIE_BREAKER = re.compile(b"(\x7f|\xef\xbf\xbd|\xf4\x8f\xbf\xbf)+\\Z")  # What Spark appends to a truncated maximum.
 _EXACT_IN_FLOAT = 10**15
 _FLOAT32_ERROR = 1e-6
@@ -57,7 +57,7 @@ def delta_ranges(actions: pa.Table, field: pa.Field) -> list[ValueRange]:
 
 
 def _name_in_statistics(actions: pa.Table, field: pa.Field) -> str | None:
-    """Find a column by its physical name if it has one, since that may be the present name of another column."""
+    """Return a column's name in the statistics. Match by physical name if possible, as columns can be renamed."""
     if "min" not in actions.schema.names:
         return None
     physical = (field.metadata or {}).get(_PHYSICAL_NAME)
@@ -78,18 +78,18 @@ def _statistic(actions: pa.Table, statistic: str, name: str, kind: pa.DataType) 
 
 
 def _widened(bound: Any, kind: pa.DataType, *, sign: int) -> Bound:
-    """Move a minimum (`sign` is -1) or a maximum (1) outwards by as much as its writer may have moved it inwards."""
+    """Lower a minimum (`sign` is -1) or raise a maximum (1) by the largest rounding or truncation error of a writer."""
     if kind == pa.string():
         if sign < 0:
             return bytes(bound)
         return _TIE_BREAKER.sub(b"", bound) + _AFTER_ALL_TEXT
-    if pa.types.is_floating(kind):  # It may be the shortest text for a float32, if the column has been widened since.
+    if pa.types.is_floating(kind):  # The bound may have been written as a float32, before the column was widened.
         return float(bound + sign * (abs(bound) * _FLOAT32_ERROR + _FLOAT32_TINY))
-    if pa.types.is_decimal(kind):  # It may have passed through a float.
+    if pa.types.is_decimal(kind):  # The writer may have rounded the bound to a float.
         if abs(bound) >= _EXACT_IN_FLOAT:
             return None
         return fitting_bound(bound + sign, kind)
-    if pa.types.is_timestamp(kind):  # The log has milliseconds.
+    if pa.types.is_timestamp(kind):  # The log has only millisecond precision.
         return _outside_legacy_times(fitting_bound(bound + sign * _MILLISECOND_US, kind), per_day=DAY_US, sign=sign)
     if kind == pa.date32():
         return _outside_legacy_times(bound, per_day=1, sign=sign)
@@ -147,7 +147,7 @@ def _decoded(data: bytes | None, kind: pa.DataType, *, sign: int) -> Bound:
 
 
 def within_partition(recorded: ValueRange, kind: pa.DataType, partition: Mapping[str, Any]) -> ValueRange:
-    """Narrow a range by the file's partition values for that column, which are given by the name of their transform."""
+    """Narrow a column's range by a file's partition values. `partition` maps transform names to these values."""
     if "identity" in partition and not pa.types.is_floating(kind):  # See findings/iceberg_doubles_read_as_floats.sh.
         return constant_range(stored_bound(partition["identity"], kind))
     if recorded.low is not None and recorded.high is not None:

@@ -46,7 +46,7 @@ logger = logging.getLogger(__name__)
 ADDRESS_FILE = "_jobrunner/table/address.json"  # In the directory of a table that a job has committed to.
 
 _TINY_FILE_BYTES = 4 << 20
-_SPARE_FILES_MAX = 100  # A read suggests a compaction that would save more tiny files than this.
+_SPARE_FILES_MAX = 100  # Suggest a compaction if it would eliminate more tiny files than this.
 _IDENTIFIER = re.compile(r"[\w-]+(\.[\w-]+)+")
 _TRANSFORM = re.compile(
     r"(?P<name>year|month|day|hour)s?\(\s*(?P<column>.+?)\s*\)|"
@@ -120,7 +120,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         return cast(int | None, getattr(self, self._version_option))
 
     def _address(self, url: str) -> TableAddress:
-        """Return the address of the table that the user calls `url`. Raises SpecError."""
+        """Resolve the user's path, URL or identifier to a table address. Raises SpecError."""
         raise NotImplementedError
 
     def _partition_fields(self) -> tuple[PartitionField, ...]:
@@ -177,7 +177,7 @@ def input_addresses(format: LakehouseFormat, urls: Sequence[str]) -> list[TableA
 def scan_table(
     format: LakehouseFormat, address: TableAddress, context: ReadContext
 ) -> tuple[TableSnapshot, SnapshotScan]:
-    """Return the version of a table that the job reads, and its files or only the new ones. Raises SpecError."""
+    """Return the snapshot that the job reads and its files (only new files if incremental). Raises SpecError."""
     with table_errors("read", address):
         snapshot = load_snapshot(address, format._pinned)
         if context._table_scans:

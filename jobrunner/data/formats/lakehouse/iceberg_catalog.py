@@ -1,6 +1,6 @@
-"""Iceberg tables, through pyiceberg. A job's mark is a table property, which outlives the job's snapshot.
+"""Iceberg tables, through pyiceberg. A `JobMark` is stored as a table property, which outlives the job's snapshot.
 
-Every commit adds a snapshot, even if it has no files: a change of properties alone conflicts with no other commit.
+Every commit adds a snapshot, even without files, because Iceberg detects no conflicts for property-only commits.
 """
 
 import contextlib
@@ -99,16 +99,16 @@ _MARK = "jobrunner.job."  # Followed by the job id.
 _JOB = "jobrunner.job"
 _OUTCOME = "jobrunner.outcome"
 _TRANSACTION = "jobrunner.transaction"
-_COPIED = ("type", "uri", "warehouse")  # The properties of a configured catalog that the plan records.
+_RECORDED_PROPERTIES = ("type", "uri", "warehouse")  # The properties of a configured catalog that the plan records.
 _UNKNOWN_TYPE = re.compile(r"(Unsupported field type: '|Type not recognized: |Could not parse )(?P<name>\w+)")
 _DATA_PATHS = ("write.data.path", "write.object-storage.path", "write.folder-storage.path")  # The last two are older.
 _JAVA_LOCATION_PROVIDER = "write.location-provider.impl"
-# Each metadata file repeats all snapshots and marks, so keeping every one would take quadratic space.
+# Each metadata file repeats all snapshots and marks, so keeping all of these files would take quadratic space.
 _DROPS_METADATA = TableProperties.METADATA_DELETE_AFTER_COMMIT_ENABLED
 
 
 def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str]:
-    """Return the name and the properties with which any host finds the catalog that the user means. Raises SpecError.
+    """Resolve the option `catalog` to a name and properties that are valid on every host. Raises SpecError.
 
     Properties that may be secret stay in pyiceberg's configuration, which each host reads for itself.
     """
@@ -127,7 +127,7 @@ def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str
         path = os.path.join(canonical_url(catalog), _CATALOG_FILE)
         properties = {"name": "default", "uri": f"sqlite:///{path}"}
     elif (configured := config.get_catalog_config(catalog)) is not None:
-        values = {key: str(configured[key]) for key in _COPIED if key in configured}
+        values = {key: str(configured[key]) for key in _RECORDED_PROPERTIES if key in configured}
         properties = {"name": catalog} | {key: value for key, value in values.items() if shown_url(value) == value}
     else:
         names = "".join(f"{known}, " for known in config.get_known_catalogs())
@@ -141,12 +141,12 @@ def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str
 def _with_absolute_paths(properties: dict[str, str]) -> dict[str, str]:
     if (uri := properties.get("uri", "")).startswith("sqlite"):
         scheme, _, rest = uri.partition(":///")
-        path, mark, query = rest.partition("?")
+        path, separator, query = rest.partition("?")
         if path in ("", ":memory:"):
             raise SpecError(f"a SQLite catalog must be in a file that workers can open, not at {uri}")
         path = os.path.realpath(path)
         properties = {"warehouse": os.path.dirname(path), **properties}
-        properties |= {"type": "sql", "uri": f"{scheme}:///{path}{mark}{query}"}
+        properties |= {"type": "sql", "uri": f"{scheme}:///{path}{separator}{query}"}
     warehouse = properties.get("warehouse")
     if properties.get("type") == "sql" and warehouse is not None and is_local(warehouse):
         properties["warehouse"] = _location_of(canonical_url(url_of(warehouse)))
@@ -164,7 +164,7 @@ class IcebergCatalog(LakehouseTable):
 
     @property
     def _catalog(self) -> Catalog:
-        """The catalog. Python 3.11's `cached_property` has a global lock, which a hung request would hold forever."""
+        """The catalog. Not a `cached_property`, whose global lock in Python 3.11 a hung request would hold forever."""
         if self._connected is None:
             self._connected = self._connect()
         return self._connected
@@ -258,7 +258,7 @@ class IcebergCatalog(LakehouseTable):
         return version
 
     def commit(self, table: IcebergTable, mark: JobMark, change: TableChange, *, removed: ListedFiles) -> int:
-        """Send one request. A `Transaction` would retry, and copy all of the metadata at every step."""
+        """Commit in one request. pyiceberg's `Transaction` would retry, and copy all metadata at every step."""
         metadata = table.metadata
         updates: tuple[update.TableUpdate, ...] = ()
         requirements: tuple[update.TableRequirement, ...] = ()
@@ -291,7 +291,7 @@ def _snapshot_updates(
     added = list(_data_files(metadata, change.added))
     new = IcebergSnapshotWriter(metadata, mark.transaction, added=added, removed=removed).write(operation, summary)
     head = update.SetSnapshotRefUpdate(snapshot_id=new.snapshot_id, ref_name=MAIN_BRANCH, type=SnapshotRefType.BRANCH)  # type: ignore[call-arg]
-    if branch := metadata.refs.get(MAIN_BRANCH):  # The update replaces the branch's rules for expiry too.
+    if branch := metadata.refs.get(MAIN_BRANCH):  # Copy the retention settings, which the update would reset.
         retention = ("min_snapshots_to_keep", "max_snapshot_age_ms", "max_ref_age_ms")
         head = head.model_copy(update={name: getattr(branch, name) for name in retention})
     versions = {VERSION_PREFIX + name: str(version) for name, version in change.versions.items()}
@@ -300,7 +300,7 @@ def _snapshot_updates(
 
 
 def _drop_old_metadata(before: TableMetadata, table: CommitTableResponse) -> None:
-    """Delete the metadata files that a commit has dropped from the table's log, if the table asks for that."""
+    """Delete the metadata files that a commit has dropped from the table's log, if its properties enable that."""
     if table.metadata.properties.get(_DROPS_METADATA, "").lower() != "true":
         return
     kept = {table.metadata_location, *(entry.metadata_file for entry in table.metadata.metadata_log)}
@@ -312,7 +312,7 @@ def _drop_old_metadata(before: TableMetadata, table: CommitTableResponse) -> Non
 
 
 def _check_data_path(address: TableAddress, metadata: TableMetadata) -> None:
-    """Raise SpecError if the table wants its data files elsewhere than in its own directory `data`."""
+    """Raise SpecError if the table's properties place data files outside its own `data` directory."""
     default = f"{url_of(metadata.location).rstrip('/')}/data"
     for name in (*_DATA_PATHS, _JAVA_LOCATION_PROVIDER):
         value = metadata.properties.get(name)
@@ -372,11 +372,11 @@ class _IcebergSnapshot(TableSnapshot):
     def _index_deletes(self) -> tuple[DeleteFileIndex, dict[str, bytes]]:
         """Return the files of position deletes, and the deletion vectors by the path of their data file."""
         index = DeleteFileIndex()
-        puffins = set[str]()
+        puffin_paths = set[str]()
         for entry in chain.from_iterable(self._live_entries(manifest.ManifestContent.DELETES).values()):
             file = entry.data_file
             if file.file_format == manifest.FileFormat.PUFFIN:
-                puffins.add(file.file_path)
+                puffin_paths.add(file.file_path)
                 continue
             unsupported = ""
             if file.content == manifest.DataFileContent.EQUALITY_DELETES:
@@ -390,7 +390,7 @@ class _IcebergSnapshot(TableSnapshot):
                 )
             index.add_delete_file(entry, _partition_key(file))
         # A file may still hold a superseded vector. The current vector deletes more rows, so it sorts last.
-        vectors = chain.from_iterable(map_urls(_read_vectors, sorted(puffins), urls=[self.location]))
+        vectors = chain.from_iterable(map_urls(_read_vectors, sorted(puffin_paths), urls=[self.location]))
         return index, {path: packed for _, path, packed in sorted(vectors)}
 
     def scan(self) -> SnapshotScan:
@@ -521,7 +521,7 @@ class _IcebergSnapshot(TableSnapshot):
                     f"{self._address} has files that are partitioned by a dropped column ({field.name}), which "
                     "pyiceberg cannot remove: rewrite those files with another engine first"
                 )
-            # See findings/iceberg_doubles_read_as_floats.sh. A merge writes the entries of the other files again.
+            # See findings/iceberg_doubles_read_as_floats.sh. A merge rewrites the manifest entries of kept files.
             is_double = isinstance(table.schema().find_type(field.source_id), DoubleType)
             if mode == "merge" and is_double and isinstance(field.transform, IdentityTransform):
                 raise SpecError(
@@ -585,7 +585,7 @@ class _IcebergSnapshot(TableSnapshot):
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
         summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]
         applied = {summary[_TRANSACTION] for summary in summaries if summary[_JOB] == job}
-        if not applied:  # The job has no mark yet, or its snapshot has expired and later ones still use its manifests.
+        if not applied:  # The job has no mark yet, or its snapshot expired and later snapshots use its manifests.
             return
         unapplied = set(map(str, transactions)) - applied
         if not unapplied:
@@ -619,16 +619,16 @@ def _referenced_columns(metadata: TableMetadata) -> Iterator[str]:
 def _schema_updates(metadata: TableMetadata, fields: pa.Schema) -> update.UpdatesAndRequirements:
     """Set a schema with the field ids that the data files have. pyiceberg's `update_schema` would choose its own."""
     old = metadata.schema()
-    documented = {field_id(field): field.metadata for _, field in walk(list(old.as_arrow()))}
+    metadata_by_id = {field_id(field): field.metadata for _, field in walk(list(old.as_arrow()))}
 
     def with_comment(field: pa.Field) -> pa.Field:
-        return field.with_metadata(documented.get(field_id(field), field.metadata))
+        return field.with_metadata(metadata_by_id.get(field_id(field), field.metadata))
 
     converted = arrow_io.pyarrow_to_schema(pa.schema([rebuild(field, with_comment) for field in fields]))
     schema_id = 1 + max(schema.schema_id for schema in metadata.schemas)
     schema = Schema(*converted.fields, schema_id=schema_id, identifier_field_ids=old.identifier_field_ids)
     updates: list[update.TableUpdate] = [update.AddSchemaUpdate(schema=schema), update.SetCurrentSchemaUpdate()]
-    # A writer that changes only the schema adds no snapshot, so the requirement of the new snapshot would miss it.
+    # A concurrent schema change adds no snapshot, so the check of the parent snapshot would not detect it.
     requirements = (
         update.AssertCurrentSchemaId(current_schema_id=old.schema_id),  # type: ignore[call-arg]
         update.AssertLastAssignedFieldId(last_assigned_field_id=metadata.last_column_id),  # type: ignore[call-arg]
@@ -638,7 +638,7 @@ def _schema_updates(metadata: TableMetadata, fields: pa.Schema) -> update.Update
         members[TABLE_ROOT_ID] = list(fields)
         added = {}
         for parent, member_fields in members.items():
-            numbers = [int(field_id(field) or 0) for field in member_fields if field_id(field) not in documented]
+            numbers = [int(field_id(field) or 0) for field in member_fields if field_id(field) not in metadata_by_id]
             added[parent] = list(map(schema.find_field, numbers))
         extended = update_mapping(mapping, updates={}, adds=added).model_dump_json()
         updates.append(update.SetPropertiesUpdate(updates={TableProperties.DEFAULT_NAME_MAPPING: extended}))
@@ -646,7 +646,7 @@ def _schema_updates(metadata: TableMetadata, fields: pa.Schema) -> update.Update
 
 
 def _data_files(metadata: TableMetadata, files: Sequence[DataFile]) -> Iterator[manifest.DataFile]:
-    """Describe the files. Their partitions are given, because `add_files` would guess them from statistics."""
+    """Convert files to pyiceberg's type, with explicit partitions. `add_files` would infer them from statistics."""
     plan = arrow_io.compute_statistics_plan(metadata.schema(), metadata.properties)
     ids = arrow_io.parquet_path_to_id_mapping(metadata.schema())
     for file in files:
@@ -666,10 +666,10 @@ def _data_files(metadata: TableMetadata, files: Sequence[DataFile]) -> Iterator[
 
 
 def _unbounded_columns(footer: pq.FileMetaData) -> Iterator[str]:
-    """Yield the columns for which a row group has values but no bounds, as Parquet omits those of long strings.
+    """Yield the columns whose bounds are unreliable: those with NaN, and those that lack bounds in some row group.
 
-    pyiceberg would take the bounds of the other row groups for those of the file, and filters would skip it.
-    Bounds also ignore NaN, so a DELETE would take them for proof that all rows match.
+    Parquet omits the bounds of long strings. pyiceberg would then use only the other row groups, and filters would
+    wrongly skip the file. Bounds also ignore NaN, so a DELETE could wrongly conclude that all rows match.
     """
     yield from float_leaves(footer.schema, json.loads((footer.metadata or {}).get(NAN_COLUMNS, "[]")))
     for group in map(footer.row_group, range(footer.num_row_groups)):

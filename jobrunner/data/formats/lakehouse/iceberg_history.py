@@ -1,4 +1,4 @@
-"""What the commits of an Iceberg table did to its rows, according to the manifests that each has written.
+"""The files that each commit of an Iceberg table added and removed, according to the commit's manifests.
 
 Source: Iceberg Table Spec, "Snapshots" and "Manifest Entry Fields".
 """
@@ -78,8 +78,8 @@ def _summarize(table: Table, snapshot: Snapshot) -> HistoryEntry:
 
 
 def _ends_commit(table: Table, snapshot: Snapshot, *, child: Snapshot) -> bool:
-    """Return True if the table proves that a snapshot was committed without its child."""
-    if snapshot.summary is not None and snapshot.summary["iceberg-version"]:  # Java logs only such snapshots.
+    """Return True if the metadata shows that a snapshot and its child belong to separate commits."""
+    if snapshot.summary is not None and snapshot.summary["iceberg-version"]:  # Java logs each commit's last snapshot.
         return any(logged.snapshot_id == snapshot.snapshot_id for logged in table.history())
     commit_times = (logged.timestamp_ms for logged in table.metadata.metadata_log)
     return any(snapshot.timestamp_ms <= time_ms < child.timestamp_ms for time_ms in commit_times)

@@ -3,8 +3,8 @@
 Metadata and data files then use the same credentials. Local files are also synced, which pyiceberg's own
 implementations omit: after a power failure, the catalog could point to a file that was lost.
 
-pyiceberg may not delete anything. It takes a conflict for proof that a commit was not applied, and deletes the commit's
-manifests. But a request that a gateway repeats conflicts with itself (findings/iceberg_repeated_commits.sh).
+pyiceberg is not allowed to delete files. After a conflict, it assumes that the commit failed and deletes its manifests,
+but a successful request also conflicts if a gateway resends it (findings/iceberg_repeated_commits.sh).
 """
 
 import contextlib

@@ -30,7 +30,7 @@ _MERGED_BYTES = 1 << 20  # Less than Java's default, because pyiceberg encodes s
 
 
 def is_rewritable(metadata: TableMetadata, spec_id: int) -> bool:
-    """Return True if pyiceberg keeps a spec's partition values. See findings/iceberg_doubles_read_as_floats.sh."""
+    """Return True if pyiceberg rewrites a spec's manifests losslessly (findings/iceberg_doubles_read_as_floats.sh)."""
     schema = metadata.schema()
     for field in metadata.specs()[spec_id].fields:
         if field.source_id not in schema.field_ids or isinstance(field.transform, UnknownTransform):
@@ -129,5 +129,5 @@ class IcebergSnapshotWriter:
             collector.add_file(file, schema, specs[file.spec_id])
         for file in self._removed:
             collector.remove_file(file, schema, specs[file.spec_id])
-        changes = Summary(Operation.OVERWRITE, **collector.build())  # pyiceberg refuses to total a "replace".
+        changes = Summary(Operation.OVERWRITE, **collector.build())  # pyiceberg computes no totals for "replace".
         return update_snapshot_summaries(changes, self._parent.summary if self._parent else None).additional_properties

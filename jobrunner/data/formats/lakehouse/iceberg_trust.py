@@ -1,4 +1,4 @@
-"""Limits on what pyiceberg takes from files that others may have written.
+"""Protection against untrusted pyiceberg properties, from files that other users may have written.
 
 pyiceberg imports the modules that the properties of a catalog or a table name, and a catalog server can set properties.
 """
@@ -20,7 +20,12 @@ from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system.ownership import other_writers
 
-_LOCATING = ("name", "type", "uri", "warehouse")  # These properties find a catalog, and name no code.
+_LOCATION_PROPERTIES = (
+    "name",
+    "type",
+    "uri",
+    "warehouse",
+)  # These properties only locate a catalog, and cannot load code.
 _LOCATION_PROVIDER = "write.py-location-provider.impl"
 _NAMED_MAX = 64
 
@@ -28,7 +33,7 @@ _named: deque[dict[str, str]] = deque(maxlen=_NAMED_MAX)  # The catalogs that th
 
 
 def trust(properties: dict[str, str]) -> dict[str, str]:
-    """Note a catalog that the user has named, so that this process also accepts it from a table's directory."""
+    """Mark a user-specified catalog as trusted, so that this process also accepts it in a table's address file."""
     if properties not in _named:
         _named.append(properties)
     return properties
@@ -47,7 +52,7 @@ def trusted_catalog(address: TableAddress, record_url: str) -> dict[str, str]:
     """Return the properties of a recorded catalog that are safe to use. Raises SpecError if it must not be opened."""
     if address.catalog in _named:
         return address.catalog
-    properties = {key: value for key, value in address.catalog.items() if key in _LOCATING}
+    properties = {key: value for key, value in address.catalog.items() if key in _LOCATION_PROPERTIES}
     name = properties.setdefault("name", "default")
     uri = properties.get("uri", "")
     configured = trusted_config().get_catalog_config(name)
@@ -74,7 +79,7 @@ def _is_catalog(path: str) -> bool:
     try:
         with contextlib.closing(sqlite3.connect(uri, uri=True)) as database:
             names = [name for (name,) in database.execute("select name from sqlite_master where type = 'table'")]
-    except sqlite3.OperationalError:  # It is locked or unreadable, which pyiceberg waits for or reports.
+    except sqlite3.OperationalError:  # The file is locked or unreadable. pyiceberg will wait or report the error.
         return True
     except sqlite3.DatabaseError:
         return False

@@ -1,7 +1,7 @@
 """The rows that were appended to a table since a recorded version.
 
-They are read from the files that the appends wrote, even if a compaction has replaced those since: its files mix new
-rows with old ones. The libraries' own incremental scans are not used, because they silently skip or repeat rows.
+They are read from the originally appended files even after a compaction, because compacted files mix new rows with old
+rows. The libraries' own incremental scans are not used, because they silently skip or repeat rows.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def scan_appended(
         return {file.url: file for file in load_snapshot(address, version).scan().files_named_as(latest)}
 
     known = {file.url: file for file in latest.files}
-    for entry in reversed(history):  # In this order, one earlier version has all files that a compaction replaced.
+    for entry in reversed(history):  # Newest first, so that loading one version finds all files a compaction replaced.
         if not all(url in known for url in entry.added):
             known = files_at(entry.version) | known
     appended = dict[str, int]()  # The version that added each file.
@@ -68,7 +68,7 @@ def scan_appended(
         after = files_at(entry.version)
         changed = {url for url in before if after.get(url) != before[url]}
         if compacted := [known[url] for url in appended if url not in before]:
-            # Only a file that a compaction has written since can hold a copy of those rows.
+            # Some appended files were compacted. Check whether the deletion touched a file that may have their rows.
             copies = changed.difference(appended, files_at(appended[compacted[0].url]))
             if any(before[url].may_share_partition(file) for url in copies for file in compacted):
                 raise BrokenHistoryError(f"was compacted before {entry.name} deleted rows")

@@ -1,10 +1,10 @@
-"""The ranges of keys with which a merge rules out files. See `dataset/tables/merging.py`.
+"""The key ranges that let a merge skip files. See `dataset/tables/merging.py`.
 
     submitter ──TableFiles──► tasks ──Footprint──► publisher
 
 Both messages describe keys by intervals, with one list for each key column. A file can hold a new key only if its
 interval overlaps an interval of the new keys in every column. Tasks can thus skip most files, and the publisher can
-tell whether the files of another writer conflict.
+detect whether the files of another writer conflict.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def _overlaps(interval: Interval, others: Sequence[Interval]) -> bool:
 
 
 def united(ranges: KeyRanges | None, other: KeyRanges, *, intervals_max: int = INTERVALS_MAX) -> KeyRanges:
-    """Return ranges that hold the keys of both, which have the same columns."""
+    """Return ranges that cover both `ranges` and `other`. The two must have the same columns."""
     earlier = ranges or {}
     return {name: _covering([*earlier.get(name, ()), *other[name]], intervals_max) for name in other}
 

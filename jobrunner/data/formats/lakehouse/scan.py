@@ -1,6 +1,6 @@
 """Reading the Parquet files of a snapshot: splits, deleted rows, and columns that were renamed, added or widened.
 
-A split holds everything about its files, so tasks do not consult the table again and all read the same snapshot.
+A split contains all metadata of its files, so tasks never load the table, and all read the same snapshot.
 """
 
 from __future__ import annotations
@@ -49,16 +49,16 @@ _OPEN_BYTES = 1 << 16  # The cost of opening a file, which limits the number of 
 
 
 class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A data file, and what the table's metadata adds to its content."""
+    """A data file, with the partition values and deletions that the table's metadata records for it."""
 
     url: str
     bytes: int
     records: int  # Including deleted rows. It is 0 if the table does not record it.
     constants: dict[str, Any] = {}  # Delta's partition values by column: see `stored_value`.
-    deletion_vector: builtins.bytes = b""  # See `pack_deletions`. It includes the `position_deletes`.
+    deletion_vector: builtins.bytes = b""  # See `pack_deletions`. If set, it supersedes `position_deletes`.
     defaults: dict[str, Any] = {}  # Iceberg's partition values, which apply only if the file lacks the column.
     position_deletes: tuple[str, ...] = ()  # Iceberg: the URLs of files that list deleted rows.
-    listed_as: str = ""  # The path by which those files refer to this one.
+    listed_as: str = ""  # This file's path as it appears in the `position_deletes` files.
     groups: tuple[int, ...] | None = None  # The row groups that remain after a filter. `bytes` is then their size.
     whole_bytes: int = 0  # With `groups`, the size of the file.
 
@@ -115,7 +115,7 @@ class SnapshotScan(msgspec.Struct, frozen=True):
         return files
 
     def check_decodable(self) -> None:
-        """Raise SpecError if the rows would contain the encoding of a value instead of the value."""
+        """Raise SpecError if the scan includes a VARIANT column, which jobrunner cannot decode."""
         if self.variants:
             raise SpecError(describe_undecoded(self.variants[0], type_name=VARIANT, format_name="Delta"))
 
@@ -135,7 +135,10 @@ def make_scan(fields: Sequence[pa.Field], files: Sequence[ScanFile], variants: S
 def stored_as(
     field: pa.Field, names: Sequence[str] | None, number: int | None = None, *, default: object = None
 ) -> pa.Field:
-    """Annotate a field with its id, if any, and its possible names in files without ids. None rejects such files."""
+    """Annotate a field with its id and its possible `names` in files without ids.
+
+    If `names` is None, ids are required.
+    """
     metadata = {_NAMES: json.dumps(names), _DEFAULT: msgspec.msgpack.encode(default).hex()}
     if number is not None:
         metadata[FIELD_ID] = str(number)
@@ -152,7 +155,7 @@ def stored_value(value: pa.Scalar) -> object:
 
 
 def stored_bound(value: Any, kind: pa.DataType) -> Bound:
-    """Convert a `stored_value` to the way in which Arrow stores it."""
+    """Convert a `stored_value` to Arrow's physical representation."""
     if not isinstance(value, str):
         return cast(Bound, value)
     if pa.types.is_decimal(kind):
@@ -318,7 +321,7 @@ def _row_counts(source: pq.ParquetFile) -> list[int]:
 
 
 def _own_rows(source: pq.ParquetFile, file: ScanFile, split: _ScanSplit) -> dict[int, range]:
-    """Divide the rows of a file's row groups among the shards. Return the split's groups, each with its own rows."""
+    """Return the range of rows that the split's shard reads from each row group, keyed by the group's index."""
     counts = _row_counts(source)
     groups = file.groups or range(len(counts))
     starts = [0, *accumulate(counts[group] for group in groups)]
@@ -338,13 +341,13 @@ def _own_rows(source: pq.ParquetFile, file: ScanFile, split: _ScanSplit) -> dict
 def _rows_within(
     source: pq.ParquetFile, rows: dict[int, range], hints: ScanHints, names: dict[str, str]
 ) -> dict[int, range]:
-    """Omit the row groups that are outside a range. `names` are the `stored_names`."""
+    """Omit the row groups that are outside `hints.key_ranges`. `names` is the result of `stored_names`."""
     renamed = [replace(keys, column=names[keys.column]) for keys in hints.key_ranges if keys.column in names]
     return {group: rows[group] for group in groups_within(source, list(rows), renamed)}
 
 
 def _open(source: str | InputFile) -> Any:
-    return io.BufferedReader(open_input(source))  # Arrow does not repeat a short read.
+    return io.BufferedReader(open_input(source))  # Arrow does not continue after a short read.
 
 
 def _deleted_rows(file: ScanFile) -> npt.NDArray[np.int64]:
@@ -401,9 +404,9 @@ def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
         return None
     if names is None:
         raise ValueError("it has no field ids, and the table does not map its column names")
-    for spell in (str, str.lower):
+    for normalize in (str, str.lower):
         for number, candidate in enumerate(stored):
-            if spell(candidate.name) in map(spell, names):
+            if normalize(candidate.name) in map(normalize, names):
                 return number
     return None
 

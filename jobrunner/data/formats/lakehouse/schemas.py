@@ -31,7 +31,7 @@ def encode_schema(schema: pa.Schema) -> bytes:
 
 
 def with_children(kind: pa.DataType, fields: Sequence[pa.Field]) -> pa.DataType:
-    """Return a type with other `children`. Every kind of list becomes a plain one, and strings get 32-bit offsets."""
+    """Return a type with its `children` replaced. Lists, strings and binaries get the plain layout (32-bit offsets)."""
     if pa.types.is_map(kind):
         return pa.map_(fields[0].with_name("key").with_nullable(False), fields[1].with_name("value"))
     if pa.types.is_struct(kind):
@@ -70,7 +70,7 @@ def with_only_ids(schema: pa.Schema) -> pa.Schema:
 
 
 def with_stored_types(schema: pa.Schema, format: str) -> pa.Schema:
-    """Return the types in which a table stores rows of `schema`. Those that `unstorable` rejects are left unchanged."""
+    """Convert a schema to the types that the table format stores. Unsupported types are left unchanged."""
 
     def change(field: pa.Field) -> pa.Field:
         return pa.field(field.name, _stored_type(field.type, format), field.nullable)
@@ -106,7 +106,7 @@ def numbered(fields: Sequence[pa.Field], numbers: Iterator[int]) -> list[pa.Fiel
 def unstorable(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
     """Return why a result of `with_stored_types` cannot be the schema of a table, or "".
 
-    Unless it `is_final`, other tasks may still find the types of columns that have no values.
+    Unless `is_final` is set, columns without values are accepted, because other tasks may still infer their types.
     """
     reasons = []
     seen: dict[str, str] = {}
@@ -140,7 +140,7 @@ def _is_storable(given: pa.DataType, format: str) -> bool:
 
 
 def mismatch(written: Sequence[pa.Field], table: Sequence[pa.Field], prefix: str = "") -> str:
-    """Return why files with the fields `written` do not belong in a table, or "". They may lack nullable fields."""
+    """Return why files with the fields `written` do not match a table, or "". They may lack nullable fields."""
     written_by_name = {field.name: field for field in written}
     known = {field.name for field in table}
     if extra := [name for name in written_by_name if name not in known]:

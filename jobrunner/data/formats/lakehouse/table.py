@@ -73,7 +73,7 @@ class TableAddress(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class PartitionField(msgspec.Struct, frozen=True):
     column: str
-    transform: str = "identity"  # In Iceberg's spelling, such as "day" or "bucket[16]".
+    transform: str = "identity"  # In Iceberg's notation, such as "day" or "bucket[16]".
 
     @property
     def name(self) -> str:
@@ -83,7 +83,7 @@ class PartitionField(msgspec.Struct, frozen=True):
         return f"{self.column}_{self.transform.partition('[')[0]}"
 
     def __str__(self) -> str:
-        """Return the spelling of `partition_by`."""
+        """Return the field in the notation of `partition_by`."""
         name, _, argument = self.transform.rstrip("]").partition("[")
         if name == "identity":
             return self.column
@@ -98,7 +98,7 @@ class TableLayout(msgspec.Struct, frozen=True):
     encoded_schema: bytes  # In Arrow's IPC format. It includes partition columns, and Iceberg's field ids.
     partition: tuple[PartitionField, ...]
     table_id: str = ""  # Empty if the table does not exist yet.
-    last_field_id: int = 0  # The highest that an Iceberg table has ever used.
+    last_field_id: int = 0  # The highest field id that an Iceberg table has ever used.
     kept_columns: tuple[str, ...] = ()  # The table's metadata refers to these columns, so they cannot be dropped.
 
     @property
@@ -122,14 +122,14 @@ class LakehouseTarget(msgspec.Struct, frozen=True):
     partition: tuple[PartitionField, ...]
     layout: TableLayout | None = None  # None if the job creates the table from the types of its rows.
     read_version: int | None = None  # Set if the job overwrites its own input, which must then not change.
-    schema_mode: SchemaMode | None = None  # If set, the job's files may have other columns than `layout`.
+    schema_mode: SchemaMode | None = None  # If set, the job's files may have columns that differ from `layout`.
     encoded_rows: bytes = b""  # With `schema_mode`, the `fitted_schema` of the rows if it is known in advance.
     merge: MergeRule | None = None
     merged_version: int | None = None  # The version in which a merge searches for its keys, if the table exists.
 
     @property
     def rows(self) -> pa.Schema | None:
-        """The schema to which tasks convert all rows, or None if it follows from the rows."""
+        """The schema to which tasks convert all rows, or None if it is inferred from the rows."""
         if self.encoded_rows:
             return pa.ipc.read_schema(pa.py_buffer(self.encoded_rows))
         if self.layout is None or self.schema_mode is not None:
@@ -148,7 +148,7 @@ class DataFile(msgspec.Struct, frozen=True):
 
 
 class FilePartition(msgspec.Struct, frozen=True):
-    """The partition of a live file, in the terms of `DataFile`."""
+    """The partition of a live file. `values` and `spec_id` are as in `DataFile`."""
 
     values: tuple[Any, ...]
     spec_id: int | None = None
@@ -161,7 +161,7 @@ class TableChange(msgspec.Struct, frozen=True):
     mode: Mode
     added: Sequence[DataFile]
     removed: Collection[str] = ()  # The `ScanFile.url` of live files to remove, besides those that `mode` replaces.
-    new_layout: TableLayout | None = None  # Set if the table has another schema afterwards.
+    new_layout: TableLayout | None = None  # Set if the transaction changes the schema.
     versions: Mapping[str, int] = {}  # Named numbers to set, from 0 to 2**63 - 1. See `TableSnapshot.version_of`.
     changes_rows: bool = True  # False for a compaction, which incremental readers then ignore.
 
@@ -171,7 +171,7 @@ class JobMark(msgspec.Struct, frozen=True):
 
     job: JobId
     outcome: JobOutcome
-    transaction: UUID  # Each try has a new id.
+    transaction: UUID  # Each commit attempt has a new id.
 
 
 class HistoryEntry(msgspec.Struct, frozen=True):
@@ -184,15 +184,15 @@ class HistoryEntry(msgspec.Struct, frozen=True):
 
 
 class BrokenHistoryError(Exception):
-    """A table cannot be traced back to an earlier version. The message completes a sentence about the table."""
+    """A table cannot be traced back to an earlier version. The message has no subject, as in "was rolled back"."""
 
 
 class TableSnapshot(ABC):
-    """One version of a table. Its methods raise SpecError for what they cannot do correctly."""
+    """One version of a table. Its methods raise SpecError if the table uses an unsupported feature."""
 
     version: int  # Delta's version, or Iceberg's snapshot id. It is -1 for an Iceberg table without snapshots.
     location: str  # The canonical URL of the table's directory.
-    table_id: str  # It differs from that of an earlier table with the same name.
+    table_id: str  # Changes if the table is dropped and created again.
 
     @abstractmethod
     def scan(self) -> SnapshotScan:
@@ -200,7 +200,7 @@ class TableSnapshot(ABC):
 
     @abstractmethod
     def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
-        """Return what the table records about a column in the files of `scan`, by URL.
+        """Return the recorded range of a column in each of `files`, keyed by URL.
 
         `field` is in the scan's `stored_schema`.
         """
@@ -210,12 +210,12 @@ class TableSnapshot(ABC):
         """Return the columns from which the table derives its partitions."""
 
     def digest(self) -> str:
-        """Return a hash that tells this version from one with the same number in a diverged copy, or ""."""
+        """Return a hash that distinguishes this version from the same version number in a diverged copy, or ""."""
         return ""
 
     @abstractmethod
     def history_since(self, start: TablePosition) -> list[HistoryEntry]:
-        """Return the commits after `start` up to this version, the latest, in order. Raises BrokenHistoryError."""
+        """Return the commits after `start`, oldest first. Call it on the latest version. Raises BrokenHistoryError."""
 
     @abstractmethod
     def layout(self, mode: Mode) -> TableLayout:
@@ -231,13 +231,13 @@ class TableSnapshot(ABC):
 
     @abstractmethod
     def outcome(self, job: JobId) -> JobOutcome | None:
-        """Return the mark that a commit of the job has left in the table."""
+        """Return the outcome in the job's `JobMark`, or None if the table has no mark for the job."""
 
     @abstractmethod
     def version_of(self, name: str) -> int | None:
-        """Return the number that the latest `TableChange.versions` with this name has set.
+        """Return the number most recently set for `name` through `TableChange.versions`, or None.
 
-        It outlives compaction, vacuuming, the expiry of snapshots and log entries, and restoring an earlier version.
+        The number survives compaction, vacuuming, the expiry of snapshots and log entries, and a rollback.
         """
 
     def is_unchanged_since(self, version: int | None, job: JobId) -> bool:
@@ -261,7 +261,7 @@ class TableSnapshot(ABC):
         """Apply the change and add the job's mark in one transaction, provided that this is still the latest version.
 
         Return the new version. The library must not retry on a later version, which may have the job's mark, and must
-        delete nothing. After any other exception than SpecError, the commit may have happened, or may happen later.
+        delete nothing. After any exception other than SpecError, the commit may have happened, or may happen later.
         """
 
     @abstractmethod
@@ -293,7 +293,7 @@ class LakehouseTable(ABC):
 
     @abstractmethod
     def state_after(self, error: Exception) -> TransactionState:
-        """Return the state of a transaction whose `commit` or `create` has raised this."""
+        """Return the state of a transaction whose `commit` or `create` has raised `error`."""
 
 
 @contextmanager
@@ -309,5 +309,5 @@ def table_errors(action: str, address: TableAddress) -> Iterator[None]:
 
 def describe_error(error: BaseException) -> str:
     """Return a library's error on one line, without secrets."""
-    text = " ".join(str(error).split()).replace(" \x1b[31m↳\x1b[0m", ":")  # deltalake puts red arrows for colons.
+    text = " ".join(str(error).split()).replace(" \x1b[31m↳\x1b[0m", ":")  # deltalake joins causes with arrows.
     return shown_url(f"{type(error).__name__}: {text}")[:1_000]

@@ -39,7 +39,7 @@ from jobrunner.support.errors import CorruptData, SpecError
 # In the footer, a JSON list of the columns with a NaN outside lists and maps. Parquet's own statistics ignore NaN.
 NAN_COLUMNS = b"jobrunner.nan_columns"
 
-# The sources that each transform takes. Directory names can hold only text, integers and dates.
+# The column types that each transform accepts. Directory names can hold only text, integers and dates.
 _SOURCES = {
     "identity": ("string", "integer", "date32"),
     "void": ("string", "integer", "date32", "timestamp"),
@@ -57,7 +57,7 @@ _SHOWN = {"string": "text", "integer": "integers", "date32": "dates", "timestamp
 
 
 def plan_layout(target: LakehouseTarget, *, declared: pa.Schema | None, derived: pa.Schema | None) -> LakehouseTarget:
-    """Complete a target that has the user's options and an existing table's layout. Raises SpecError.
+    """Check a target against the existing table, and fill in the layout of the job's files. Raises SpecError.
 
     `declared` is the option `schema`, and `derived` is the schema of the rows if the job knows it.
     """
@@ -73,7 +73,7 @@ def plan_layout(target: LakehouseTarget, *, declared: pa.Schema | None, derived:
     if rows is None:
         return target
     layout = target.layout
-    if declared is None and target.schema_mode != "merge":  # No later job would add a column that has no type yet.
+    if declared is None and target.schema_mode != "merge":  # Untyped columns become strings; only "merge" defers them.
         untyped = {field.name for field in fitted_schema(target, rows) if pa.types.is_null(field.type)}
         rows = pa.schema([field.with_type(pa.string()) if field.name in untyped else field for field in rows])
     if layout is None or target.schema_mode:
@@ -139,7 +139,7 @@ def _unpartitionable(schema: pa.Schema, partition: Sequence[PartitionField]) -> 
 
 
 class DataFileWriter(ParquetRowWriter):
-    """A writer of one data file. `schema` is the table's, or else inferred and still to be given the table's types."""
+    """A writer of one data file. `schema` is the table's schema, or an inferred schema to convert to storable types."""
 
     def __init__(
         self, stream: BinaryIO, schema: pa.Schema, target: LakehouseTarget, compression: Compression = "snappy"
@@ -166,11 +166,11 @@ class DataFileWriter(ParquetRowWriter):
         super().write_batch(batch)
 
     def needs_new_file(self, batch: pa.RecordBatch) -> bool:
-        """Return whether a later batch has NaN in a column with bounds, which an open file cannot turn off."""
+        """Return whether the batch has a column's first NaN. Statistics cannot be disabled once a file is open."""
         return any(_has_nan(batch.column(name)) for name in batch.schema.names if name not in self._with_nan)
 
     def note_nan(self, batch: pa.RecordBatch) -> None:
-        """Record the columns with NaN. Those known at the first write get no bounds, or Spark would skip NaN rows."""
+        """Record the columns with NaN. They are written without bounds, which would make Spark skip the NaN rows."""
         self._with_nan.update(name for name in batch.schema.names if _has_nan(batch.column(name)))
 
     def close(self) -> None:
@@ -206,7 +206,7 @@ def partition_values(batch: pa.RecordBatch, partition: Sequence[PartitionField])
     """Return the values of Iceberg's partition fields for each row. Raises BadOutput."""
     arrays = []
     for field in partition:
-        if field.column not in batch.schema.names:  # It may appear later. If it never does, the publisher fails.
+        if field.column not in batch.schema.names:  # A later batch may have it. If none does, the commit fails.
             arrays.append(pa.nulls(len(batch)))
             continue
         source = with_stored_types(pa.schema([batch.schema.field(field.column)]), "iceberg")
@@ -269,7 +269,7 @@ def written_layout(target: LakehouseTarget, schemas: Iterable[str]) -> TableLayo
 
 
 def inspect_file(location: str, path: str, kind: Kind, layout: TableLayout, *, size: int, records: int) -> DataFile:
-    """Describe a data file for a commit. Raises CorruptData unless it is what its attempt reported, or OSError."""
+    """Describe a data file for a commit. Raises CorruptData if it differs from the attempt's report, or OSError."""
     url = f"{location}/{path}"
     schema = layout.schema
     try:
@@ -285,7 +285,7 @@ def inspect_file(location: str, path: str, kind: Kind, layout: TableLayout, *, s
             f"{shown_url(url)} is not the file of {size} bytes and {records} rows that was written", url=url
         )
     omitted = []
-    if kind == "delta":  # It stores partition values only in the log.
+    if kind == "delta":  # Delta stores partition values only in the log.
         omitted = [field.column for field in layout.partition]
     expected = [field for field in schema if field.name not in omitted]
     if reason := mismatch(list(footer.schema.to_arrow_schema()), expected):
