@@ -61,7 +61,7 @@ class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
 
 
 class RecordsReader(RecordReader):
-    """A source of record lists or batches. `position` refers to the most recently yielded one."""
+    """A source of record lists or batches. `position` refers to the last list or batch that was yielded."""
 
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Records) -> None:
         self._stream = stream

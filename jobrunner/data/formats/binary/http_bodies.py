@@ -1,7 +1,7 @@
-"""Decoding of archived HTTP bodies: chunks, and the compression that the server applied.
+"""Decoding of archived HTTP bodies: chunked transfer encoding and compression.
 
-The WARC libraries return a damaged body as if it were the page. Here, every decoder reports where its input is
-incomplete (EOFError) or invalid (ValueError).
+The WARC libraries silently return damaged bodies. These decoders raise EOFError for incomplete input, and ValueError
+for invalid input.
 """
 
 import re
@@ -13,24 +13,24 @@ from jobrunner.data.formats.lazy_imports import pa
 
 GZIP_MAGIC = b"\x1f\x8b\x08"
 _CHUNK_HEADER = re.compile(rb"[ \t]*([0-9a-fA-F]{1,16})[ \t]*(?:;[^\r\n]*)?\r?\n")
-_CUT_CHUNK_HEADER = re.compile(rb"[ \t]*[0-9a-fA-F]{0,16}[ \t]*(?:;[^\r\n]*)?\r?")
-# Servers send these, and browsers ignore them.
+_TRUNCATED_CHUNK_HEADER = re.compile(rb"[ \t]*[0-9a-fA-F]{0,16}[ \t]*(?:;[^\r\n]*)?\r?")
+# Encoding names that mean "not encoded". Most are invalid, but servers send them and browsers ignore them.
 _NO_CODING = ("", "identity", "none", "binary", "8bit", "utf-8", "utf8")
-_READ_BYTES = 1 << 12  # Arrow discards what it has decompressed in a read that fails.
+_READ_BYTES = 1 << 12  # Reads are small, because Arrow discards all output of a read that fails.
 
 
 def decode_body(body: bytes, headers: Mapping[str, str], *, bytes_max: int) -> tuple[bytes, str]:
     """Undo the transfer and content codings of a body. `headers` have names in lower case.
 
-    Return the result, and why it is only the start of the content, or "" if it is complete. Raises ValueError if the
+    Return the decoded body and a message that says why it is truncated ("" if it is complete). Raises ValueError if the
     body is invalid, has an unknown coding, or decodes to more than `bytes_max` bytes.
     """
     names = f"{headers.get('content-encoding', '')},{headers.get('transfer-encoding', '')}".lower()
     codings = [name for name in map(str.strip, names.split(",")) if name not in _NO_CODING]
     length = headers.get("content-length", "").partition(",")[0]
-    missing = ""
+    truncation = ""
     if "chunked" not in codings and length.isdecimal() and len(body) < int(length):
-        missing = f"the HTTP body has {len(body)} of {length} bytes"
+        truncation = f"the HTTP body has {len(body)} of {length} bytes"
     for coding in reversed(codings):
         if coding not in _DECODERS:
             raise ValueError(f"the HTTP body has the encoding {coding!r:.50}; jobrunner decodes {', '.join(_DECODERS)}")
@@ -41,11 +41,11 @@ def decode_body(body: bytes, headers: Mapping[str, str], *, bytes_max: int) -> t
                 if len(decoded) > bytes_max:
                     raise ValueError(f"it decodes to more than input.line_bytes_max = {bytes_max} bytes")
         except EOFError:
-            missing = missing or f"the HTTP body ({coding}) is incomplete"
+            truncation = truncation or f"the HTTP body ({coding}) is incomplete"
         except (ValueError, zlib.error) as error:
             raise ValueError(f"the HTTP body ({coding}) cannot be decoded: {error}") from error
         body = bytes(decoded)
-    return body, missing
+    return body, truncation
 
 
 # Some crawlers store the decoded body under the original headers. That is detectable for chunks and gzip.
@@ -63,7 +63,7 @@ def _chunks(body: bytes, size_max: int) -> Iterator[bytes]:
         if not body.startswith((b"\r\n", b"\n"), offset):
             raise ValueError("a chunk is longer than its size")
         offset = body.index(b"\n", offset) + 1
-    if _CUT_CHUNK_HEADER.fullmatch(body, offset):
+    if _TRUNCATED_CHUNK_HEADER.fullmatch(body, offset):
         raise EOFError
     if offset:
         raise ValueError("a chunk has no size")

@@ -52,7 +52,7 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
     """Pairs of Hadoop's Text, numbers, BytesWritable and NullWritable. Output is compressed in blocks, with zlib.
 
     Args:
-        key_class: For output, the Writable of the keys, such as "IntWritable". By default, the keys decide: Text,
+        key_class: For output, the Writable of the keys, such as "IntWritable". By default, it is inferred: Text,
             BytesWritable, LongWritable, DoubleWritable, BooleanWritable or NullWritable.
         value_class: The same for the values.
 
@@ -76,7 +76,7 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
         return open_pairs(stream, schema, self._open_blocks)
 
     def _open_blocks(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        """Choose the classes from the schema that all parts share, because Hadoop expects the same in every part."""
+        """Choose the Writable classes from the shared schema, because Hadoop requires them to match in all parts."""
         wanted = (self.key_class, self.value_class)
         return _SequenceBlockWriter(stream, list(map(_class_of, schema, wanted)))
 
@@ -168,12 +168,12 @@ class SequenceReader(RecordReader):
             return bytes
         if header.codec not in CODECS:
             raise self._bad(f"it is compressed by {header.codec}, but jobrunner reads only {', '.join(CODECS)}")
-        kind = CODECS[header.codec]
+        codec = CODECS[header.codec]
 
         def unpack(data: bytes) -> bytes:
             if not data:
                 return b""
-            return compression.DecompressedFile(io.BytesIO(data), self.url, kind).read()
+            return compression.DecompressedFile(io.BytesIO(data), self.url, codec).read()
 
         return unpack
 
@@ -266,9 +266,9 @@ def read_header(file: BinaryIO) -> SequenceHeader:
         raise ValueError("missing version 6 header")
     key = _last_name(file)
     value = _last_name(file)
-    packed, blocks = file.read(2)
+    is_compressed, blocks = file.read(2)
     codec = ""
-    if packed:
+    if is_compressed:
         codec = _last_name(file)
     (metadata_pairs,) = _INT.unpack(file.read(_INT.size))
     for _ in range(2 * metadata_pairs):
@@ -307,8 +307,8 @@ def _text(data: bytes) -> str:
     return data[start:].decode("utf-8", "surrogateescape")
 
 
-def _fixed(form: str) -> Callable[[bytes], object]:
-    unpack = struct.Struct(form).unpack
+def _fixed(struct_format: str) -> Callable[[bytes], object]:
+    unpack = struct.Struct(struct_format).unpack
     return lambda data: unpack(data)[0]
 
 

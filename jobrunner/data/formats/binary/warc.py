@@ -37,7 +37,7 @@ MAGIC = b"WARC/"
 _TYPES = ("warcinfo", "response", "resource", "request", "metadata", "revisit", "conversion", "continuation")
 _LINE_ENDS = (b"\r\n", b"\n")
 _BUFFER_BYTES = 1 << 16
-_CHAIN_BYTES = 1 << 16  # More than a stored deflate block.
+_CHAIN_BYTES = 1 << 16  # Larger than any uncompressed deflate block. See the module docstring.
 _HEADER_BYTES_MAX = 1 << 24
 _PLAIN_RANGES_MAX = 16  # With n ranges, the headers of an uncompressed file are read about n / 2 times.
 _LIST_RECORDS = 4_096
@@ -67,7 +67,7 @@ class Warc(msgspec.Struct, FileInputFormat, frozen=True, kw_only=True):
     record_types: tuple[str, ...] = ()
     decode: bool = True
 
-    decompress = False  # Splits need the offsets of the members.
+    decompress = False  # The reader decompresses the file itself, because it needs the gzip members' offsets.
     has_large_blocks = True
     description = "WARC files"
     preload = ("warcio.statusandheaders",)
@@ -171,7 +171,7 @@ class WarcReader(RecordReader):
             raise self._bad(f"corrupt or truncated: {error}") from error
 
     def _plain_starts(self) -> Iterator[tuple[BinaryIO, bool]]:
-        """Yield the file at the start of each record up to the end of the range, and whether it is in the range."""
+        """Position the file at each record before the range's end. Yield it, and whether the record is in range."""
         step = max(1, self._range.file.bytes // _PLAIN_RANGES_MAX)
         start = -(-self._range.start // step) * step  # Rounded up to a multiple of the step.
         end = -(-self._range.end // step) * step
@@ -180,7 +180,7 @@ class WarcReader(RecordReader):
             yield self._file, self._offset >= start
 
     def _compressed_starts(self, codec: str) -> Iterator[tuple[BinaryIO, bool]]:
-        """Yield the decompressed text at the start of each record of the range."""
+        """Yield the decompressed stream and True for each record in the range, positioned at the record's start."""
         file = self._file
         size = self._range.file.bytes
         is_splittable = codec == "gzip" and size != UNSIZED
@@ -242,12 +242,12 @@ class WarcReader(RecordReader):
 
     def _record(self, headers: dict[str, str], block: bytes) -> dict[str, Any]:
         """Return the record that the map function receives. Raises ValueError for a bad record."""
-        kind = headers.get("warc-type", "").lower()
+        record_type = headers.get("warc-type", "").lower()
         url = headers.get("warc-target-uri")
         if url and url[0] + url[-1] == "<>":  # The grammar of WARC 1.0 has these brackets, and wget writes them.
             url = url[1:-1]
         record: dict[str, Any] = {
-            "type": kind,
+            "type": record_type,
             "url": url,
             "headers": headers,
             "method": None,
@@ -259,8 +259,8 @@ class WarcReader(RecordReader):
         if "warc-segment-number" in headers and self._options.decode:
             raise ValueError("the record is a segment of a larger one; Warc(decode=False) returns the segments")
         is_http = "application/http" in headers.get("content-type", "") or (url or "").startswith("http")
-        is_response = kind in ("response", "revisit") and block[:5] == b"HTTP/"
-        if is_http and block and (kind == "request" or is_response):
+        is_response = record_type in ("response", "revisit") and block[:5] == b"HTTP/"
+        if is_http and block and (record_type == "request" or is_response):
             self._read_http(record)
         return record
 
@@ -281,9 +281,9 @@ class WarcReader(RecordReader):
             return
         if record["payload"]:
             size_max = self._context.line_bytes_max
-            record["payload"], missing = decode_body(record["payload"], record["http_headers"], bytes_max=size_max)
-            if missing and record["truncated"] is None:
-                raise ValueError(f"{missing}, and the record is not marked as truncated")
+            record["payload"], truncation = decode_body(record["payload"], record["http_headers"], bytes_max=size_max)
+            if truncation and record["truncated"] is None:
+                raise ValueError(f"{truncation}, and the record is not marked as truncated")
         elif record["type"] == "response" and record["status"] not in (204, 304):
             # The response to a HEAD request looks like a response that ended after its headers.
             fields = record["http_headers"]
@@ -295,10 +295,10 @@ class WarcReader(RecordReader):
         return BadInput(message, url=self._url, offset=self._offset)
 
 
-def _fields(parsed: Any) -> dict[str, str]:
+def _fields(message: Any) -> dict[str, str]:
     """Return warcio's headers as a dict. Repeated values are joined by commas, but cookies by line feeds."""
     fields: dict[str, str] = {}
-    for name, value in parsed.headers:
+    for name, value in message.headers:
         name = name.lower()
         if name not in fields:
             fields[name] = value
@@ -340,7 +340,7 @@ def _gzip_blocks(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
 
 
 def _find_member(file: BinaryIO, *, start: int, end: int) -> int | None:
-    """Return the offset of the first real gzip member in [start, end) that starts with a record, or None."""
+    """Return the offset of the first top-level gzip member in [start, end) that starts with a record, or None."""
     while (candidate := find_marker(file, GZIP_MAGIC, start=start, end=end)) is not None:
         offset = file.seek(candidate)
         blocks = _gzip_blocks(file)
@@ -361,7 +361,7 @@ class _DecompressedText(BlockStream):
     """Decompressed text as a file.
 
     `member` is the file offset of the current gzip member, whose text starts at `member_position`. One read returns the
-    text of one member, so these also describe the data in the buffer of a BufferedReader.
+    text of one member, so both attributes also describe the data in the buffer of a BufferedReader.
     """
 
     def __init__(self, blocks: Iterator[tuple[int, bytes]]) -> None:
