@@ -20,13 +20,13 @@ EXTRAS: dict[Kind, Extra] = {"postgresql": Extra("postgresql", ("psycopg",)), "s
 _URL_FORMS = "postgresql://USER@HOST:PORT/DATABASE, sqlite:///relative/path or sqlite:////absolute/path"
 # SQLAlchemy's URLs also name a driver, as in postgresql+psycopg2://.
 _URL = re.compile(r"(?P<scheme>postgres(?:ql)?|sqlite)(?:\+\w+)?://(?P<rest>[^\0]*)", re.IGNORECASE)
-# The second form is a password with a slash that was not escaped. The lookahead tells it from a port.
+# The second alternative matches a password with an unescaped slash. The lookahead excludes port numbers.
 _USER_PASSWORD = re.compile(r"[^/]*:[^/]*@|[^/@\[]*:(?!\d*[/?,])[^@]*@")
 _SECRET_PARAMETER = re.compile(r"[?&]\s*\w*(?:password|passwd|pwd|secret|_key)\s*=", re.IGNORECASE)
 _NAME_PART = r'"(?:[^"]|"")+"|[^."][^.]*'
 _TABLE = re.compile(rf"(?:(?P<schema>{_NAME_PART})\.)?(?P<name>{_NAME_PART})")
 _QUOTED = re.compile(r'"(?:[^"]|"")+"')
-_POSTGRESQL_NAME_BYTES_MAX = 63  # The server cuts a longer name short without an error.
+_POSTGRESQL_NAME_BYTES_MAX = 63  # The server silently truncates longer names.
 _DRIVERS = ("psycopg", "sqlite3")
 _SQLITE_TRANSIENT = ("SQLITE_BUSY", "SQLITE_LOCKED", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_FULL")
 
@@ -68,7 +68,7 @@ def parse_address(text: object) -> DatabaseAddress:
 
 
 def _sqlite_address(rest: str) -> DatabaseAddress:
-    """As in SQLAlchemy and pyiceberg, the path follows the third slash."""
+    """Parse the part of a URL after "sqlite://". As in SQLAlchemy and pyiceberg, the path follows the third slash."""
     host, _, path = rest.partition("/")
     if host or path in ("", ":memory:") or re.search(r"\?\w+=", path):
         fix = "use sqlite:///relative/path or sqlite:////absolute/path"
@@ -81,7 +81,7 @@ def _sqlite_address(rest: str) -> DatabaseAddress:
 
 
 def quoted(name: str) -> str:
-    """Return an identifier as SQL, for both kinds of database."""
+    """Quote an SQL identifier, for both PostgreSQL and SQLite."""
     escaped = name.replace('"', '""')
     return f'"{escaped}"'
 
@@ -143,7 +143,7 @@ def _unquoted(part: str) -> str:
 
 
 class DatabaseError(SpecError):
-    """An error of a driver. The field `is_transient` is true if another try, or another host, may succeed."""
+    """A database driver's error. The field `is_transient` is true if a retry, possibly on another host, may succeed."""
 
 
 @contextmanager

@@ -29,7 +29,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import Extra
 
-_QUERY = "query"  # Stands for the query wherever an input's URL is required.
+_QUERY = "query"  # A placeholder for the input URL when the input is a query.
 
 
 class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
@@ -152,7 +152,7 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
 def named_table(format: Database, text: str) -> TableName:
     """Return the table that a run's `input` or `output` names. Raises SpecError.
 
-    If the format has a `table`, the text may only repeat that or the URL.
+    If the format has a `table`, `text` must name the same table or be the database's URL.
     """
     kind = format._address.kind
     if format.table is None:
@@ -179,7 +179,7 @@ def input_relations(format: Database, urls: Sequence[str]) -> list[Relation]:
         if url != _QUERY and not (is_database_url(url) and parse_address(url) == format._address):
             raise SpecError(f"cannot read the input {shown_url(url)}, because Database has a query; omit the input")
     statement = format.query.rstrip("; \t\r\n")
-    return [Relation("the query", f"({statement}\n)")]  # The line break ends a comment.
+    return [Relation("the query", f"({statement}\n)")]  # The line break ends any trailing SQL comment.
 
 
 def output_url(format: Database, text: str) -> str:

@@ -26,7 +26,7 @@ from jobrunner.data.formats.values import text_types
 HEADER_BYTES = 19
 TRAILER = b"\xff\xff"
 
-_PADDING = bytes(128)  # A NULL at the end is read as if it had a value.
+_PADDING = bytes(128)  # Prevents out-of-bounds reads: values are gathered even for a NULL at the buffer's end.
 _DAY_US = 86_400_000_000
 _EPOCH_DAYS = 10_957  # PostgreSQL counts from 2000, and Arrow from 1970.
 _INT32 = np.iinfo(np.int32)
@@ -62,7 +62,7 @@ class Cells(NamedTuple):
 
 
 def columns_of(rows: bytearray, row_starts: list[int], count: int) -> Iterator[Cells]:
-    """Yield the `count` columns of whole rows. The buffer must not be used again."""
+    """Yield the cells of each of the `count` columns in a buffer of complete rows. Modifies the buffer."""
     rows += _PADDING
     data = np.frombuffer(rows, np.uint8)
     positions = np.array(row_starts, np.int64) + 2
@@ -73,7 +73,7 @@ def columns_of(rows: bytearray, row_starts: list[int], count: int) -> Iterator[C
 
 
 def _items_at(data: Bytes, positions: Integers, stored: npt.DTypeLike) -> npt.NDArray[np.generic]:
-    """Gather items that start at any byte, through a view in which they overlap."""
+    """Gather fixed-width items from unaligned byte positions, through a view with a stride of one byte."""
     count = len(data) - np.dtype(stored).itemsize + 1
     overlapping = np.ndarray((count,), stored, buffer=data, strides=(1,))
     return overlapping[positions]
@@ -120,7 +120,7 @@ def _array(cells: Cells, values: npt.NDArray[np.generic], kind: pa.DataType) -> 
 
 
 def _bytes(cells: Cells) -> pa.Array:
-    """View the buffer as values with gaps between them, and copy the values."""
+    """Copy the cells to a binary array, by viewing the buffer as alternating values and gaps and taking the values."""
     count = len(cells.starts)
     if not count:
         return pa.nulls(0, pa.binary())
@@ -212,10 +212,10 @@ def _shapes(cells: Cells, depth: int) -> Integers:
     """Return the lengths of the arrays, with the shape (depth, rows). They are 0 for NULL and for an empty array."""
     dimensions = cells.integers(">i4")
     has_items = dimensions > 0
-    others = dimensions[has_items & (dimensions != depth)]
-    if len(others):
+    differing = dimensions[has_items & (dimensions != depth)]
+    if len(differing):
         raise InexactValueError(
-            f"holds arrays with different numbers of dimensions, {depth} and {others[0]}; read it with a query that "
+            f"holds arrays with different numbers of dimensions, {depth} and {differing[0]}; read it with a query that "
             "has to_jsonb(column)"
         )
     shapes = np.array([cells.integers(">i4", 12 + 8 * level) for level in range(depth)])
@@ -227,13 +227,13 @@ def _shapes(cells: Cells, depth: int) -> Integers:
 
 
 def _items(arrays: Cells, header_bytes: int, *, counts: Integers) -> Cells:
-    """Find the items of all arrays. Only if their sizes differ within an array must they be visited one by one."""
+    """Locate the items of all arrays. This is vectorized unless the items of some array differ in size."""
     firsts = arrays.starts + header_bytes
-    steps = (arrays.lengths - header_bytes) // np.maximum(counts, 1)
+    strides = (arrays.lengths - header_bytes) // np.maximum(counts, 1)
     numbers = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)
-    item_steps = np.repeat(steps, counts)
-    guessed = _cells_at(arrays.data, np.repeat(firsts, counts) + numbers * item_steps)
-    if np.array_equal(4 + np.maximum(guessed.lengths, 0), item_steps):
+    item_strides = np.repeat(strides, counts)
+    guessed = _cells_at(arrays.data, np.repeat(firsts, counts) + numbers * item_strides)
+    if np.array_equal(4 + np.maximum(guessed.lengths, 0), item_strides):
         return guessed
     data = arrays.data.data
     positions = []

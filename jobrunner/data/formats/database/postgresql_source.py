@@ -55,8 +55,8 @@ _DIMENSIONS_MAX = 6  # PostgreSQL's limit.
 _FLOAT_INTEGER_MAX = 1 << 53
 _OFFSET_S_MAX = 15 * 3_600  # PostgreSQL refuses zones that are much further from UTC.
 
-# Shared and parallel scans return the rows of an unchanged table in another order each time. A task that runs again
-# would then have another result. The time zone stays the server's, because a query may depend on it.
+# Synchronized and parallel scans are disabled, because their row order varies and a retried task would produce a
+# different result. The server's time zone is kept, because a query may depend on it.
 _BEGIN = """
     BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;
     SET LOCAL synchronize_seqscans = off;
@@ -78,7 +78,7 @@ def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[Databa
         connection.execute(_BEGIN)
         yield _PostgresqlSource(relation, connection)
         if connection.info.transaction_status == TransactionStatus.INTRANS:
-            connection.rollback()  # A pool discards the server's connection if a client leaves in a transaction.
+            connection.rollback()  # A pooler discards its server connection if a client disconnects mid-transaction.
 
 
 class _PostgresqlSource(DatabaseSource):
@@ -88,8 +88,8 @@ class _PostgresqlSource(DatabaseSource):
         self._type_name = cache(self._find_type_name)
 
     def declared_types(self) -> list[tuple[str, str]]:
-        # Binary results need the extended protocol, which refuses a query that hides a second statement. All other
-        # statements with the query come after this one, whose locks also keep the columns from changing.
+        # Binary results force the extended protocol, which rejects a query with several statements. This is the first
+        # statement to include the user's query, and its locks keep the columns unchanged for the later statements.
         result = self._connection.execute(f"SELECT * FROM {self.sql} LIMIT 0", binary=True).pgresult
         assert result is not None
         declared = []
@@ -126,7 +126,7 @@ class _PostgresqlSource(DatabaseSource):
         if not declared.endswith("[]"):
             return kinds
         lists = []
-        for _ in range(_DIMENSIONS_MAX):  # PostgreSQL does not enforce the declared number.
+        for _ in range(_DIMENSIONS_MAX):  # PostgreSQL does not enforce the declared number of dimensions.
             kinds = list(map(pa.list_, kinds))
             lists += kinds
         return lists
@@ -180,7 +180,7 @@ class _PostgresqlSource(DatabaseSource):
     def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
         subject = column.sql
         if column.kind in (pa.string(), pa.uuid()):
-            # Only equality is safe: a collation may sort in any order, but identical texts are always equal.
+            # Only equality is safe: a collation may sort in any order, but identical strings are always equal.
             if symbol not in ("=", "IN"):
                 return None
             subject = _sent(column)
@@ -190,7 +190,7 @@ class _PostgresqlSource(DatabaseSource):
         return f"{subject} {symbol} ({', '.join(map(str, constants))})"
 
     def _constant(self, kind: pa.DataType, value: object) -> str | None:
-        """Return the SQL of a value that PostgreSQL compares with such a column without rounding either, or None."""
+        """Return an SQL literal for a value, or None unless PostgreSQL can compare it exactly with this type."""
         if type(value) is str:
             is_storable = value.isascii() or self._connection.info.parameter_status("server_encoding") == "UTF8"
             is_text = kind == pa.string() and value.isprintable() and is_storable
@@ -203,7 +203,7 @@ class _PostgresqlSource(DatabaseSource):
             if type(value) is int or type(value) is Decimal:
                 return f"{Decimal(value):f}"
         elif pa.types.is_floating(kind):
-            # NaN is the greatest float in PostgreSQL, so > and >= only keep more rows.
+            # PostgreSQL sorts NaN above all floats, so > and >= may keep extra rows, which `comparison` allows.
             is_small_integer = type(value) is int and abs(value) <= _FLOAT_INTEGER_MAX
             if is_small_integer or (type(value) is float and math.isfinite(value)):
                 return f"float8 '{value!r}'"

@@ -21,7 +21,7 @@ from jobrunner.support.extras import install_command
 
 
 class _SplitQuery(msgspec.Struct, frozen=True):
-    """The data of a split. `declared` has the type in the database of each column of the serialized `schema`."""
+    """The data of a split. `declared` lists the database type of each column in the serialized `schema`."""
 
     relation: Relation
     schema: bytes
@@ -31,7 +31,7 @@ class _SplitQuery(msgspec.Struct, frozen=True):
 
 @contextmanager
 def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[DatabaseSource]:
-    """Connect for reading. The errors of the driver, also inside the context, become DatabaseError."""
+    """Connect for reading. Driver errors, including those raised in the `with` block, become DatabaseError."""
     if not hasattr(pa, "json_"):
         raise SpecError(f"the format Database needs a newer pyarrow: {install_command(address.kind)}")
     if address.kind == "postgresql":
@@ -77,7 +77,7 @@ def plan_splits(
 
 
 def read_split(address: DatabaseAddress, split: InputSplit) -> Iterator[pa.RecordBatch]:
-    """Yield the rows of a split as they are now. Raises BadInput, or StorageFailed if another try may succeed."""
+    """Yield the current rows of a split. Raises BadInput, or StorageFailed if a retry may succeed."""
     read = msgspec.msgpack.decode(split.data, type=_SplitQuery)
     schema = pa.ipc.read_schema(pa.py_buffer(read.schema))
     columns = [

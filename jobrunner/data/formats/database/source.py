@@ -1,7 +1,7 @@
 """The interface that PostgreSQL and SQLite implement for reading, and the logic that they share.
 
-A declared type does not always determine the Arrow type. It then has several *candidates*, of which the first that fits
-a sample of the rows wins. Every later value is checked too, so a value is either exact or an error.
+A declared type may map to several Arrow types, its *candidates*. The first candidate that fits a sample of the rows is
+chosen. All later values are checked too, so each value is either read exactly or raises an error.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -29,7 +29,7 @@ _FRACTION_UNIT = Decimal("1e-9")
 
 
 class InexactValueError(Exception):
-    """A value that an Arrow type cannot hold exactly. The message says which, and how a query can convert it."""
+    """An Arrow type cannot represent a value exactly. The message names the value and suggests an SQL conversion."""
 
 
 class SourceColumn(NamedTuple):
@@ -46,17 +46,17 @@ class SourceColumn(NamedTuple):
 
 
 class FetchedRows(NamedTuple):
-    """Some rows. Each of `columns` converts the values of one column to a given type, or raises InexactValueError."""
+    """A batch of raw rows. `columns` has one function per column that converts it or raises InexactValueError."""
 
     rows: int
     columns: Sequence[Callable[[pa.DataType], pa.Array]]
 
 
 class ColumnRange(NamedTuple):
-    """The finite values of a column as numbers from `low` to `high`.
+    """The range of a column's finite values, mapped to the numbers from `low` to `high`.
 
-    subject:  The SQL expression that ranges compare.
-    constant: Returns the SQL for the value at a number. It must preserve the order of the numbers.
+    subject:  The SQL expression that is compared with the split boundaries.
+    constant: Converts a number back to an SQL value of the column's type. It must be monotonic.
     is_whole: True if `constant` takes only integers.
     """
 
@@ -68,7 +68,7 @@ class ColumnRange(NamedTuple):
 
 
 class DatabaseSource:
-    """A table or query on an open connection that cannot write. Methods raise the driver's errors."""
+    """A table or query on an open, read-only connection. Methods raise the driver's errors."""
 
     def __init__(self, relation: Relation) -> None:
         self.relation = relation
@@ -86,11 +86,11 @@ class DatabaseSource:
         raise NotImplementedError
 
     def fetch(self, columns: Sequence[SourceColumn], clause: str) -> Generator[FetchedRows, None, None]:
-        """Yield the rows in bounded memory. `clause` follows FROM. The same table gives the same order."""
+        """Stream the rows, in a deterministic order. `clause` is the SQL that follows the FROM clause."""
         raise NotImplementedError
 
     def sample(self, columns: Sequence[SourceColumn]) -> Iterator[FetchedRows]:
-        """Yield rows that decide between the candidates of these columns."""
+        """Yield sample rows, from which one candidate type is chosen for each of these columns."""
         return self.fetch(columns, f"LIMIT {SAMPLE_ROWS}")
 
     def axis(self, column: SourceColumn) -> ColumnRange | None:
@@ -107,7 +107,7 @@ class DatabaseSource:
     # --- columns ---
 
     def columns(self, wanted: Sequence[str]) -> list[SourceColumn]:
-        """Return the columns with these names, or all of them if there are none. Raises SpecError."""
+        """Return the columns named in `wanted`, or all columns if it is empty. Raises SpecError."""
         declared = self.declared_types()
         names = [name for name, _ in declared]
         for name in wanted or names:
@@ -116,19 +116,19 @@ class DatabaseSource:
             if names.count(name) > 1:
                 raise SpecError(f"input: {self.name} has several columns named {name!r}; rename them with AS")
         types = dict(declared)
-        columns = [self._unsampled(name, types[name]) for name in wanted or names]
+        columns = [self._with_preferred_type(name, types[name]) for name in wanted or names]
         undecided = [column for column in columns if not column.problem and len(self.candidates(column.declared)) > 1]
         decided = self._decided(undecided)
         return [decided.get(column.name, column) for column in columns]
 
-    def _unsampled(self, name: str, declared: str) -> SourceColumn:
+    def _with_preferred_type(self, name: str, declared: str) -> SourceColumn:
         try:
             return SourceColumn(name, declared, self.candidates(declared)[0])
         except InexactValueError as error:
             return SourceColumn(name, declared, pa.null(), problem=str(error))
 
     def _decided(self, columns: Sequence[SourceColumn]) -> dict[str, SourceColumn]:
-        """Give each column the first candidate type that fits the sample, or else its preferred type's problem."""
+        """Give each column the first candidate type that fits the sample. If none fits, set its `problem`."""
         if not columns:
             return {}
         remaining = {column.name: list(self.candidates(column.declared)) for column in columns}
@@ -166,13 +166,13 @@ class DatabaseSource:
     # --- rows ---
 
     def ranges(self, name: str, count: int) -> list[str]:
-        """Return up to `count` conditions on a column, of which any row satisfies exactly one. Raises SpecError.
+        """Return up to `count` SQL conditions on a column, such that every row matches exactly one.
 
-        The first and the last are open, so they also cover infinities and values that are added later. The last has
-        the nulls, and NaN, which PostgreSQL sorts after all numbers.
+        The first and last ranges are unbounded, so they also cover infinities and values that are added later. The last
+        range includes nulls and NaN, which PostgreSQL sorts after all numbers. Raises SpecError.
         """
         (column,) = self.columns([name])
-        if not _has_axis(column.kind):
+        if not _is_partitionable(column.kind):
             problem = f"{name!r} has the type {column.declared or column.kind}"
             raise SpecError(f"partition_on= must be a column of numbers, dates, timestamps or times, but {problem}")
         axis = None
@@ -206,12 +206,12 @@ def schema_of(columns: Sequence[SourceColumn]) -> pa.Schema:
 
 
 def text_constant(text: str) -> str:
-    """Return a string as standard SQL."""
+    """Return a standard SQL string literal."""
     escaped = text.replace("'", "''")
     return f"'{escaped}'"
 
 
-def _has_axis(kind: pa.DataType) -> bool:
+def _is_partitionable(kind: pa.DataType) -> bool:
     numbers = (pa.types.is_integer, pa.types.is_floating, pa.types.is_decimal)
     return any(test(kind) for test in (*numbers, pa.types.is_date, pa.types.is_timestamp, pa.types.is_time))
 

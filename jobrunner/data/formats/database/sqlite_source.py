@@ -35,16 +35,16 @@ from jobrunner.data.formats.database.sqlite import connect
 from jobrunner.data.formats.values import text_types
 
 _STORED = (pa.string(), pa.int64(), pa.float64(), pa.binary())
-_LOCAL_OR_INSTANT = [pa.timestamp("us"), pa.timestamp("us", "UTC")]
-# By the first word of the declared type.
+_TIMESTAMP_TYPES = [pa.timestamp("us"), pa.timestamp("us", "UTC")]
+# The candidate Arrow types, keyed by the first word of the declared type.
 _NAMED = {
     "BOOL": [pa.bool_()],
     "BOOLEAN": [pa.bool_()],
     "DATE": [pa.date32()],
     "TIME": [pa.time64("us")],
-    "DATETIME": _LOCAL_OR_INSTANT,
-    "TIMESTAMP": _LOCAL_OR_INSTANT,
-    "TIMESTAMPTZ": _LOCAL_OR_INSTANT[::-1],
+    "DATETIME": _TIMESTAMP_TYPES,
+    "TIMESTAMP": _TIMESTAMP_TYPES,
+    "TIMESTAMPTZ": _TIMESTAMP_TYPES[::-1],
     "INTERVAL": [pa.duration("us")],
     "UUID": [pa.uuid()],
     "JSON": [pa.json_()],
@@ -59,7 +59,7 @@ _AFFINITIES = (
 _DECIMAL = re.compile(r"(DECIMAL|NUMERIC)[A-Z_ ]*\(\s*(?P<precision>\d+)\s*(,\s*(?P<scale>\d+)\s*)?\)")
 _RENAMED = re.compile(r"(?P<name>.*):\d+", re.DOTALL)  # A view adds such a suffix to duplicate column names.
 _INTEGERS = range(-(1 << 63), 1 << 63)
-_VALUE_BYTES = 32  # What Python needs for a value, besides its text or bytes.
+_VALUE_BYTES = 32  # The memory overhead of a Python value, excluding its content.
 _NUMBER = "CAST({} AS NUMERIC)"  # SQLite would compare a bare number with a TEXT column as text.
 _ERRORS = (ColumnTypeError, text_types.TextParseError, pa.ArrowInvalid)
 
@@ -146,7 +146,7 @@ class _SqliteSource(DatabaseSource):
         return ColumnRange(subject, low=Decimal(low), high=Decimal(high), constant=constant.format, is_whole=is_whole)
 
     def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
-        # Only equality is safe: a collation may sort in any order, but identical texts are always equal.
+        # Only equality is safe: a collation may sort in any order, but identical strings are always equal.
         if column.kind == pa.string() and symbol not in ("=", "IN"):
             return None
         constants = [_constant(column, value) for value in values]
@@ -156,9 +156,9 @@ class _SqliteSource(DatabaseSource):
 
 
 def _constant(column: SourceColumn, value: object) -> str | None:
-    """Return the SQL of a value that SQLite compares with the column without converting either, or None.
+    """Return an SQL literal for a value, or None unless SQLite can compare it exactly with the column.
 
-    A float is left out because SQLite's parser may miss its last bit, and a timestamp because it has many spellings.
+    Floats are excluded because SQLite may round them when parsing, and timestamps because their stored format varies.
     """
     kind = column.kind
     is_text_column = _affinity(column.declared) == [pa.string()]
@@ -231,19 +231,19 @@ def _exact_column(values: Sequence[object], kind: pa.DataType) -> pa.Array:
         if not set(values) <= {0, 1, None}:
             raise ColumnTypeError("a value is neither 0 nor 1")
         return column_of(values, pa.int64()).cast(kind)
-    spelled = text_column([None if value is None else str(value) for value in values])
+    strings = text_column([None if value is None else str(value) for value in values])
     if kind == pa.json_():
-        return pa.ExtensionArray.from_storage(kind, spelled)
-    if pa.types.is_date(kind):  # Without spaces around them, dates have the order of their texts.
-        return spelled.cast(kind)
-    parsed = text_types.parse_texts(spelled, kind)
-    if parsed.null_count > spelled.null_count:
+        return pa.ExtensionArray.from_storage(kind, strings)
+    if pa.types.is_date(kind):  # A plain cast rejects surrounding spaces, which would break SQL comparisons.
+        return strings.cast(kind)
+    parsed = text_types.parse_texts(strings, kind)
+    if parsed.null_count > strings.null_count:
         raise ColumnTypeError("a text is empty")
     return parsed
 
 
 def _classes_of(kind: pa.DataType) -> set[type]:
-    """Return the classes in which SQLite may hold the values of a type."""
+    """Return the Python classes that sqlite3 may return for the values of an Arrow type."""
     if pa.types.is_null(kind):
         return set()
     if pa.types.is_decimal(kind) or kind == pa.json_():

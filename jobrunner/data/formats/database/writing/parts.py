@@ -40,7 +40,7 @@ class DatabaseTarget(msgspec.Struct, frozen=True):
 
 
 class RowBlock(msgspec.Struct, frozen=True, array_like=True):
-    """Rows that are converted for these columns. A part without rows has one block, which only names the columns."""
+    """A block of rows, encoded for `columns`. An empty part has one block without rows, to record the columns."""
 
     columns: tuple[TargetColumn, ...]
     rows: int
@@ -49,7 +49,7 @@ class RowBlock(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def data(self) -> memoryview:
-        """CSV for PostgreSQL, and for SQLite the values of each column in MessagePack."""
+        """The decompressed rows: CSV for PostgreSQL, or a MessagePack list of columns for SQLite."""
         return memoryview(pa.decompress(self.compressed, self.bytes, _CODEC)).cast("B")
 
     def write_to(self, write: Callable[[memoryview], object]) -> None:
@@ -64,7 +64,7 @@ def write_block(stream: BinaryIO, columns: tuple[TargetColumn, ...], rows: int, 
 
 
 def read_blocks(chunks: Iterable[bytes]) -> Iterator[RowBlock]:
-    """Yield the complete blocks of a part, whose bytes may be divided anywhere. Raises msgspec.DecodeError."""
+    """Yield the complete blocks of a part, given its bytes in arbitrary chunks. Raises msgspec.DecodeError."""
     buffer = bytearray()
     for chunk in chunks:
         buffer += chunk

@@ -1,6 +1,6 @@
-"""PostgreSQL's column types for Arrow's, and the CSV in which COPY receives values. Functions raise ColumnTypeError.
+"""The mapping of Arrow types to PostgreSQL types, and the CSV encoding for COPY. Functions raise ColumnTypeError.
 
-The server refuses a value that is too large or malformed. The checks here cover what it would change instead.
+The server rejects values that are too large or malformed. This module rejects values that it would silently alter.
 """
 
 import re
@@ -64,7 +64,7 @@ def new_type(kind: pa.DataType, name: str) -> str:
 
 
 def source_type(column: TargetColumn) -> pa.DataType | None:
-    """Return the Arrow type into which a source's text is parsed for a column, or None if only the server can."""
+    """Return the Arrow type to parse input text into for this column, or None to leave parsing to the server."""
     if column.type.endswith("[]") or column.type.startswith(("interval", "bytea")):
         return None
     if digits := re.fullmatch(r"numeric\((\d+),(\d+)\)", column.type):
@@ -107,9 +107,9 @@ def _reals(values: pa.Array, name: str) -> pa.Array:
     """Convert to float32. A double is accepted if it is exact, or prints with the same digits, as 0.1 does."""
     singles = conform(values, pa.float32(), name)
     if values.type == pa.float64():
-        has_bits = pc.equal(singles.cast(pa.float64()), values)
-        has_digits = pc.equal(singles.cast(pa.string()).cast(pa.float64()), values)
-        is_kept = pc.or_(pc.or_(has_bits, has_digits), pc.is_nan(values))
+        is_exact = pc.equal(singles.cast(pa.float64()), values)
+        prints_same = pc.equal(singles.cast(pa.string()).cast(pa.float64()), values)
+        is_kept = pc.or_(pc.or_(is_exact, prints_same), pc.is_nan(values))
         rounded = values.filter(pc.invert(is_kept))
         if len(rounded):
             raise field_error(name, f"{rounded[0].as_py()} would be rounded; cast the field to float32 to allow that")
@@ -119,15 +119,15 @@ def _reals(values: pa.Array, name: str) -> pa.Array:
 def _numerics(values: pa.Array, name: str, precision: int | None = None, scale: int | None = None) -> pa.Array:
     kind = values.type
     if pa.types.is_decimal(kind):
-        has_room = scale is None or kind.scale <= scale
+        fits_scale = scale is None or kind.scale <= scale
     elif pa.types.is_integer(kind):
-        has_room = scale is None or scale >= 0
+        fits_scale = scale is None or scale >= 0
     elif pa.types.is_floating(kind) or family(kind) is Family.TEXT:
-        has_room = scale is None
+        fits_scale = scale is None
     else:
         raise field_error(name, f"the values must be numbers, not {kind}")
     digits = values.cast(pa.string())
-    if not has_room:
+    if not fits_scale:
         assert scale is not None
         for text in python_values(digits.drop_null().unique()):
             texts.check_places(text, name, scale=scale)
@@ -155,7 +155,7 @@ def _hexadecimal(data: bytes) -> str:
 
 
 def _zoned_times(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
-    """Arrow has no type for a time of day with an offset, so it is a string."""
+    """Validate times of day with a UTC offset. They are strings, because Arrow has no such type."""
     strings = conform(values, pa.string(), name)
     for text in python_values(strings.drop_null().unique()):
         if not _ZONED_TIME.fullmatch(text):  # The server would add its own zone, or drop a date.
@@ -232,7 +232,7 @@ def _array_item(text: str | None) -> str:
     return f'"{escaped}"'
 
 
-# Each takes the values, the column's name, and the numbers in the parentheses of its type.
+# Each converter takes the values, the column's name, and the type modifiers, such as 10 and 2 for numeric(10,2).
 _CONVERTERS: dict[str, Callable[..., pa.Array]] = {
     "real": _reals,
     "numeric": _numerics,

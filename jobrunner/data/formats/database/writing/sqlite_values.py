@@ -1,4 +1,4 @@
-"""SQLite's declared types for Arrow's, and the values that are bound to an INSERT. Functions raise ColumnTypeError.
+"""The mapping of Arrow types to SQLite types, and the parameters of an INSERT. Functions raise ColumnTypeError.
 
 SQLite converts a value to the affinity of its column, which follows from the declared type. So text may become a
 number, and a number may lose digits. Source: https://www.sqlite.org/datatype3.html
@@ -21,7 +21,7 @@ from jobrunner.data.formats.database.writing.parts import TargetColumn
 
 NAME_BYTES_MAX = 1_000_000
 
-# The word TEXT gives a column that affinity.
+# The declared types of a new table's columns. The word TEXT in a type gives the column text affinity.
 _NEW_TYPES = {
     "null": "", "bool": "BOOLEAN", "halffloat": "REAL", "float": "REAL", "double": "REAL", "date": "DATE",
     "time": "TIME", "datetime": "TIMESTAMP", "instant": "TIMESTAMPTZ", "duration": "INTERVAL", "text": "TEXT",
@@ -31,7 +31,7 @@ _AFFINITIES = (("INT", "INTEGER"), ("CHAR|CLOB|TEXT", "TEXT"), ("BLOB|^$", "BLOB
 _AFFINITY_TYPES = {"TEXT": pa.string(), "INTEGER": pa.int64(), "REAL": pa.float64()}
 _DECIMAL_TEXT = re.compile(r"DECIMAL TEXT ?\((\d+), ?(\d+)\)")
 _NUMBER = r"^\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*$"
-_EXACT_MAX = 1 << 53  # Up to here, a double holds every integer.
+_EXACT_MAX = 1 << 53  # A double represents every integer up to this value exactly.
 
 
 def new_type(kind: pa.DataType, name: str) -> str:
@@ -49,7 +49,7 @@ def new_type(kind: pa.DataType, name: str) -> str:
 
 
 def source_type(column: TargetColumn) -> pa.DataType | None:
-    """Return the Arrow type into which a source's text is parsed for a column, or None if the column takes several."""
+    """Return the Arrow type to parse input text into for this column, or None if the column has no single type."""
     if match := _DECIMAL_TEXT.fullmatch(column.type.upper()):
         return decimal_with(int(match[1]), int(match[2])) or pa.string()
     return _AFFINITY_TYPES.get(_affinity(column.type.upper()))
@@ -116,7 +116,7 @@ def _stored(values: pa.Array, name: str) -> pa.Array:
 
 
 def _temporal_texts(values: pa.Array, name: str) -> pa.Array:
-    """Return the text that Python's `isoformat(" ")` and SQLite's own functions give, so that they compare equal."""
+    """Format dates and times like Python's `isoformat(" ")` and SQLite's functions, so that equality tests work."""
     kind = values.type
     if pa.types.is_date(kind):
         return texts.date_texts(values, name)
@@ -144,7 +144,7 @@ def _decimal_numbers(values: pa.Array, name: str) -> pa.Array:
 
 
 def _decimal_texts(values: pa.Array, name: str, *, precision: int, scale: int) -> pa.Array:
-    """Give all numbers the column's decimal places, so that equal ones have equal text."""
+    """Format numbers with exactly `scale` decimal places, so that equal numbers become equal strings."""
 
     def text_of(value: object) -> str:
         texts.check_places(str(value), name, scale=scale)

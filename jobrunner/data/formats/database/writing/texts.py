@@ -15,7 +15,7 @@ from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, from_numpy, pytho
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import Family, family, field_error, is_list, is_nested
 
-_DAYS = range(-719_162, 2_932_897)  # Since 1970, of the years 1 to 9999.
+_DAYS = range(-719_162, 2_932_897)  # The years 1 to 9999, in days since 1970.
 _DAY_MICROSECONDS = 86_400_000_000
 _json_encoder = msgspec.json.Encoder(decimal_format="number")
 
@@ -33,7 +33,7 @@ def plain(values: pa.Array) -> pa.Array:
 
 
 def type_name(kind: pa.DataType) -> str:
-    """Return a name such as "int32" or "text", which all types share that get the same column in a new table."""
+    """Return the key of an Arrow type in each database's `_NEW_TYPES`, such as "int32" or "text"."""
     if is_nested(kind):
         return "nested"
     if family(kind) in (Family.INTEGER, Family.FLOAT, Family.OTHER):
@@ -52,7 +52,7 @@ def json_texts(values: pa.Array, name: str) -> pa.Array:
         return conform(values, pa.string(), name)
     kind = values.type
     try:
-        return each_text(values, lambda value: json_text(_with_objects(value, kind), name))
+        return each_text(values, lambda value: json_text(_maps_to_dicts(value, kind), name))
     except NoPythonValue as error:
         raise field_error(name, str(error)) from None
 
@@ -78,17 +78,17 @@ def _finite(value: object) -> object:
     return value
 
 
-def _with_objects(value: object, kind: pa.DataType) -> object:
+def _maps_to_dicts(value: object, kind: pa.DataType) -> object:
     """Convert the maps in a value, which Arrow gives as lists of pairs, to dicts."""
     if isinstance(value, dict) and pa.types.is_struct(kind):
-        return {field.name: _with_objects(value[field.name], field.type) for field in kind}
+        return {field.name: _maps_to_dicts(value[field.name], field.type) for field in kind}
     if isinstance(value, list) and pa.types.is_map(kind):
-        items = {key: _with_objects(item, kind.item_type) for key, item in value}
+        items = {key: _maps_to_dicts(item, kind.item_type) for key, item in value}
         if len(items) < len(value):
             raise NoPythonValue("a map has the same key twice")
         return items
     if isinstance(value, list) and is_list(kind):
-        return [_with_objects(item, kind.value_type) for item in value]
+        return [_maps_to_dicts(item, kind.value_type) for item in value]
     return value
 
 
@@ -116,7 +116,7 @@ def timestamp_texts(values: pa.Array, name: str, digits: int = 6, *, has_zone: b
 
 
 def _parsed(values: pa.Array, kind: pa.DataType, name: str) -> pa.Array:
-    """Like `conform`, but also accept ISO 8601, in which JSON has its dates. Arrow's parser never rounds."""
+    """Like `conform`, but also parse ISO 8601 strings, such as dates from JSON input. Arrow's parser never rounds."""
     if family(values.type) is not Family.TEXT:
         return conform(values, kind, name)
     try:
@@ -135,7 +135,7 @@ def _check_digits(microseconds: pa.Array, name: str, *, digits: int) -> None:
 
 
 def check_places(text: str, name: str, *, scale: int) -> None:
-    """Raise ColumnTypeError unless a text is a number with at most `scale` decimal places."""
+    """Raise ColumnTypeError unless `text` is a number with at most `scale` decimal places."""
     try:
         _, digits, exponent = Decimal(text).as_tuple()
     except InvalidOperation:
