@@ -1,6 +1,6 @@
 """Formats with named, typed columns.
 
-columnar, tables    what all of them share for reading and for writing
+columnar, tables    the base classes for reading and for writing
 parquet             with `parquet_types` and `parquet_calendar`
 arrow_ipc           Arrow's own file format
 avro, orc           with `avro_writer` and `orc_footer`

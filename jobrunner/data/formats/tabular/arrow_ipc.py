@@ -67,7 +67,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
         return _read_batches
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
-        """Return `schema` without dictionaries, because an Arrow file cannot change one between batches."""
+        """Return `schema` without dictionaries, because an Arrow file cannot replace a dictionary between batches."""
         fields = [field.with_type(arrow_types.without_dictionaries(field.type)) for field in schema]
         return pa.schema(fields, schema.metadata)
 
@@ -101,7 +101,7 @@ class ArrowStream(Arrow, frozen=True):
 
 
 class ArrowRowWriter(RowWriter):
-    keeps_categories = True  # `to_pandas` needs them. Only ArrowStream writes dictionaries.
+    keeps_categories = True  # `to_pandas` needs the unused categories. Only ArrowStream writes dictionaries.
 
     def __init__(self, writer: pa.ipc.RecordBatchStreamWriter | pa.ipc.RecordBatchFileWriter) -> None:
         self._writer = writer
@@ -130,7 +130,7 @@ class ArrowReader(ColumnarReader):
             if self._range.start:
                 return
             self._stream.seek(max(0, self.file.bytes - len(_END_OF_STREAM)))
-            if self._stream.read() != _END_OF_STREAM:  # Otherwise pyarrow would accept a part of the batches.
+            if self._stream.read() != _END_OF_STREAM:  # pyarrow would silently accept a truncated stream.
                 raise self._invalid("the stream is truncated, or its writer was not closed")
         schema, undecoded = self._stored_columns()
         names = schema.names
@@ -141,7 +141,7 @@ class ArrowReader(ColumnarReader):
         if columns == []:  # Only the number of rows is needed.
             included = names[:1]
         source = self._open(is_file, [index for index, name in enumerate(names) if name in (included or ())])
-        if not self._range.start:  # The footer does not tell the sizes of the batches that other tasks read.
+        if not self._range.start:  # Row numbers are known only in the first range: the footer has no row counts.
             self._rows_before = 0
         batches = self._file_batches(source) if is_file else source
         for batch in batches:
@@ -153,7 +153,7 @@ class ArrowReader(ColumnarReader):
             raise self._invalid("more data follows the end of the stream")
 
     def _open(self, is_file: bool, fields: list[int] | None) -> pa.RecordBatchFileReader | pa.RecordBatchStreamReader:
-        """Return pyarrow's reader for the columns with these indices, or for all if there are none."""
+        """Return pyarrow's reader for the columns with these indices, or for all columns if `fields` is empty."""
         self._stream.seek(0)
         options = pa.ipc.IpcReadOptions(use_threads=False, included_fields=fields or None)
         if is_file:

@@ -50,7 +50,7 @@ _CODECS = ("null", "deflate", "snappy", *_STREAM_CODECS)
 _CORRUPT = (EOFError, ValueError, LookupError, OverflowError, struct.error, zlib.error)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _LOCAL_EPOCH = datetime(1970, 1, 1)
-_CONVERTED = "jobrunner"  # A logical type whose schema holds the function that converts its values, under this name.
+_CONVERTED = "jobrunner"  # Our own logical type, and the schema key that stores its conversion function.
 
 Converters = dict[tuple[str, str], Callable[[Any], Any] | None]  # By type and logical type. None keeps the value.
 
@@ -89,7 +89,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         try:
             return super().table_schema(files, context)
         except BadInput as error:
-            if isinstance(error.__cause__, avro_types.NoArrowType):  # Python values can hold such records.
+            if isinstance(error.__cause__, avro_types.NoArrowType):  # The records can still be read as Python values.
                 return None
             raise
 
@@ -209,7 +209,7 @@ class AvroReader(ColumnarReader):
             data = file.read(size)
             if _read_bytes(file, _MARKER_BYTES) != marker:
                 raise ValueError("the sync marker does not match the header")
-            if file.tell() > end and marker in data:  # Another task would start there.
+            if file.tell() > end and marker in data:  # The next task would mistake it for a block boundary.
                 raise self._bad(
                     "a record contains the file's sync marker, so it cannot be split: raise input.split_bytes"
                 )
@@ -252,7 +252,7 @@ class _AvroBlockDecoder:
         converters = _converters(metadata, options)
         schema: Any = _rewritten(self._schema, converters)
         for number, field in enumerate(fields):
-            if self._columns is not None and field["name"] not in self._columns:  # Its values must not fail the job.
+            if self._columns is not None and field["name"] not in self._columns:  # Skip converting unused fields.
                 schema["fields"][number]["type"] = _rewritten(field["type"], None, named=converters)
         # A block has the encoding of an array, and one call for all its records is much faster.
         records = {"name": "records", "type": {"type": "array", "items": schema}}
@@ -320,9 +320,9 @@ def _convert(value: Any, writer_schema: Any, reader_schema: Any) -> Any:
 
 
 def _rewritten(schema: Any, converters: Converters | None, *, named: Converters | None = None) -> Any:
-    """Return a copy of a schema with `converters` in place of fastavro's, or without logical types if there are none.
+    """Copy a schema, replacing fastavro's logical types by `converters`, or removing them all if that is None.
 
-    `named` applies to named types instead, since other fields may refer to them.
+    If given, the converters `named` are used for named types, since other fields may refer to those types.
     """
     if isinstance(schema, list):
         return [_rewritten(branch, converters, named=named) for branch in schema]

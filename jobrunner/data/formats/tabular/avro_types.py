@@ -38,11 +38,11 @@ _NAMED = ("record", "error", "enum", "fixed")
 
 
 class NoArrowType(Exception):
-    """An Avro type that no column can have."""
+    """An Avro type has no Arrow equivalent."""
 
 
 def arrow_schema(declared: Any, names: Sequence[str] | None) -> pa.Schema:
-    """Return the named fields of a file's schema, or all of them for None. Raises NoArrowType."""
+    """Return the Arrow schema of the fields in `names`, or of all fields if it is None. Raises NoArrowType."""
     if not isinstance(declared, dict) or "fields" not in declared:
         raise NoArrowType("its values are not records, so they have no columns")
     types = _ArrowTypeMapper(declared)

@@ -1,6 +1,7 @@
 """Writing of Arrow tables as Avro files.
 
-Every union is `["null", T]`. fastavro takes the first branch that accepts a value, so others could lose precision.
+Every union is `["null", T]`. fastavro takes the first branch that accepts a value, so other unions could lose
+precision.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ class _AvroTypeMapper:
         return schema, convert_fields
 
     def _field(self, field: pa.Field, path: str) -> tuple[AvroType, Convert]:
-        """Like the other methods, but the result allows None if the field does."""
+        """Like `_type`, but the Avro type and its converter accept None if the field is nullable."""
         kind, convert = self._type(field.type, path)
         if field.nullable and kind != "null":
             kind = ["null", kind]
@@ -158,5 +159,5 @@ def _dict_of(pairs: list[tuple[str, object]], convert: Convert, path: str) -> di
 
 
 def logical_type(schema: dict[str, Any]) -> str:
-    """Return the annotation of a type, in Avro's spelling or in Spark's."""
+    """Return the logical type of a schema, from Avro's `logicalType` or else from Spark's annotation."""
     return str(schema.get("logicalType") or schema.get("spark.sql.catalyst.type")).partition(" ")[0]

@@ -16,7 +16,7 @@ _JULIAN_MARCH_0 = -719_470  # 0000-03-01 in the Julian calendar. Years that star
 
 
 def from_julian(ticks: Any, *, per_day: int = 1) -> Any:
-    """Return the time since 1970 that has the same date in the Gregorian calendar as `ticks` has in Java's.
+    """Rebase a time since 1970 from Java's legacy calendar to the Gregorian calendar, keeping its date.
 
     `ticks` is an int or an int64 numpy array. A leap day that only the Julian calendar has becomes 1 March.
     """

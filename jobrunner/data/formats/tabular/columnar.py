@@ -51,7 +51,7 @@ class ColumnFormat(SeekingFormat):
     has_large_blocks: ClassVar[bool] = True
     head_bytes: ClassVar[int] = HEAD_BYTES
     _magic: ClassVar[bytes] = b""  # A complete file has these bytes near its end.
-    _seam: ClassVar[bytes] = b""  # For a format with a footer, the bytes where one file ends and another starts.
+    _seam: ClassVar[bytes] = b""  # The bytes at the boundary of two concatenated files, for formats with a footer.
     _measured_bytes_max: ClassVar[int] = 16 << 20  # `_table_size` reads no more than this.
     columns: tuple[str, ...]
     nanoseconds: str
@@ -103,7 +103,7 @@ class ColumnFormat(SeekingFormat):
         return _ColumnSubset(without_selection, bytes(schema.serialize()))
 
     def _selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
-        """Return those of a file's columns that the options select, as they are read. Raises BadInput."""
+        """Return the schema of a file's selected columns, with the types that the reader yields. Raises BadInput."""
         fields = [field for field in stored if not self.columns or field.name in self.columns]
         self._check_decodable(file, [field.name for field in fields], undecoded)
         if repeated := repeated_name(fields):
@@ -121,10 +121,14 @@ class ColumnFormat(SeekingFormat):
         if getattr(self, "schema", None) is not None:
             raise SpecError(f"input_format: {type(self).__name__}(schema=...) is only for output")
         whole = super().check_files(files, context)
-        joined = [
-            f"{file.url} holds several files" for file in files if is_blob_name(file.url) and self._has_seam(file)
+        concatenated = [
+            f"{file.url} holds several files"
+            for file in files
+            if is_blob_name(file.url) and self._is_concatenated(file)
         ]
-        refuse_files(joined, "one file in a pipe, because only the last footer would be read; pass the files by name")
+        refuse_files(
+            concatenated, "one file in a pipe, because only the last footer would be read; pass the files by name"
+        )
         expected = f"complete {self.description}"
         if self.columns:
             expected += " with the requested columns"
@@ -147,7 +151,7 @@ class ColumnFormat(SeekingFormat):
                 except PermissionError:  # Workers may have permissions that this client lacks.
                     continue
 
-    def _has_seam(self, file: InputFile) -> bool:
+    def _is_concatenated(self, file: InputFile) -> bool:
         """Return True for the result of `cat *.parquet`, which looks like a valid file with fewer rows."""
         with open_input(file) as stream:
             end = 0
@@ -247,14 +251,14 @@ class ColumnarReader(RecordReader):
             return self._options._selected_schema(self.file, *self._stored_columns())
 
     def _stored_columns(self) -> tuple[pa.Schema, Mapping[str, str]]:
-        """Return all columns of the file as `_read` gives them, and those that are undecoded."""
+        """Return the schema of all columns as `_read` yields them, and the type names of undecodable columns."""
         raise NotImplementedError
 
     def _check_single(self, described_bytes: int) -> None:
         """Raise BadInput for concatenated files, given a lower bound on the size of the file that the footer describes.
 
-        Any other file precedes that one, so it ends within the remaining bytes. Normally there are few or none.
-        Only the reader of the first byte range needs to call this.
+        The footer belongs to the last file, so the boundary can only lie before the final `described_bytes`. That
+        prefix is normally short or empty. Only the reader of the first byte range needs to call this.
         """
         end = self.file.bytes - described_bytes
         if find_marker(self._stream, self._options._seam, start=0, end=end) is not None:

@@ -4,7 +4,7 @@
     stripe ──► pyarrow, or pyorc for the timestamps that pyarrow cannot read ──► _StripeDecoder ──► record batches
 
 Both libraries return the stored numbers, which are often not the values that the writer was given. `_StripeDecoder`
-restores those, or fails if the file does not determine them.
+restores the original values, or fails if they are ambiguous.
 """
 
 from __future__ import annotations
@@ -102,9 +102,9 @@ class OrcReader(ColumnarReader):
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
         footer, source = self._open()
-        values = _StripeDecoder(footer, "UTC", self._options)
+        decoder = _StripeDecoder(footer, "UTC", self._options)
         columns = zip(source.schema, footer.columns, strict=True)
-        fields = [field.with_type(values.restored_type(field.type, kind)) for field, kind in columns]
+        fields = [field.with_type(decoder.restored_type(field.type, kind)) for field, kind in columns]
         return pa.schema(fields), _undecoded(source.schema.names, footer)
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
@@ -120,21 +120,21 @@ class OrcReader(ColumnarReader):
             rows_before += stripe.rows
             if self._range.start <= stripe.offset < self._range.end:
                 self._offset = stripe.offset
-                values = _StripeDecoder(footer, footer.time_zone(stripe), self._options)
+                decoder = _StripeDecoder(footer, footer.time_zone(stripe), self._options)
                 if remote := remote_file_of(self._stream):
                     remote.expect([footer.spans(stripe, columns.values())])
-                yield from self._read_stripe(source, number, columns, values, rows)
+                yield from self._read_stripe(source, number, columns, decoder, rows)
 
     def _read_stripe(
-        self, source: Any, number: int, columns: dict[int, OrcType], values: _StripeDecoder, rows: int
+        self, source: Any, number: int, columns: dict[int, OrcType], decoder: _StripeDecoder, rows: int
     ) -> Iterator[pa.RecordBatch]:
         """Yield the batches of a stripe. `columns` has the types of the wanted columns, by their index in the file."""
         schema = source.schema
-        by_pyorc = {index for index, kind in columns.items() if values.needs_pyorc(kind)}
+        by_pyorc = {index for index, kind in columns.items() if decoder.needs_pyorc(kind)}
         by_pyarrow = sorted(columns.keys() - by_pyorc)
         readers = {
             index: _PyorcColumn(
-                file=self._stream, stripe=number, column=index, kind=schema.field(index).type, values=values
+                file=self._stream, stripe=number, column=index, kind=schema.field(index).type, values=decoder
             )
             for index in by_pyorc
         }
@@ -149,7 +149,7 @@ class OrcReader(ColumnarReader):
                 try:
                     if index in readers:
                         stored[index] = readers[index].read(len(batch))
-                    restored.append(values.restore(stored[index], kind))
+                    restored.append(decoder.restore(stored[index], kind))
                 except _UnreadableValueError as error:
                     raise self._bad(f"column {schema.field(index).name}: {error}") from error
             if columns:
@@ -200,7 +200,7 @@ class _PyorcColumn:
 
 
 class _StripeDecoder:
-    """A converter of one stripe's stored values to the written ones. Methods raise _UnreadableValueError.
+    """A converter of one stripe's stored values to their original values. Methods raise _UnreadableValueError.
 
     ORC's `timestamp` is a wall-clock time, which is stored as an instant together with the writer's time zone. Spark
     uses that type for instants, and for wall-clock times with nanoseconds. Reading in the writer's zone gives the
@@ -245,7 +245,7 @@ class _StripeDecoder:
 
     def restored_type(self, stored: pa.DataType, kind: OrcType) -> pa.DataType:
         """Return the type that `restore` gives to a column."""
-        without_bounds = _without_bounds(kind)  # Only a job that reads the column fails for its values.
+        without_bounds = _without_bounds(kind)  # Skip the overflow check, since the job may not read this column.
         return self.restore(pa.nulls(0, stored), without_bounds).type
 
     def restore(self, array: pa.Array, kind: OrcType) -> pa.Array:
@@ -277,7 +277,7 @@ class _StripeDecoder:
         else:
             stored = list(map(array.field, range(len(kind.children))))
         kinds = kind.children
-        if pa.types.is_union(array.type):  # Their statistics include the unused values of other branches.
+        if pa.types.is_union(array.type):  # A branch's statistics include filler values for rows of other branches.
             kinds = tuple(msgspec.structs.replace(child, bounds=None) for child in kinds)
         children = list(map(self.restore, stored, kinds))
         if all(map(is_, children, stored)):

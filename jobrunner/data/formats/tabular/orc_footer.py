@@ -108,7 +108,7 @@ class OrcFooter:
         return str(self._message(stripe.footer_offset, stripe.footer_bytes).get(3, b""), "utf-8")
 
     def spans(self, stripe: Stripe, columns: Iterable[OrcType]) -> list[Span]:
-        """Return where a stripe has its footer and the streams of some columns."""
+        """Return the byte ranges of a stripe's footer and of the streams of these columns."""
         wanted = {0, *(kind.number for column in columns for kind in column.walk())}
         spans = [(stripe.footer_offset, stripe.footer_offset + stripe.footer_bytes)]
         start = stripe.offset

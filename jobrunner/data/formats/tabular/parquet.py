@@ -75,7 +75,7 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
 
     extension = ".parquet"
     _magic = b"PAR1"
-    _seam = b"\0PAR1PAR1\x15"  # With the end of the footer's length, and the start of a page header.
+    _seam = b"\0PAR1PAR1\x15"  # The last byte of a footer's length, two magic numbers, and a page header's start.
     description = "Parquet files"
     preload = ("pyarrow.parquet",)
 
@@ -93,7 +93,7 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
         return super().check_files(files, context)
 
     def validate(self, file: InputFile, head: bytes) -> None:
-        require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # The reader names encryption as the problem.
+        require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # PARE means encrypted; the reader reports it.
 
     def _selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
         from jobrunner.data.columns.metadata import metadata_of, with_metadata  # Lazy: it imports pyarrow.
@@ -148,7 +148,8 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
 class ParquetRowWriter(RowWriter):
     """A writer of one row group for each batch. Methods raise BadOutput.
 
-    Parquet has no type for dicts that are all empty. Such a field is null, or with `is_exact`, it is refused.
+    Parquet cannot store a struct without fields, the type of empty dicts. It is written as null, or rejected if
+    `is_exact` is set.
     """
 
     def __init__(
@@ -252,10 +253,10 @@ class ParquetReader(ColumnarReader):
             yield declared
 
     def _converted(self, name: str, column: pa.Array, kind: pa.DataType) -> pa.Array:
-        texts = (pa.string(), pa.large_string(), pa.string_view())
+        string_types = (pa.string(), pa.large_string(), pa.string_view())
         column = arrow.decoded(column)
         try:
-            if column.type in texts or (pa.types.is_integer(column.type) and kind in texts):
+            if column.type in string_types or (pa.types.is_integer(column.type) and kind in string_types):
                 return value_texts.parse_texts(column.cast(pa.string()), kind)
             return conversion.conform(column, kind, name)
         except value_texts.TextParseError as error:
@@ -268,7 +269,7 @@ class ParquetReader(ColumnarReader):
         return types.schema, types.undecoded
 
     def open_groups(self) -> tuple[pq.ParquetFile, ParquetTypes, RowGroupReader, Sequence[int]]:
-        """Read the footer and prefetch the data. The last result has the numbers of the row groups to read."""
+        """Read the footer and prefetch the data. Return the file, its types, a reader and the row group indices."""
         source = open_parquet(self._stream)
         metadata = source.metadata
         types = types_of(source)

@@ -1,6 +1,6 @@
 """Dates and timestamps in Parquet files that Spark or Hive wrote in Java's legacy calendar (see `calendars.py`).
 
-pyarrow returns the stored numbers. The footer tells which calendar they are in, separately for INT96 timestamps. The
+pyarrow returns the stored numbers. The footer records which calendar they are in, separately for INT96 timestamps. The
 rules are those of Spark's DataSourceUtils.getRebaseSpec.
 """
 
@@ -22,7 +22,7 @@ class UncertainTime(ValueError):
 
 
 class ParquetCalendar:
-    """The conversion of the batches of a `pyarrow.parquet.ParquetFile` to the dates that its writer was given."""
+    """A converter that rebases the dates and timestamps in a Parquet file's batches to the Gregorian calendar."""
 
     def __init__(self, source: pq.ParquetFile) -> None:
         metadata = source.metadata.metadata or {}
@@ -75,7 +75,7 @@ def _legacy_types(metadata: dict[bytes, bytes], created_by: str) -> set[str]:
     """Return the `_stored_type`s whose values are in the legacy calendar."""
     version = metadata.get(b"org.apache.spark.version", b"")
     is_spark_2 = version.startswith(b"2.")
-    if not version and b"org.apache.spark.sql.parquet.row.metadata" in metadata:  # Spark before 2.4.1 records none.
+    if not version and b"org.apache.spark.sql.parquet.row.metadata" in metadata:  # Spark < 2.4.1 has no version.
         is_spark_2 = bool(re.match(r"parquet-mr version 1\.(\d|10)\.", created_by))
     types = set()
     if metadata.get(b"writer.date.proleptic") == b"false":

@@ -37,10 +37,10 @@ from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.spec.plan_values import InputFile
 
-_KEPT_BYTES_MAX = 16 << 20  # The stored size of the cached footers. Other footers are read again when needed.
+_CACHED_BYTES_MAX = 16 << 20  # The stored size of the cached footers. Other footers are read again when needed.
 _UNIT_DIGITS = {"milliseconds": 3, "microseconds": 6, "nanoseconds": 9}
-# Earlier versions, and perhaps other programs, compared bytes and unsigned integers as signed, or let NaN spoil their
-# comparisons. See PARQUET-686, PARQUET-1222 and PARQUET-1655.
+# The writers whose statistics are reliable. Older versions, and perhaps other programs, compared bytes and unsigned
+# integers as signed, or mishandled NaN. See PARQUET-686, PARQUET-1222 and PARQUET-1655.
 _TRUSTED_WRITERS = re.compile(
     r"parquet-mr version (1\.[1-9]\d|[2-9])|parquet-cpp-arrow version ([4-9]|[1-9]\d)|DuckDB version v[1-9]"
     r"|parquet-rs version ([4-9]\d|[1-9]\d\d)|delta-rs|Polars"
@@ -53,10 +53,10 @@ class Footer:
     def __init__(self, file: InputFile) -> None:
         url = file.url
         size = file.bytes
-        guessed = min(size, TAIL_BYTES_MIN if is_local(url) else tail_bytes(size))
+        guessed_bytes = min(size, TAIL_BYTES_MIN if is_local(url) else tail_bytes(size))
         with open_input(file) as stream:
-            stream.seek(size - guessed)
-            tail = read_exactly(stream, guessed)
+            stream.seek(size - guessed_bytes)
+            tail = read_exactly(stream, guessed_bytes)
             needed = int.from_bytes(tail[-TRAILER_BYTES:-4], "little") + TRAILER_BYTES
             if len(tail) < needed <= size and tail.endswith(b"PAR1"):
                 stream.seek(size - needed)
@@ -82,12 +82,12 @@ class Footer:
         return [index for index, path in enumerate(self.paths) if path[0] in names]
 
     def memory_bytes(self, groups: Sequence[int], names: Collection[str]) -> int:
-        """Estimate, generously, the size in memory of some columns of some row groups."""
+        """Return a conservative estimate of the in-memory size of these columns in these row groups."""
         leaves = self.leaves(names)
         return sum(memory_bytes(self.groups[number], leaves) for number in groups)
 
     def stored_share(self, names: Collection[str]) -> float:
-        """Return the share of the file that some columns take, judging by its first row group."""
+        """Estimate the fraction of the file's bytes that these columns occupy, from its first row group."""
         if not self.groups:
             return 1.0
         sizes = [int(self.groups[0].column(leaf).total_compressed_size) for leaf in range(len(self.paths))]
@@ -129,12 +129,12 @@ def _value_ranges(
     name: str,
     kind: pa.DataType,
 ) -> list[ValueRange]:
-    if (name,) not in paths:  # The statistics of a nested column describe its parts.
+    if (name,) not in paths:  # A nested column has statistics only for its leaves.
         return [UNKNOWN] * len(groups)
     leaf = paths.index((name,))
     convert = None
     writer = source.metadata.created_by or ""
-    # fastparquet records the first and the last category, in whatever order they are.
+    # fastparquet records the first and last category as bounds, even if the categories are unsorted.
     is_misordered = writer.startswith("fastparquet") and name in pandas_columns(source, "categorical")
     if has_bounds(kind) and not is_misordered and not ParquetCalendar(source).converts(name):
         is_trusted = bool(_TRUSTED_WRITERS.match(writer))
@@ -181,14 +181,14 @@ def _converter(column: pq.ColumnSchema, kind: pa.DataType, *, is_trusted: bool) 
             stored %= 1 << int(physical.removeprefix("INT"))
         if shift >= 0:
             return fitting_bound(stored * 10**shift, kind)
-        truncated = abs(stored) // 10**-shift  # As the reader drops nanoseconds.
+        truncated = abs(stored) // 10**-shift  # Round towards zero, as the reader does.
         return fitting_bound(truncated if stored >= 0 else -truncated, kind)
 
     return convert
 
 
 def _decimal_shift(logical: dict[str, Any], kind: pa.DataType, *, is_integer: bool) -> int | None:
-    """Return the power of ten by which Arrow's integers exceed those of Parquet, or None if they are unrelated."""
+    """Return the power of ten that scales Parquet's stored integers to Arrow's, or None for incompatible types."""
     name = logical["Type"]
     is_plain_integer = is_integer and name in ("Int", "None")
     if (is_plain_integer and pa.types.is_integer(kind)) or (name == "Date" and kind == pa.date32()):
@@ -214,7 +214,7 @@ class Footers:
 
     def load(self, files: Sequence[InputFile]) -> None:
         """Read the footers of `files`, which must include the files of any earlier call."""
-        self._columns.clear()  # Their order is that of the schema.
+        self._columns.clear()  # The insertion order determines the column order of `united_schema`.
         kept_bytes = 0
         previous = None
         for file, footer in zip(files, self.of(files), strict=True):
@@ -225,7 +225,7 @@ class Footers:
             self._columns[file] = schema
             self.groups[file] = footer.metadata.num_row_groups
             kept_bytes += footer.metadata.serialized_size
-            if kept_bytes <= _KEPT_BYTES_MAX:
+            if kept_bytes <= _CACHED_BYTES_MAX:
                 self._kept[file] = footer
 
     def united_schema(self) -> pa.Schema:

@@ -1,4 +1,4 @@
-"""The row groups of a Parquet file: where they are, how large they become, and reading them in bounded memory."""
+"""The row groups of a Parquet file: their offsets, their decoded sizes, and a reader with bounded memory."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _TRUNCATED_BYTES = 64  # The length to which most writers truncate statistics.
 _LONG_VALUE_BYTES = 1_024
 _PROBED_ROWS = 16
 _FEW_ROWS = 1 << 11  # For a smaller row group, opening the file again does not pay off.
-_ENCODED_BATCH_ROWS = 1 << 17  # Each batch gets a copy of the dictionary.
+_ENCODED_BATCH_ROWS = 1 << 17  # Batches are large, because each gets a copy of the dictionary.
 _DICTIONARY_BYTES_MAX = 5 << 18  # Most writers stop adding to a dictionary soon after 1 MiB.
 _INDEX_BITS_MAX = 12
 _PROBE_BUFFER_BYTES = 1 << 20
@@ -38,7 +38,7 @@ def open_parquet(
 ) -> pq.ParquetFile:
     """Open a file. Without `buffer_bytes`, each column of a row group is loaded whole.
 
-    The leaves `encoded` are read as dictionaries.
+    `encoded` lists the indices of the leaf columns to read as dictionaries.
     """
     if metadata is None and (remote := remote_file_of(stream)):
         remote.keep_tail(tail_bytes(remote.size))
@@ -54,12 +54,12 @@ def open_parquet(
 
 
 class RowGroupReader:
-    """A reader of some columns of a file, or of all for None, whose memory does not grow with its row groups.
+    """A reader of row groups of any size in bounded memory. It reads `columns`, or all columns if that is None.
 
     Text columns with few distinct values are read as dictionaries, from which their decoded size is computed. The
     columns in `encoded` are returned as dictionaries if their values are short.
 
-    leaves: The indices of Parquet's columns that store those columns.
+    leaves: The indices of the Parquet leaf columns that store `columns`.
     """
 
     def __init__(
@@ -156,7 +156,7 @@ def _span_of(chunk: pq.ColumnChunkMetaData, file_bytes: int) -> Span:
 
 
 def memory_bytes(group: pq.RowGroupMetaData, leaves: Sequence[int]) -> int:
-    """Estimate, generously, the size of some of Parquet's columns in Arrow."""
+    """Return a conservative estimate of the in-memory size of these leaf columns of a row group."""
     total = 0
     for chunk in map(group.column, leaves):
         if chunk.physical_type in _VALUE_BYTES:
@@ -169,15 +169,15 @@ def memory_bytes(group: pq.RowGroupMetaData, leaves: Sequence[int]) -> int:
 
 
 def rows_between(batches: Iterator[pa.RecordBatch], rows: range) -> Iterator[pa.RecordBatch]:
-    """Yield some rows of a row group that several tasks share. The later ones are not decoded."""
-    at = 0
+    """Yield the range `rows` of a row group's batches, without decoding the batches after it."""
+    position = 0
     for batch in batches:
-        start = max(at, rows.start)
-        stop = min(at + len(batch), rows.stop)
+        start = max(position, rows.start)
+        stop = min(position + len(batch), rows.stop)
         if start < stop:
-            yield batch.slice(start - at, stop - start)
-        at += len(batch)
-        if at >= rows.stop:
+            yield batch.slice(start - position, stop - start)
+        position += len(batch)
+        if position >= rows.stop:
             return
 
 
@@ -196,7 +196,7 @@ def _has_few_values(chunk: pq.ColumnChunkMetaData) -> bool:
     """Return whether the dictionary is small, and the data pages are so small that they mostly hold its indices."""
     if not _is_text_dictionary(chunk) or chunk.num_values <= _FEW_ROWS:
         return False
-    if any(encoding.startswith("DELTA") for encoding in chunk.encodings):  # Arrow reads no dictionary from those.
+    if any(encoding.startswith("DELTA") for encoding in chunk.encodings):  # Not readable as a dictionary.
         return False
     index_bytes_max = chunk.num_values * _INDEX_BITS_MAX // 8
     page_bytes = chunk.total_compressed_size - (chunk.data_page_offset - chunk.dictionary_page_offset)
@@ -219,7 +219,7 @@ def _repeated_bytes(chunk: pq.ColumnChunkMetaData) -> int:
 
 
 def first_byte(group: pq.RowGroupMetaData) -> int:
-    """Return the file offset of a row group's first column. Each task asks this of all groups, so it must be cheap."""
+    """Return the file offset of a row group's first column. It must be fast: each task calls it for all groups."""
     if not group.num_columns:
         return 0
     column = group.column(0)

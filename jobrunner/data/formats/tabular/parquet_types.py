@@ -1,4 +1,4 @@
-"""The types that the footer of a Parquet file declares, but that pyarrow returns as they are stored.
+"""Restoration of the logical types that a Parquet footer declares, but that pyarrow ignores.
 
 Spark records its own schema in the footer. Only that schema distinguishes a day-time interval from a number, and an
 INT96 instant from a wall-clock time. Using it gives the same values as reading Spark's ORC and Avro files.
@@ -66,8 +66,8 @@ _latest: list[tuple[object, ParquetTypes]] = []
 
 
 def types_of(source: pq.ParquetFile) -> ParquetTypes:
-    """Return the same object for consecutive files with the same columns. Comparing is much faster than deriving."""
-    # The first line of the text is an address. ParquetSchema.equals would ignore the names of structs and lists.
+    """Return a file's types. The previous result is reused if the columns are the same, which is much faster."""
+    # The repr starts with a line that has a memory address. ParquetSchema.equals ignores struct and list names.
     columns = (repr(source.schema).partition("\n")[2], source.metadata.metadata)
     for known, types in _latest:
         if known == columns:
@@ -87,7 +87,7 @@ def pandas_columns(source: pq.ParquetFile, family: str) -> set[str]:
 
 
 def _with_text_enums(field: pa.Field, are_enums: Iterator[bool]) -> pa.Field:
-    """Return a field with text for each ENUM. It takes one item of `are_enums` for each of its leaves."""
+    """Change the type of ENUM leaves from binary to string. Consumes one item of `are_enums` per leaf."""
     stored = getattr(field.type, "storage_type", field.type)
     children = [_with_text_enums(stored.field(number), are_enums) for number in range(stored.num_fields)]
     if not children and next(are_enums, False) and field.type == pa.binary():
@@ -122,7 +122,7 @@ def _spark_fields(struct: dict[str, Any]) -> dict[str, SparkType]:
 def _restored_field(field: pa.Field, declared: SparkType) -> pa.Field:
     """Return a field with the type that Spark declares.
 
-    Other programs copy Spark's schema to files whose columns they have changed, so it counts only where it fits.
+    Other programs may copy Spark's schema but change the columns, so it is used only if it matches the stored type.
     """
     stored = field.type
     if isinstance(declared, dict):

@@ -1,7 +1,7 @@
-"""What statistics tell about the values of a column in a file or a row group, in one form for all formats.
+"""A format-independent form of a column's statistics in a file or a row group.
 
-A bound is the value as Arrow stores it: an integer for dates, times and decimals, and bytes for text. So it need not be
-one that Python's types can hold, and a truncated string need not be valid UTF-8.
+A bound is the value as Arrow stores it: an integer for dates, times and decimals, and bytes for text. It may thus be
+outside the range of Python's types, and a truncated string need not be valid UTF-8.
 """
 
 import math
@@ -40,7 +40,7 @@ UNKNOWN = ValueRange()
 
 
 class KeyRange(msgspec.Struct, frozen=True):
-    """The bounds of the values that a join can match in a column, once that is widened to `type`. Nulls never match."""
+    """The range of keys that a join can match in a column, after the column is cast to `type`. Nulls never match."""
 
     column: str
     type: pa.DataType
@@ -58,7 +58,7 @@ class KeyRange(msgspec.Struct, frozen=True):
 
 
 def value_range(*, low: Any, high: Any, nulls: int | None, rows: int) -> ValueRange:
-    """Return the range for recorded statistics, without those that cannot be true. `rows` is 0 if unknown."""
+    """Return the range for recorded statistics, ignoring bounds that are NaN or reversed. `rows` is 0 if unknown."""
     has_nan = any(isinstance(bound, float) and math.isnan(bound) for bound in (low, high))
     if has_nan or (low is not None and high is not None and low > high):
         low = high = None
@@ -82,7 +82,7 @@ def _is_stored_as_integer(kind: pa.DataType) -> bool:
 
 
 def fitting_bound(value: int, kind: pa.DataType) -> int | None:
-    """Return a bound if a type that is stored as an integer can hold it, and otherwise None."""
+    """Return `value` if it is in range for this integer, decimal or temporal type, and otherwise None."""
     if pa.types.is_decimal(kind):
         fits = abs(value) < 10**kind.precision
     elif pa.types.is_unsigned_integer(kind):
@@ -96,7 +96,7 @@ def fitting_bound(value: int, kind: pa.DataType) -> int | None:
 
 
 def array_of_bounds(bounds: Sequence[Any], kind: pa.DataType) -> pa.Array:
-    """Return the array that stores these values."""
+    """Convert bounds, which are in Arrow's physical representation, to an array."""
     is_known = np.array([bound is not None for bound in bounds], bool)
     validity = pa.py_buffer(np.packbits(is_known, bitorder="little"))
     if kind in _BINARY_TYPES:
@@ -116,7 +116,7 @@ def array_of_bounds(bounds: Sequence[Any], kind: pa.DataType) -> pa.Array:
 
 
 def bounds_of(array: pa.Array) -> list[Any]:
-    """Return the values that an array stores. It is the inverse of `array_of_bounds`."""
+    """Convert an array to a list of bounds. This is the inverse of `array_of_bounds`."""
     kind = array.type
     if kind in _BINARY_TYPES:
         return list(array.view(_BINARY_TYPES[kind]).to_pylist())

@@ -13,7 +13,7 @@ from jobrunner.support.errors import SpecError
 def united_schema(schemas: Iterable[tuple[str, pa.Schema]]) -> pa.Schema:
     """Return the plain schema of all columns in order of appearance, given each file's URL and schema.
 
-    Raises SpecError for a column whose types or meanings conflict. The result has the metadata that all files share.
+    Raises SpecError for a column whose types or metadata conflict. The result has the metadata that all files share.
     """
     types: dict[str, pa.DataType] = {}
     origins: dict[str, str] = {}
