@@ -266,7 +266,7 @@ class CsvRowWriter(RowWriter):
 
 
 def _written_fields(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[str | None]]:
-    """Yield the fields of each row of CsvRowWriter. The `csv` module cannot tell a quoted empty field from None."""
+    """Parse the rows that CsvRowWriter wrote. The `csv` module cannot distinguish a quoted empty field from None."""
     field = re.compile(f'"((?:[^"]++|"")*+)"|([^{re.escape(delimiter)}]*)')
     held: list[str] = []
     quotes = 0

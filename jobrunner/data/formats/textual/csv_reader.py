@@ -2,7 +2,7 @@
 
 A row ends at an unquoted \\n, \\r\\n or \\r. It belongs to the byte range in which it starts and must also end there,
 so splitting a file inside a quoted field raises an error. `Csv(multiline=True)` disables splitting. A compressed file
-is read from its start, so its rows may cross a boundary. They belong to the range in which their last line starts.
+is read from its start, so its rows may cross a boundary. Such rows belong to the range in which their last line starts.
 
 Python's `csv` module defines the syntax. Arrow is much faster, but accepts text after a closing quote and unterminated
 quotes, so it is used only for data on which both parsers agree.
@@ -41,7 +41,7 @@ from jobrunner.support.spec.file_counts import UNDECODABLE
 if TYPE_CHECKING:
     import _csv
 
-# Common spellings of a missing value. They are None only if `null_values` lists them, which messages suggest.
+# Common markers of a missing value. Error messages suggest adding them to `null_values`; they are not null by default.
 NULL_SPELLINGS = ("NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N", "-", "?")
 
 SAMPLE_BLOCK_BYTES = 1 << 18  # The size of a read when rows are sampled.
@@ -67,13 +67,13 @@ class _CsvReaderBase(LineReader):
     _names: tuple[str, ...] | None = None
     _started = 0  # Start offset of the byte range.
     _is_last = False  # The current block is the last one of the byte range.
-    _has_torn_row = False  # A row in the byte range was skipped because of malformed quoting.
+    _has_misquoted_row = False  # A row in the byte range was skipped because of malformed quoting.
 
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: CsvOptions) -> None:
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
         self._delimiter = options._delimiter_of(byte_range.file)
-        # An empty field in quotes is never null.
+        # Whether an unquoted empty field is null. A quoted empty field never is.
         self._empty_is_null = options._hints.typed_columns is not None and options.infer_types is not False
         csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
 
@@ -81,18 +81,18 @@ class _CsvReaderBase(LineReader):
         return super().position(self._progress.skipped + record)
 
     def _record_starts(self) -> list[int]:
-        """Reparse the block. The last offset is that of a malformed row, or else the end."""
+        """Reparse the block for its row offsets, followed by the offset of a malformed row or of the block's end."""
         line_starts = [0, *accumulate(map(len, _LINE.findall(self._data)))]
         rows = self._parse_block(self._data)
         keeps_blank = len(self.names()) == 1
         starts = []
-        begins = 0
+        first_line = 0
         with suppress(csv.Error):
             for row in rows:
                 if row or keeps_blank:
-                    starts.append(line_starts[begins])
-                begins = rows.line_num
-        return [*starts, line_starts[min(begins, len(line_starts) - 1)]]
+                    starts.append(line_starts[first_line])
+                first_line = rows.line_num
+        return [*starts, line_starts[min(first_line, len(line_starts) - 1)]]
 
     def _parse_block(self, data: bytes) -> _csv.Reader:
         """Return a `csv` reader of a block. It neither rejects nor counts undecodable bytes."""
@@ -103,16 +103,16 @@ class _CsvReaderBase(LineReader):
         """Yield blocks of complete lines. An incomplete last row is carried over to the next block."""
         self._started = start
         self._is_last = False
-        self._has_torn_row = False
+        self._has_misquoted_row = False
         self._progress = _ParserState(is_header_due=start == 0 and self.options._has_header)
         held: list[bytes] = []
         held_bytes = 0
-        wanted = 0
+        reparse_bytes = 0
         for data in super()._whole_lines(file, size, start, end):
             held.append(data)
             held_bytes += len(data)
             held_end = self._offset + held_bytes
-            if held_bytes < wanted and self._side(held_end - len(data)) == self._side(held_end):
+            if held_bytes < reparse_bytes and self._side(held_end - len(data)) == self._side(held_end):
                 continue
             data = b"".join(held)
             self._progress.rest = 0
@@ -121,7 +121,7 @@ class _CsvReaderBase(LineReader):
             held = []
             if held_bytes:
                 held.append(data[-held_bytes:])
-            wanted = 2 * held_bytes  # Doubling avoids reparsing a long row once per block.
+            reparse_bytes = 2 * held_bytes  # Doubling avoids reparsing a long row once per block.
             self._offset -= held_bytes
             if held_bytes > self._line_bytes_max:
                 self._refuse_long_line(self._offset)
@@ -130,7 +130,7 @@ class _CsvReaderBase(LineReader):
             yield b"".join(held)
 
     def _discard(self, data: bytes) -> None:
-        """Parse a block if its last row may be incomplete. The range that owns the block reports its bad records."""
+        """Track the parser state through a block of an earlier range, without reporting that range's bad records."""
         is_simple = self._text.encoding == "utf-8" and not self._has_escapes(data)
         if is_simple and self._is_clean(data):
             if self._progress.is_header_due and data.strip(b"\r\n"):
@@ -179,9 +179,9 @@ class _CsvReaderBase(LineReader):
 
     def _refuse_misspelt_types(self, names: Sequence[str]) -> None:
         """Reject near matches of typed columns, which would silently remain strings. Missing columns are allowed."""
-        untyped = {_letters(name): name for name in names if name not in self.options.types}
+        untyped = {_normalized_name(name): name for name in names if name not in self.options.types}
         for name in self.options.types:
-            if name not in names and (spelling := untyped.get(_letters(name))):
+            if name not in names and (spelling := untyped.get(_normalized_name(name))):
                 reason = f"Csv(types=...) names {name!r}, but the file spells it {spelling!r}; add that spelling"
                 raise BadInput(f"{self.url}: {reason}", url=self.url, offset=0)
 
@@ -215,13 +215,13 @@ class _CsvReaderBase(LineReader):
         }
 
     def _fields(self, text: str) -> Sequence[Sequence[str | None]]:
-        """Parse text into the fields of each column, or into nothing if it has no rows. Raises BadInput."""
+        """Parse text into one sequence of fields per column, or [] if it has no rows. Raises BadInput."""
         options = self.options
         width = len(self.names())
         progress = self._progress
         progress.skipped = 0
-        if self._has_torn_row and not self._lines_are_rows():
-            raise self._no_row(0, "unbalanced quotes, after a row that was skipped for malformed quoting")
+        if self._has_misquoted_row and not self._lines_are_rows():
+            raise self._fatal_row_error(0, "unbalanced quotes, after a row that was skipped for malformed quoting")
         is_quoted = any(special in text for special in (options.quote, options.escape) if special)
         if is_quoted or (columns := _split_columns(text, self._delimiter, width)) is None:
             return list(zip(*self._rows(text), strict=True))
@@ -263,7 +263,7 @@ class _CsvReaderBase(LineReader):
     def _with_nulls(self, rows: list[list[str]], text: str) -> list[list[str | None]]:
         """Replace the empty fields that have no quotes in `text` by None.
 
-        `csv` cannot tell them from the others, so it also parses a copy in which a letter follows each "" field.
+        `csv` does not report whether a field was quoted, so a copy is parsed too, with a letter after each "" field.
         """
         quotes = 2 * self.options.quote
         if not quotes or quotes not in text:
@@ -271,7 +271,7 @@ class _CsvReaderBase(LineReader):
         inside = f"[^{re.escape(self._delimiter)}\r\n]"
         marked = re.sub(
             f"(?<!{inside}){re.escape(quotes)}(?!{inside})", r"\g<0>é", text
-        )  # Options are ASCII, unlike é.
+        )  # The marker é cannot be a delimiter, quote or escape, which are ASCII.
         copies = csv.reader(io.StringIO(marked, newline=""), **{**self._dialect(), "strict": False})
         return [[field if copy else None for field, copy in zip(row, next(copies), strict=True)] for row in rows]
 
@@ -294,11 +294,11 @@ class _CsvReaderBase(LineReader):
         rows: list[list[str]] = []
         lines = io.StringIO(text, newline="")
         reader = csv.reader(lines, **self._dialect())
-        read = 0
+        lines_read = 0
         try:
             for row in reader:
                 rows.append(row)
-                read = reader.line_num
+                lines_read = reader.line_num
         except csv.Error as error:
             if next(lines, None) is not None or "end of data" not in str(error):
                 reason = f"invalid CSV row: {error}"
@@ -306,13 +306,13 @@ class _CsvReaderBase(LineReader):
                     reason += "; if quotes are escaped, set Csv(escape=...)"
                 if self._lines_are_rows():
                     raise self._bad_row(self._count_records(rows), reason) from error
-                raise self._no_row(self._count_records(rows), reason) from error
+                raise self._fatal_row_error(self._count_records(rows), reason) from error
             if self._is_last:
-                raise self._no_row(self._count_records(rows), f"unterminated quoted field; {_CUT}") from error
-            rest = b"".join(_LINE.findall(self._data)[read:])
+                raise self._fatal_row_error(self._count_records(rows), f"unterminated quoted field; {_CUT}") from error
+            rest = b"".join(_LINE.findall(self._data)[lines_read:])
             self._progress.rest = len(rest)
             _, undecodable = self._text.keep(rest)
-            if undecodable:  # They are counted again with the next block.
+            if undecodable:  # These lines will be counted again with the next block.
                 self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) - undecodable
         return rows
 
@@ -370,10 +370,10 @@ class _CsvReaderBase(LineReader):
         if self._progress.is_header_due:  # If the header were skipped, the next row would replace it.
             raise error.as_fatal() from error
         if isinstance(error.__cause__, csv.Error):
-            self._has_torn_row = True
+            self._has_misquoted_row = True
         super()._skip_record(data, error)
 
-    def _no_row(self, number: int, reason: str) -> BadInput:
+    def _fatal_row_error(self, number: int, reason: str) -> BadInput:
         """Return the error for a row whose end is unknown. It is fatal, because later lines may belong to the row."""
         return self._bad_row(number, reason).as_fatal()
 
@@ -391,7 +391,7 @@ class _CsvReaderBase(LineReader):
             in_path = file_columns(self._range.file).keys() - set(names)
             return {name: options.types.get(name, _TEXT) for name in options.columns or names if name not in in_path}
         wanted = dict(options._hints.typed_columns)
-        if self.skip_record is not None:  # The rows that are skipped must not depend on the columns that are used.
+        if self.skip_record is not None:  # Convert all typed columns, so that column pruning skips the same rows.
             declared = {name: kind for name, kind in options.types.items() if name in (options.columns or names)}
             wanted = declared | wanted
         return {name: wanted[name] for name in names if name in wanted}
@@ -470,7 +470,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
         data = self._valid(data)
-        # Arrow is slower if it looks for nulls, so it does that only where quotes make a difference.
+        # Null detection slows Arrow down, so enable it only if quoted and unquoted empty fields must be distinguished.
         minds_quotes = self._empty_is_null and self.options.quote.encode() in data
         table = self._by_arrow(data, self.names(), minds_quotes=minds_quotes)
         if table is None:
@@ -482,7 +482,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             if self._empty_is_null and not minds_quotes:
                 texts = {name: value_texts.blank_as_null(column) for name, column in texts.items()}
             elif minds_quotes and self.options.null_values:
-                spellings = arrow.text_column(self.options.null_values)  # Arrow has kept the quoted ones.
+                spellings = arrow.text_column(self.options.null_values)  # Arrow matched only the unquoted null values.
                 nulls = pa.nulls(rows, pa.string())
                 texts = {name: pc.if_else(pc.is_in(column, spellings), nulls, column) for name, column in texts.items()}
         if not rows:
@@ -499,7 +499,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
         """Parse the wanted columns with Arrow, as text. Return None if Arrow might disagree with `csv`."""
         options = self.options
         progress = self._progress
-        if self._has_torn_row or self._has_escapes(data) or not self._is_clean(data):
+        if self._has_misquoted_row or self._has_escapes(data) or not self._is_clean(data):
             return None
         if progress.is_header_due and data[:1] in (b"\n", b"\r"):
             return None
@@ -556,7 +556,7 @@ def _shown_type(kind: pa.DataType) -> str:
     return str(kind).replace("double", "float64")
 
 
-def _letters(name: str) -> str:
+def _normalized_name(name: str) -> str:
     return re.sub(r"[\s_-]", "", name).casefold()
 
 

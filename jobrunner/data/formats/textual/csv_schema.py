@@ -29,8 +29,8 @@ from jobrunner.data.storage.urls import is_local, is_text, shown_url
 from jobrunner.support.errors import BadInput, SpecError, TaskError
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
-SAMPLE_BYTES = 16 << 20  # After decompression. The sampled files share it equally, but each gives at least one block.
-_SAMPLED_FILES = 32  # Files that introduce a column are sampled in addition.
+SAMPLE_BYTES = 16 << 20  # Decompressed bytes, divided equally among the sampled files (at least one block each).
+_SAMPLED_FILES = 32  # The first file that contains each column is sampled too.
 _WINDOWS = 8  # The number of ranges sampled from a file that exceeds its share.
 
 logger = logging.getLogger(__name__)
@@ -61,7 +61,7 @@ def check_columns(options: CsvOptions, files: Sequence[InputFile], context: Read
 
 
 def refuse_inference(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> None:
-    """Raise SpecError for files that would be read as text although types were asked for, unless they are empty."""
+    """Raise SpecError because `infer_types=True` cannot be applied to these files, unless they are all empty."""
     try:
         if infer_schema(options, files, context) is None:
             return
@@ -104,9 +104,9 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
             if is_whole and len(sampled) == len(files) and texts.null_count == len(texts):
                 inferred = pa.null()
             types[name] = expected.choose_type(name, texts, inferred, is_lenient=expected.is_lenient)
-        left_text = [name for name in sample if types[name] == pa.string() != expected.types.get(name)]
-        if left_text:
-            _suggest_null_values(options, files[0], {name: sample[name] for name in left_text})
+        string_columns = [name for name in sample if types[name] == pa.string() != expected.types.get(name)]
+        if string_columns:
+            _suggest_null_values(options, files[0], {name: sample[name] for name in string_columns})
     return pa.schema([(name, types.get(name, pa.string())) for name in names])
 
 
@@ -148,7 +148,7 @@ class _SampleReader(CsvBatchReader):
     def first_batches(self, text_bytes: int) -> list[pa.RecordBatch]:
         """Return the rows in about the first `text_bytes` of the range, or those before an error."""
         batches = []
-        with suppress(BadInput):  # The job reports it, according to its settings.
+        with suppress(BadInput):  # A task will handle the error later, according to the job's settings.
             for batch in self.batches():
                 batches.append(batch)
                 self.text_bytes += len(self._data)

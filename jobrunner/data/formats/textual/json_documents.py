@@ -25,7 +25,8 @@ _LINES_NAME = re.compile(r"\.(jsonl|ndjson)(\.\w+)?$", re.IGNORECASE)
 def is_document(head: bytes, name: str) -> bool:
     """Return True if the file `name`, whose text starts with `head`, is not JSON Lines.
 
-    An array on the only line is a document unless the name says otherwise. A longer `head` can only turn True to False.
+    A file with one array on a single line is a document, unless it is named *.jsonl or *.ndjson. A result of False is
+    final, whereas True may become False with a longer `head`.
     """
     if _INDENTED.match(head):
         return True

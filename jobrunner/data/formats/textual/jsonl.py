@@ -205,7 +205,7 @@ class JsonReader(LineReader):
         if start:
             return file, size, start, end
         head = self._text.ahead
-        if head.lstrip().startswith(b"["):  # The end of the first line tells whether more lines follow.
+        if head.lstrip().startswith(b"["):  # Read past the first line, to see whether more lines follow.
             head = head + read_exactly(file, max(0, BLOCK_BYTES - len(head)))
             self._text = msgspec.structs.replace(self._text, ahead=head)
         if not is_document(head[:BLOCK_BYTES], self._range.file.link or self.url):
@@ -247,7 +247,7 @@ class JsonReader(LineReader):
         return values
 
     def _used_values(self, data: bytes) -> list[Any]:
-        """Decode a block. Skip unused fields only once all used fields have occurred, so errors can list them all."""
+        """Decode a block. Keep unused fields until every used field has been seen, so that errors can list them."""
         used = self._hints.used_fields
         if used is not None and not self._unseen_fields and not self.options.columns and self._text.encoding == "utf-8":
             with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
@@ -256,7 +256,7 @@ class JsonReader(LineReader):
                 if self._gives_structs and not self._defaults:
                     with suppress(msgspec.ValidationError):
                         return _decode_lines(data, _struct_decoder(used))
-                    self._gives_structs = False  # Some field is optional.
+                    self._gives_structs = False  # Structs require every field, and an object lacks one.
                 return _decode_lines(data, _decoder((*used, *self.options.types), None))
         values = self._values(data)
         for name in tuple(self._unseen_fields):
@@ -282,7 +282,10 @@ class JsonReader(LineReader):
             values[number][name] = value
 
     def _converted(self, numbers: Sequence[int], convert: Callable[[int, int], T]) -> T:
-        """Convert the records with these numbers. `convert(start, end)` tries a range of them. Raises BadInput."""
+        """Return `convert(0, len(numbers))`, or raise BadInput for the first bad record.
+
+        `numbers` are indices in the block.
+        """
         with suppress(arrow_types.ColumnTypeError):
             return convert(0, len(numbers))
         first = conversion.first_failure(len(numbers), convert)
@@ -340,7 +343,7 @@ def _decoder(columns: tuple[str, ...] | None, parse_float: type[str] | None) -> 
 
 
 class JsonStruct(msgspec.Struct, gc=False):
-    """An object that has all used fields. A long list of structs fits in the CPU cache, unlike a list of dicts."""
+    """A JSON object decoded as a struct of the used fields. Structs are more cache-friendly than dicts."""
 
     def __repr__(self) -> str:
         return repr(msgspec.to_builtins(self))
@@ -358,8 +361,8 @@ def _struct_decoder(names: tuple[str, ...]) -> msgspec.json.Decoder[Any]:
 def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:
     """Decode one value from each line that is not blank. Raises msgspec.DecodeError, RecursionError.
 
-    msgspec's `decode_lines` also accepts values that span or share lines. No value contains "}" followed by "{", so
-    no value spans such a line break. If all line breaks are like that, counting the values detects shared lines.
+    msgspec's `decode_lines` is fast, but also accepts values that span or share lines. It is used only if every line
+    break lies between "}" and "{", which is impossible inside a value, and if there are as many values as lines.
     """
     codes = np.frombuffer(data, np.uint8)
     ends = np.flatnonzero(codes[:-1] == ord("\n"))
@@ -400,7 +403,7 @@ class TypedJsonReader(JsonReader, BatchReader):
         assert schema is not None
         self._names = frozenset(schema.names)
         self._fields = list(schema)
-        # The rows that are skipped must not depend on the columns that are used.
+        # When bad records are skipped, convert all fields, so that column pruning does not change which are skipped.
         if self._hints.used_fields is not None and self.skip_record is None:
             self._fields = [field for field in schema if field.name in self._hints.used_fields]
 
@@ -423,7 +426,7 @@ class TypedJsonReader(JsonReader, BatchReader):
         return [self._converted(range(len(rows)), convert)]
 
     def _batch_of(self, rows: list[Any], exact_rows: list[Any]) -> pa.RecordBatch:
-        """Convert objects to a batch. `exact_rows` are the same with floats as text. Raises ColumnTypeError."""
+        """Convert objects to a batch. `exact_rows` is `rows` with floats kept as strings. Raises ColumnTypeError."""
         if not set(map(type, rows)) <= {dict}:
             raise arrow_types.ColumnTypeError(f"the schema requires an object, not {rows[0]!r:.100}")
         if not all(map(self._names.issuperset, rows)):
@@ -476,7 +479,7 @@ def _line(value: object, shown: object) -> bytes:
 
 
 class JsonTexts(RowTexts):
-    """A converter of rows to the single column WHOLE_ROW, which has their lines."""
+    """A converter of rows to JSON lines, which it returns in a single column named WHOLE_ROW."""
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
         columns = row_values.transpose(rows)
@@ -486,7 +489,7 @@ class JsonTexts(RowTexts):
         try:
             lines = list(map(_line, rows, rows))
         except BadOutput:
-            for name, values in columns.items():  # Find the field.
+            for name, values in columns.items():  # Find the failing field, to name it in the error.
                 for value in values:
                     _line(value, {name: value})
             raise

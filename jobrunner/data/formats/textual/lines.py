@@ -227,7 +227,7 @@ class LineReader(RecordReader):
         for data in self._whole_lines(*self._open()):
             self._data = data
             last_line = self._offset + data.rfind(b"\n", 0, -1) + 1
-            side = self._side(last_line)  # The last line decides for CSV rows.
+            side = self._side(last_line)  # A multiline CSV row belongs to the range in which its last line starts.
             if side == _AFTER:
                 return
             if side == _INSIDE:
@@ -302,7 +302,7 @@ class LineReader(RecordReader):
             block = b""
 
     def _cut_at_bounds(self, data: bytes, offset: int) -> Iterator[bytes]:
-        """Cut a block of complete lines at `offset`, so that all lines of a part start on the same `_side`."""
+        """Split a block that starts at file offset `offset`, so that the lines of each part have the same `_side`."""
         cuts = {0, len(data)}
         for bound in self._bounds:
             if offset < bound < offset + len(data):

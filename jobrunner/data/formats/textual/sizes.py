@@ -1,4 +1,4 @@
-"""Upper bounds for the rows of small text files and for their size in memory, so that a join can broadcast them."""
+"""Upper bounds on the row count and memory size of small text files, to decide whether a join can broadcast them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 TEXT_BYTES_MAX = 16 << 20  # The submitter does not measure larger inputs.
 _REMOTE_FILES_MAX = 16
 _BLOCK_BYTES = 1 << 20
-_UTF8_GROWTH_MAX = 3  # A byte of another encoding, or an undecodable one, becomes at most this many.
+_UTF8_GROWTH_MAX = 3  # The maximum number of UTF-8 bytes that one non-ASCII input byte can become.
 
 
 def text_table_size(
@@ -52,12 +52,12 @@ def text_table_size(
 def _utf8_bytes_max(block: bytes) -> int:
     if block.isascii():
         return len(block)
-    others = len(block.translate(None, bytes(range(128))))
-    return len(block) + (_UTF8_GROWTH_MAX - 1) * others
+    non_ascii = len(block.translate(None, bytes(range(128))))
+    return len(block) + (_UTF8_GROWTH_MAX - 1) * non_ascii
 
 
 def _slot_bytes(kind: pa.DataType, *, count: int, text_bytes: int) -> int:
-    """Bound the bytes of `count` values, apart from the characters of their strings."""
+    """Return an upper bound on the memory for `count` values of a type, excluding string contents."""
     kind = getattr(kind, "storage_type", kind)
     if pa.types.is_dictionary(kind):
         return 8 * count + _slot_bytes(kind.value_type, count=count, text_bytes=text_bytes)

@@ -55,7 +55,7 @@ class _WholeLine(str):
 
 
 WHOLE_LINE = _WholeLine()  # If this is the value of all pairs, each key is written as a line, without escapes.
-_WHOLE_LINES = ["str"]  # The types of such a part.
+_WHOLE_LINES = ["str"]  # The recorded types of a part that was written with WHOLE_LINE.
 
 
 class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
@@ -224,7 +224,7 @@ class TextWriter(NotingWriter):
 
 
 class LinesWriter(ChunkedWriter):
-    """A writer of one line per pair: the key, the separator and the value. None is omitted with the separator."""
+    """A writer of one line per pair: key, separator and value. If either is None, the separator is omitted too."""
 
     def __init__(self, stream: BinaryIO, separator: bytes = b"") -> None:
         super().__init__(stream)
@@ -424,9 +424,9 @@ def json_default(value: Any) -> Any:
 
 
 def json_encoder(*, allow_nan: bool) -> Callable[[Any], str]:
-    """Return a function like `json.dumps`, which for small values spends most of its time creating a C encoder.
+    """Return a faster `json.dumps` that reuses one C encoder instead of creating one for each call.
 
-    That encoder is undocumented, so `json.dumps` takes over after any error.
+    The C encoder's API is undocumented, so any error falls back to `json.dumps`.
     """
     ancestors: dict[int, object] = {}  # For the detection of cycles.
     encode: Any = None
