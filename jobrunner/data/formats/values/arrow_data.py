@@ -11,7 +11,7 @@ from jobrunner.data.formats.lazy_imports import arrow_types, conversion, pa
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
-ARROW_URL = "<arrow>"  # Stands for the table wherever an input's URL is required.
+ARROW_URL = "<arrow>"  # A placeholder for the input URL.
 
 _BATCH_ROWS = 1 << 16
 
@@ -26,7 +26,7 @@ class ArrowData(InputFormat):
 
     @classmethod
     def read_from(cls, data: object) -> ArrowData:
-        """Read all of an object with `__arrow_c_stream__`, which may work only once. Raises SpecError."""
+        """Copy all rows of an object with `__arrow_c_stream__`, as it may be readable only once. Raises SpecError."""
         from jobrunner.data.columns.metadata import metadata_of, with_metadata  # Lazy: it imports pyarrow.
 
         if not hasattr(data, "__arrow_c_stream__"):
@@ -62,7 +62,7 @@ class ArrowData(InputFormat):
         return ArrowData(self.table.select(schema.names))
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
-        """Yield `context.tasks` splits with equally many rows, or more if they would exceed `context.split_bytes`."""
+        """Yield `context.tasks` splits with equal row counts, or more if they would exceed `context.split_bytes`."""
         if tuple(urls) != (ARROW_URL,):
             raise SpecError(f"cannot read the input {urls[0]}, because the job reads its own table; omit the input")
         rows = len(self.table)
@@ -79,7 +79,7 @@ class ArrowData(InputFormat):
 
 
 def _without_pandas(data: Any) -> Any:
-    """Convert a pandas frame, whose own stream would have the row numbers as a column once some are filtered out."""
+    """Convert a pandas DataFrame to a table. A filtered frame's own Arrow stream would add its index as a column."""
     from jobrunner.data.formats.values.data_frames import table_of_frame
 
     if type(data).__module__.partition(".")[0] != "pandas" or not hasattr(data, "columns"):

@@ -34,7 +34,7 @@ class _TypeRun(NamedTuple):
     """Consecutive values of a column that have one Arrow type."""
 
     end: int
-    type: pa.DataType | None  # None if the run is the whole column, whose conversion finds the type.
+    type: pa.DataType | None  # None if the run is the whole column. The type is then inferred on conversion.
 
 
 def batch_of_rows(rows: Sequence[object], schema: pa.Schema) -> pa.RecordBatch:
@@ -56,7 +56,7 @@ def batch_of_rows(rows: Sequence[object], schema: pa.Schema) -> pa.RecordBatch:
         column = convert(0, len(rows))
     except ColumnTypeError:
         row = first_failure(len(rows), convert)
-        convert(row, row + 1)  # Raises the error of that row, unless only all rows together are too many.
+        convert(row, row + 1)  # Raises that row's error, unless only the total size was the problem.
         raise
     return pa.RecordBatch.from_struct_array(column).replace_schema_metadata(schema.metadata)
 
@@ -129,12 +129,12 @@ def _columns_of_dicts(records: Sequence[dict[str, object]]) -> dict[str, Sequenc
 
 def _runs(values: Sequence[Any], *, is_strict: bool) -> list[_TypeRun]:
     """Split values into runs of one Arrow type. Raises ColumnTypeError."""
-    if _are_alike(values):
+    if _is_homogeneous(values):
         return [_TypeRun(len(values), None)]
     runs = []
     run_type = pa.null()
     start = 0
-    for piece in _alike_pieces(values, is_strict=is_strict):
+    for piece in _homogeneous_pieces(values, is_strict=is_strict):
         kind = column_of(piece).type
         try:
             run_type = wider_type(run_type, kind, is_exact=True)
@@ -145,18 +145,18 @@ def _runs(values: Sequence[Any], *, is_strict: bool) -> list[_TypeRun]:
     return [*runs, _TypeRun(len(values), run_type)]
 
 
-def _alike_pieces(values: Sequence[Any], *, is_strict: bool) -> Iterator[Sequence[Any]]:
-    if _are_alike(values) or (len(values) == 1 and not is_strict):
+def _homogeneous_pieces(values: Sequence[Any], *, is_strict: bool) -> Iterator[Sequence[Any]]:
+    if _is_homogeneous(values) or (len(values) == 1 and not is_strict):
         yield values
     elif len(values) == 1:
         raise ColumnTypeError(f"no Arrow type can represent {values[0]!r:.200} exactly")
     else:
         middle = len(values) // 2
-        yield from _alike_pieces(values[:middle], is_strict=is_strict)
-        yield from _alike_pieces(values[middle:], is_strict=is_strict)
+        yield from _homogeneous_pieces(values[:middle], is_strict=is_strict)
+        yield from _homogeneous_pieces(values[middle:], is_strict=is_strict)
 
 
-def _are_alike(values: Sequence[Any]) -> bool:
+def _is_homogeneous(values: Sequence[Any]) -> bool:
     """Return True if converting the values together gives each, at any depth, the type that it would have alone."""
     kinds = set(map(type, values)) - {type(None)}
     if len(kinds) != 1:
@@ -172,9 +172,9 @@ def _are_alike(values: Sequence[Any]) -> bool:
     if kind is datetime:
         return len(datetime_types(present)) == 1
     if kind is dict:
-        return all(map(_are_alike, _columns_of_dicts(present).values()))
+        return all(map(_is_homogeneous, _columns_of_dicts(present).values()))
     if kind in (list, tuple):
-        return _are_alike(list(chain.from_iterable(present)))
+        return _is_homogeneous(list(chain.from_iterable(present)))
     if kind is np.ndarray:
         return present[0].dtype != object and len({(value.dtype, value.ndim) for value in present}) == 1
-    return kind is not complex and _are_alike(list(map(plain_copy, present)))
+    return kind is not complex and _is_homogeneous(list(map(plain_copy, present)))

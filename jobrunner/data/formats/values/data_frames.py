@@ -31,7 +31,7 @@ def table_of_frame(frame: pd.DataFrame, types: Mapping[str, pa.DataType]) -> pa.
 
 def _column(series: pd.Series, name: str, target: pa.DataType | None) -> pa.Array | pa.ChunkedArray:
     if series.dtype == "category" and series.cat.categories.inferred_type in ("interval", "period"):
-        series = series.cat.rename_categories(str)  # As text, the bands of `pandas.cut` can be keys and be written.
+        series = series.cat.rename_categories(str)  # Converts `pandas.cut` bins to usable keys and outputs.
     if series.dtype != object:
         return pa.array(series)
     if target is None:
@@ -43,5 +43,5 @@ def _column(series: pd.Series, name: str, target: pa.DataType | None) -> pa.Arra
 
 
 def _has_times(kind: pa.DataType) -> bool:
-    """Return True if a type contains times. pyarrow infers those from the first value, and truncates the others."""
+    """Return True if a type is or has a temporal type. pyarrow infers it from the first value, truncating the rest."""
     return contains_type(kind, lambda inner: family(inner) in TEMPORAL)

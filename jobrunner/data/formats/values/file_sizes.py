@@ -8,14 +8,14 @@ from jobrunner.data.formats.outputs import BadOutput
 from jobrunner.data.formats.values.row_buffer import size_of
 
 _FILES_MAX = 100_000  # File names have five digits, so further files would be out of order.
-_PIECES_MIN = 4  # Per file. A file may stay short of the limit by one piece.
-_FOOTER_SHARE = 4  # The metadata of a row group takes at most this many times as much as the serialized schema.
+_PIECES_MIN = 4  # Batches are split into pieces of at most 1/4 of the size limit, so that files get nearly full.
+_FOOTER_FACTOR = 4  # An upper bound on a row group's metadata size, as a multiple of the serialized schema's size.
 
 
 class FileDivision:
-    """The batches of a part, for one file after another. Without `bytes_max`, only the writer can end a file.
+    """A splitter of a part's batches into files. A file ends at `bytes_max`, or when its writer needs a new file.
 
-    The size of encoded rows is known only once they are written, so their size in memory stands in for it until then.
+    The encoded size of a batch is unknown until it is written, so its in-memory size serves as the estimate.
     """
 
     def __init__(self, batches: Iterable[pa.RecordBatch], bytes_max: int | None) -> None:
@@ -24,7 +24,7 @@ class FileDivision:
         self._left_over: pa.RecordBatch | None = None  # The piece that did not fit into the previous file.
 
     def suffixes(self) -> Iterator[str]:
-        """Yield what follows the part number in the name of each file. Exhaust `batches` for each. Raises BadOutput."""
+        """Yield the name suffix of each file. The caller must exhaust `batches` after each. Raises BadOutput."""
         for number in range(_FILES_MAX):
             yield f"-{number:05d}" if number or self._bytes_max else ""
             if self._left_over is None:
@@ -45,7 +45,7 @@ class FileDivision:
                 self._left_over = piece
                 return
             if count and self._bytes_max is not None:
-                footer_bytes = (count + 2) * _FOOTER_SHARE * piece.schema.serialize().size
+                footer_bytes = (count + 2) * _FOOTER_FACTOR * piece.schema.serialize().size
                 if written_bytes() + size_of(piece) + footer_bytes > self._bytes_max:
                     self._left_over = piece
                     return

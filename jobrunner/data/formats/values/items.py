@@ -3,7 +3,8 @@
     split = pickle of a list │ pickle of a list │ ...
 
 The items are pickled at submission, so every attempt gets its own copy of the same values. Their classes and functions
-ship in the code bundle instead, where those of the job file keep their identity. The pickles refer to them by index.
+ship in the code bundle instead, so that tasks see the same class objects as the job's code. The pickles refer to them
+by index.
 """
 
 import io
@@ -19,7 +20,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.ray_objects import refuse_ray_object
 
-ITEMS_URL = "<items>"  # Stands for the items wherever an input's URL is required.
+ITEMS_URL = "<items>"  # A placeholder for the input URL.
 
 # A list grows until it reaches one of these sizes.
 _LIST_ITEMS = 4_096
@@ -27,7 +28,7 @@ _LIST_BYTES = 1 << 20
 
 
 def check_items(items: object) -> Sequence[object]:
-    """Return the items as a sequence, consuming an iterator. Raises SpecError if iteration would not give items."""
+    """Return the items as a sequence. Raises SpecError for a string, a mapping, a table or a non-iterable."""
     kind = type(items).__name__
     if isinstance(items, str | bytes | bytearray) or not isinstance(items, Iterable):
         fix = "for files, use input="
@@ -91,7 +92,7 @@ class Items(InputFormat):
 
 
 def _shared_object(index: int) -> object:
-    raise NotImplementedError  # Only a name in pickles, which _ItemUnpickler resolves.
+    raise NotImplementedError  # Never called: _ItemUnpickler replaces it with a lookup in `shared`.
 
 
 class _ItemPickler(pickle.Pickler):

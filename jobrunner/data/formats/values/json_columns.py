@@ -1,7 +1,7 @@
 """Columns of a declared type from decoded JSON values.
 
-They are converted like any other Python values, except that JSON has no dates, times or decimals: text stands for the
-first two, and text or a number for a decimal.
+They are converted like other Python values, except for the types that JSON lacks: dates and times are parsed from
+strings, and decimals from strings or numbers.
 """
 
 from collections.abc import Sequence

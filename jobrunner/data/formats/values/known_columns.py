@@ -1,4 +1,4 @@
-"""The conversion of rows for a table, whose columns have fixed types. If the table may evolve, rows can have more.
+"""The conversion of rows to a table's column types. If its schema may evolve, rows may have additional fields.
 
     rows ──► the types of the fields that the table lacks ──► `extended` ──► a struct array of that type
 
@@ -25,11 +25,11 @@ _MAP_FIX = "schema_mode cannot add fields to the values of a map"
 
 
 class KnownColumns:
-    """The columns of a table. With `is_open`, other fields keep their own types, and follow the known ones.
+    """A converter of rows to a table's columns. With `is_open`, unknown fields are appended with inferred types.
 
-    An empty text is null in a column of another type, because a `Job` reads an empty CSV field as text.
-    This does not apply to the `checked` columns (None means all), because a data check has already seen the text.
-    Methods raise ColumnTypeError.
+    A blank string becomes null in a non-string column, because a `Job` reads empty CSV fields as strings. This does not
+    apply to the `checked` columns (None means all), whose values a data check has already accepted as non-null. Methods
+    raise ColumnTypeError.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class KnownColumns:
         shows_rows: bool = True,
         checked: Sequence[str] | None = (),
     ) -> None:
-        """`fix` ends the error for an unknown field. With `shows_rows`, other errors quote the first bad row."""
+        """`fix` is the advice in the error for an unknown field. With `shows_rows`, other errors quote the bad row."""
         self._shows_rows = shows_rows
         self._fix = fix
         if is_open:
@@ -53,7 +53,7 @@ class KnownColumns:
         self._not_text = {field.name for field in unchecked if family(field.type) is not Family.TEXT}
 
     def all_optional(self) -> "KnownColumns":
-        """Return the same columns, of which a row may lack any."""
+        """Return a copy in which all columns are nullable."""
         schema = pa.schema([field.with_nullable(True) for field in self.type])
         return KnownColumns(schema, self._is_open, fix=self._fix, shows_rows=self._shows_rows, checked=self._checked)
 
@@ -86,7 +86,7 @@ class KnownColumns:
         return self._explained(lambda chunk: conform(chunk, target), rows)
 
     def _explained(self, convert: Callable[[Any], pa.StructArray], rows: Any) -> pa.StructArray:
-        """Convert a list or an array of rows, and add the fix to an error."""
+        """Convert a list or an array of rows. On failure, add the bad row or advice to the error message."""
         try:
             return convert(rows)
         except UnknownField as error:
@@ -155,7 +155,7 @@ def _is_blank(value: object) -> bool:
 
 
 def _are_blank(rows: pa.StructArray, field: pa.Field) -> bool:
-    """Return True if a column has only blank text. Without rows it is False, so that a type check refuses text."""
+    """Return True if a column has only blank strings. Return False without rows, so that schema checks see its type."""
     if not len(rows) or family(field.type) is not Family.TEXT:
         return False
     texts = pc.unique(rows.field(field.name).drop_null())

@@ -2,8 +2,8 @@
 
     pairs ──► type_of ──► column_of ──► RowBuffer ──► RowWriter
 
-Pairs differ from other rows only in their types. These are inferred from the Python values instead of from the Arrow
-columns, so that they still tell tuples from lists, and `open_output` can restore both.
+Pairs differ from other rows only in their types. The types are inferred from the Python values instead of from the
+Arrow columns, so that they distinguish tuples from lists, and `open_output` can restore both.
 """
 
 import json
@@ -26,7 +26,7 @@ from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.support.spec.column_types import NO_PAIRS, ColumnType, encode_schema, merge_types
 
 _BATCH_PAIRS = 1 << 16  # Per conversion, and per row group or record batch of the file.
-_HELD_BYTES = 1 << 25  # Limits the pairs that await conversion, and again the converted ones in memory.
+_HELD_BYTES = 1 << 25  # The memory limit for unconverted pairs, and separately for converted pairs.
 _FIELDS = ("key", "value")
 
 Types = dict[str, ColumnType]  # The types of the fields `key` and `value`.
@@ -129,13 +129,13 @@ class _PairRowBuffer(RowBuffer):
         try:
             return conform(column, target)
         except ColumnTypeError:
-            # A tuple has changed between list and struct, or a value does not fit and must be named.
+            # Retry via Python: a tuple's type changed between list and struct, or the error must name a bad value.
             keys = [_with_tuples(key, self._types["key"]) for key in column.field("key").to_pylist()]
             values = [_with_tuples(value, self._types["value"]) for value in column.field("value").to_pylist()]
             return pa.concat_arrays(list(self._convert(keys, values)))
 
     def _convert(self, keys: Sequence[object], values: Sequence[object]) -> Iterator[pa.StructArray]:
-        """Convert pairs to the current types. Those that fail are halved, to find the one that does not fit."""
+        """Convert pairs to the current types. On failure, bisect them to find the pair that does not fit."""
         columns = {}
         for name, field_values in zip(_FIELDS, (keys, values), strict=True):
             kind = self._types[name]

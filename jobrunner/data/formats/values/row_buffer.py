@@ -4,14 +4,14 @@
 
 A part's schema must be known before its first byte, and the last row may still widen it. Nothing is therefore written
 until the function has finished. Parts are then written one after another, so each partition gets one file from an
-attempt, and neither memory nor the number of open files depends on the number of partitions. Tables need not wait if
-the schema is fixed and there are no partitions: the writer of the one part pulls them through the buffer.
+attempt, and neither memory nor the number of open files depends on the number of partitions. If the schema is fixed and
+there are no partitions, Arrow tables are streamed to the single part instead.
 
 After a shuffle, every task may have a few rows for every partition. Instead of writing them, such a task serializes
 them (`RowBuffer.regrouped`), and another task collects and writes all rows of a partition.
 
-The schema starts as that of the parts sealed so far. Once all parts are sealed, the masters rerun the tasks whose
-schema is narrower than the job's (`jobrunner.master.apply.transitions`).
+The schema starts as that of the parts sealed (accepted by the masters) so far. Once all parts are sealed, the masters
+rerun the tasks whose schema is narrower than the job's (`jobrunner.master.apply.transitions`).
 """
 
 import json
@@ -149,7 +149,7 @@ class RowBuffer:
         bytes_max: int = 1 << 25,
     ) -> None:
         self.records = 0
-        self.copies: list[dict[str, Any]] | None = None  # If set, it receives every row too.
+        self.copies: list[dict[str, Any]] | None = None  # If set, collects a copy of every row.
         self._chunk_rows = _CHUNK_ROWS_MIN  # How many rows to capture at once, given the size of the previous ones.
         self._format = format
         self._bytes_max = bytes_max
@@ -239,7 +239,7 @@ class RowBuffer:
                     self._add_as_text(self._texts, column)
 
     def add_tables(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> None:
-        """Add the last tables. If the schema is fixed, they are consumed and counted only while `parts` is iterated."""
+        """Add the final tables. If they can be streamed, they are consumed lazily, while `parts` is iterated."""
         if self._can_stream:
             self._streamed = tables
             return
@@ -248,7 +248,7 @@ class RowBuffer:
 
     def _add_as_text(self, texts: RowTexts, column: pa.StructArray) -> None:
         for start in range(0, len(column), _CHUNK_ROWS_MAX):
-            chunk = pa.concat_arrays([column.slice(start, _CHUNK_ROWS_MAX)])  # A copy, which has its own size.
+            chunk = pa.concat_arrays([column.slice(start, _CHUNK_ROWS_MAX)])  # A slice would report the parent's size.
             batch = pa.RecordBatch.from_struct_array(chunk)
             columns = texts.encode_batch(batch, self._partition_by)
             for name in self._partition_by:
@@ -279,14 +279,14 @@ class RowBuffer:
         self._types = row_values.widened(self._types, kinds)
 
     def add_serialized(self, serialized: SerializedRows) -> None:
-        """Add rows from the `regrouped` of another buffer with the same format."""
+        """Add rows that another buffer with the same format has serialized with `regrouped`."""
         types, data = serialized
         self._unseen.clear()
         with as_bad_output():
             if self._texts is not None:
                 self._texts.add_types(types)
             for batch in decode_table(data).to_batches():
-                self._hold(pa.concat_arrays([batch.to_struct_array()]))  # A copy, whose size counts `data` only once.
+                self._hold(pa.concat_arrays([batch.to_struct_array()]))  # Copy, or shared buffers inflate the size.
 
     def _hold(self, column: pa.StructArray) -> int:
         """Widen the types for a struct array, store it, and return its size in bytes."""
@@ -298,7 +298,7 @@ class RowBuffer:
         return self._store(column)
 
     def _store(self, column: pa.StructArray) -> int:
-        """Store a struct array that the types allow, and return its size in bytes."""
+        """Store a struct array that fits the current types, and return its size in bytes."""
         size: int = column.get_total_buffer_size()
         self.records += len(column)
         self._bytes += size
@@ -354,8 +354,8 @@ class RowBuffer:
     def regrouped(self, task: int, tasks: int, file_bytes: int) -> Iterator[Iterator[SerializedRows]]:
         """Yield the serialized rows for each of `tasks` writers, instead of `parts`. `task` is this buffer's index.
 
-        A partition has one writer for every `file_bytes` of its rows in all buffers, assuming buffers of equal
-        size. The writers follow from the directory's name, so the buffers agree on them.
+        A partition has one writer for every `file_bytes` of its rows in all buffers, assuming buffers of equal size.
+        The writers are chosen by a hash of the directory's name, so all buffers agree on them.
         """
         last = self._finish()
         schema = pa.schema(list(self._struct_type()))
@@ -404,13 +404,13 @@ class RowBuffer:
 
     def _pieces(self, directory: str, last: dict[str, list[pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
         """Yield the record batches of a partition in their original order, converted to the final type."""
-        whole = None
+        struct_type = None
         if directory in self._spooled:
-            whole = self._struct_type()
+            struct_type = self._struct_type()
         for position in self._spooled.pop(directory, ()):
             for batch in self._spool.read(position).to_batches():
                 with as_bad_output():
-                    column = self._conform(batch.to_struct_array(), whole)
+                    column = self._conform(batch.to_struct_array(), struct_type)
                 yield pa.RecordBatch.from_struct_array(column)
         yield from last.pop(directory, ())
 
@@ -433,7 +433,7 @@ class RowBuffer:
         yield from join_batches(held)
 
     def _take_held(self) -> Iterator[tuple[str, pa.RecordBatch]]:
-        """Yield the held rows in record batches, each with its partition directory, and forget them."""
+        """Remove the in-memory rows from the buffer, and yield them as (partition directory, record batch)."""
         self._held_bytes = 0
         for batch in self._take_batches():
             yield from self._by_directory(batch)
@@ -456,11 +456,11 @@ class RowBuffer:
     def _take_batches(self) -> list[pa.RecordBatch]:
         if not self._held:
             return []
-        whole = self._struct_type()
+        struct_type = self._struct_type()
         batches = []
         for column in self._held:
-            if column.type != whole:
-                column = self._conform(column, whole)
+            if column.type != struct_type:
+                column = self._conform(column, struct_type)
             batches.append(pa.RecordBatch.from_struct_array(column))
         self._held = []
         return join_batches(batches)

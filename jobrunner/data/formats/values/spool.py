@@ -14,7 +14,8 @@ from jobrunner.data.formats.lazy_imports import pa
 class WriterContext(msgspec.Struct, frozen=True):
     """The task's callbacks for a writer that buffers its output on disk."""
 
-    directory: Callable[[], str | None] = lambda: None  # Creates the directory for temporary files. None: the system's.
+    # Creates a temporary directory, or returns None for the default.
+    directory: Callable[[], str | None] = lambda: None
     progress: Callable[[], None] = lambda: None  # Resets the task's timeout.
 
 
@@ -35,7 +36,7 @@ def decode_table(data: bytes) -> pa.Table:
 
 
 class TableSpool:
-    """Tables in a file without a name, which is created on first use and disappears with this object."""
+    """Tables in an anonymous temporary file, which is created on first use and deleted with this object."""
 
     def __init__(self, workspace: WriterContext, *, compression: str | None = "lz4") -> None:
         self._workspace = workspace

@@ -1,9 +1,9 @@
-"""Columns of text, such as CSV fields and the values in directory names: their types, and their conversion.
+"""Type inference and parsing for string columns, such as CSV fields and the values in directory names.
 
     infer_type(sample) ──► type ──► parse_texts(texts, type, is_inferred=True)
 
-A type is inferred only if it loses nothing, so `007`, `+4712345678` and an id of 20 digits stay text. A declared type
-accepts the first two. Whether a text fits a type never depends on the texts around it.
+A type is inferred only if the conversion is lossless, so `007`, `+4712345678` and a 20-digit id remain strings. A
+declared type accepts the first two. Whether a string fits a type never depends on the other strings in the column.
 """
 
 import json
@@ -37,21 +37,21 @@ _INFERRED = (  # The first that fits wins.
     pa.timestamp("us", "UTC"),
     pa.time64("us"),
 )
-_TRIAL_TEXTS = 64  # Arrow is slow to reject a long column, so a type is first tried on a few texts.
+_TRIAL_TEXTS = 64  # Arrow is slow to reject a long column, so a type is first tried on a few strings.
 _DECIMAL_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # By the width in bits.
 _DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
 _ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # As a schema prints it.
 _ENCODED = "arrow "  # Prefix of the name of a type that has no alias.
 
-# A float holds any 15 digits. Programs print floats with up to 17, which are trusted unless the number is so large that
-# they may be the cents of an amount or the end of an id.
+# A float64 preserves any 15 significant digits. Programs print floats with up to 17, so these are accepted too, but
+# only below _PRINTED_FLOAT_MAX: in a larger number, the last digits may be cents or part of an id.
 _SHORT_FLOAT = r"(?i)^-?(nan|inf|infinity|[0.]*(\d\.?){0,15}[0.]*(e[+-]?\d\d?)?)$"
 _PRINTED_FLOAT = r"(?i)^-?[0.]*(\d\.?){0,17}[0.]*(e[+-]?\d\d?)?$"
 _PRINTED_FLOAT_MAX = 1e13
 
 
 class TextParseError(ValueError):
-    """A text that is not a value of a type. `row` is its index."""
+    """A string cannot be parsed as the requested type. `row` is its index in the column."""
 
     def __init__(self, row: int, text: str) -> None:
         super().__init__(row, text)
@@ -62,7 +62,7 @@ class TextParseError(ValueError):
 def infer_type(texts: pa.Array) -> pa.DataType:
     """Return the type of a string column: int64, float64, bool, date32, a timestamp or time64, or else string.
 
-    Nulls and empty texts fit every type. A column that has nothing else is a string column.
+    Nulls and empty strings fit every type. A column that has nothing else is a string column.
     """
     present = blank_as_null(pc.ascii_trim_whitespace(texts)).drop_null()
     if not len(present):
@@ -82,11 +82,11 @@ def infer_type(texts: pa.Array) -> pa.DataType:
 
 
 def parse_texts(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool = False) -> pa.Array:
-    """Convert a string column to any type. Raises TextParseError for the first text that does not fit.
+    """Convert a string column to any type. Raises TextParseError for the first string that does not fit.
 
-    Unless the type is text or bytes, spaces around a value are ignored, and an empty text is null. Dates and times are
-    in ISO 8601, a duration is a number of its units, and a list, struct or map is JSON. With `is_inferred`, a text fits
-    only if `infer_type` would accept it for this type.
+    Unless the type is text or bytes, spaces around a value are ignored, and an empty string is null. Dates and times
+    are in ISO 8601, a duration is a number of its units, and a list, struct or map is JSON. With `is_inferred`, a
+    string fits only if `infer_type` would accept it for this type.
     """
 
     def parse(chunk: pa.Array) -> pa.Array:
@@ -99,7 +99,7 @@ def parse_texts(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool = False
 
 
 def type_name(kind: pa.DataType) -> str:
-    """Return the text that stands for a type in a plan: its alias if it has one."""
+    """Return the string that represents a type in a plan: its alias, or else its serialized form."""
     if kind == pa.float32():
         return "float32"  # `Csv.types` refuses "float".
     with suppress(ValueError):
@@ -120,7 +120,7 @@ def named_type(name: str) -> pa.DataType:
 
 
 def _parse(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool) -> pa.Array:
-    """Convert texts to a type. Raises one of CONVERSION_ERRORS if any text does not fit."""
+    """Convert strings to a type. Raises one of CONVERSION_ERRORS if any string does not fit."""
     if kind == pa.string():
         return texts
     if pa.types.is_dictionary(kind):
@@ -137,7 +137,7 @@ def _parse(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool) -> pa.Array
     if texts.null_count == len(texts):
         return pa.nulls(len(texts), kind)
     column = _parse_values(texts, kind)
-    if is_inferred and _loses_something(texts, column):
+    if is_inferred and _is_lossy(texts, column):
         raise ValueError("the text has more than its value")
     return column
 
@@ -188,7 +188,7 @@ def _decimals(texts: pa.Array, kind: pa.DataType) -> pa.Array:
     return text_column(plain).cast(kind)
 
 
-def _loses_something(texts: pa.Array, column: pa.Array) -> bool:
+def _is_lossy(texts: pa.Array, column: pa.Array) -> bool:
     """Return True if parsing has lost information, such as a leading zero, so that the type must not be inferred."""
     if pa.types.is_boolean(column.type):
         return _any_match(texts, "^.$")
@@ -200,7 +200,7 @@ def _loses_something(texts: pa.Array, column: pa.Array) -> bool:
 
 
 def _has_prefix(numbers: pa.Array) -> bool:
-    """Return True if a number starts with + or a needless 0. A regular expression would take longer than parsing."""
+    """Return True if a number starts with + or a leading zero. A regular expression would be slower than parsing."""
     offsets = _offsets(numbers)
     characters = np.frombuffer(numbers.buffers()[2], np.uint8)
     first = characters.take(offsets[:-1], mode="clip")
@@ -216,22 +216,22 @@ def _has_prefix(numbers: pa.Array) -> bool:
 
 
 def _has_excess_digits(texts: pa.Array, floats: np.ndarray) -> bool:
-    """Return True if a float lacks some digits of its text. Neither column has nulls."""
+    """Return True if parsing any string as a float has lost significant digits. Neither column has nulls."""
     lengths = np.diff(_offsets(texts))
-    sizes = np.abs(floats)
-    is_moderate = (sizes < _PRINTED_FLOAT_MAX) & (sizes > 1e-99)
-    is_plain_zero = (sizes == 0) & (lengths <= len("-0.00"))
+    magnitudes = np.abs(floats)
+    is_moderate = (magnitudes < _PRINTED_FLOAT_MAX) & (magnitudes > 1e-99)
+    is_plain_zero = (magnitudes == 0) & (lengths <= len("-0.00"))
     long = texts.take(number_column(np.flatnonzero(is_moderate & (lengths > 18))))
     extreme = texts.take(number_column(np.flatnonzero(~is_moderate & ~is_plain_zero)))
     for candidates, trusted in ((long, _PRINTED_FLOAT), (extreme, _SHORT_FLOAT)):
         unmatched = candidates.filter(pc.invert(pc.match_substring_regex(candidates, trusted)))
-        if not all(map(_float_holds, unmatched.to_pylist())):
+        if not all(map(_survives_float, unmatched.to_pylist())):
             return True
     return False
 
 
-def _float_holds(text: str) -> bool:
-    """Return True if the nearest float, printed with as many digits, is the same number."""
+def _survives_float(text: str) -> bool:
+    """Return True if a decimal number survives a round trip through a float."""
     number = float(text)
     if not math.isfinite(number):
         return False
@@ -263,6 +263,6 @@ def _offsets(texts: pa.Array) -> Integers:
 
 
 def _characters(texts: pa.Array) -> Bytes:
-    """Return the bytes of all texts together."""
+    """Return the concatenated bytes of all strings."""
     offsets = _offsets(texts)
     return np.frombuffer(texts.buffers()[2] or b"", np.uint8)[offsets[0] : offsets[-1]]

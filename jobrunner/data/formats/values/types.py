@@ -237,7 +237,7 @@ def _byte(match: "re.Match[bytes]") -> bytes:
 
 
 def _number(text: str) -> float | int:
-    """Parse a field of a column of floats and integers. An integer that no float equals stays an integer."""
+    """Parse a field of a column of floats and integers. An integer stays an int if a float would round it."""
     value = float(text)
     if abs(value) >= 2**53 and text.lstrip("-").isdigit() and int(text) != value:
         return int(text)
