@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 _LOGGED_MAX = 10  # Bad records logged per attempt.
 _HELD_BYTES_MAX = 16 << 20  # Each flush scans the file for line numbers, so flushes should be rare.
-_ENTRY_BYTES = 300  # The memory of a kept record apart from its texts.
+_ENTRY_BYTES = 300  # The memory overhead of a kept record, excluding its content and reason.
 _NOWHERE = RecordPosition("", -1)
 _NUMBERED_BYTES_MAX = 1 << 32  # Line numbers require a scan from the start, so they are omitted past this offset.
 
@@ -46,7 +46,7 @@ class _KeptRecord(msgspec.Struct, frozen=True):
 class BadRecords:
     """The bad records of one attempt. `plan` applies to the current file. The first few are logged unless `quiet`.
 
-    `store` receives the kept records as rows for KeptRecordFormat: on `flush`, and whenever too many are held.
+    `store` receives the kept records as rows for KeptRecordFormat: on `flush`, and whenever too many are buffered.
     """
 
     def __init__(self, plan: InputPlan, *, quiet: bool = False) -> None:
@@ -60,7 +60,7 @@ class BadRecords:
         self._held_bytes = 0
 
     def calls_of(self, policy: ErrorPolicy) -> CallCounts:
-        """Return the counts of a function, to which the caller adds its records."""
+        """Return the call counts of the policy's function, for the caller to update."""
         return self.calls.setdefault(policy.name, CallCounts(are_kept=policy.on_error == "keep"))
 
     def unread(self, position: RecordPosition, text: str, reason: str) -> None:
@@ -102,7 +102,7 @@ class BadRecords:
             self.flush()
 
     def flush(self) -> None:
-        """Pass the records that are held to `store`, ordered by file and position."""
+        """Pass the buffered records to `store`, ordered by file and position."""
         held = sorted(self._held, key=lambda entry: (entry.position.url, entry.position.offset, entry.function))
         self._held = []
         self._held_bytes = 0
@@ -119,7 +119,7 @@ class BadRecords:
 
 
 class KeptRecordFormat(OutputFormat):
-    """The format of the reserved output. Its rows are JSON already, because no bad record may fail to be written."""
+    """The output format for kept bad records. Rows arrive encoded as JSON, so that no value can fail to be written."""
 
     extension = ".jsonl"
 
@@ -164,7 +164,7 @@ def _serializable(value: object) -> object:
 
 def _as_json(kept: _KeptRecord, line: int | None) -> str:
     offset = kept.position.offset
-    if kept.position.row is not None:  # Its offset is only that of its row group.
+    if kept.position.row is not None:  # A row has no byte offset of its own, only the offset of its row group.
         offset = -1
         line = kept.position.row
     entry = {

@@ -19,7 +19,7 @@ from jobrunner.support.spec.plan_values import InputFile
 
 
 class ColumnOptions(FileInputFormat):
-    """Base class of the formats that are structs with these fields."""
+    """Base class of the formats that have these options. A subclass must be a msgspec.Struct with the fields below."""
 
     __slots__ = ()
     columns: Sequence[str]
@@ -27,7 +27,7 @@ class ColumnOptions(FileInputFormat):
     _hints: ClassVar[PlannerHints]
 
     def _check_column_options(self, *other_lists: str) -> None:
-        """Give the options the form in which a plan stores them. Raises SpecError."""
+        """Validate the options and normalize them for storage in a plan. Raises SpecError."""
         format_name = type(self).__name__
         for option in ("columns", *other_lists):
             texts = getattr(self, option)
@@ -60,7 +60,7 @@ class ColumnOptions(FileInputFormat):
 
 
 def _type_name(format_name: str, column: str, kind: object) -> str:
-    """Return the form in which a plan stores a type of `types`. Raises SpecError."""
+    """Return the name under which a plan stores a value of the option `types`. Raises SpecError."""
     if isinstance(kind, str):
         if kind.lower() == "float":
             raise SpecError(f"{format_name}: column {column!r}: {AMBIGUOUS_FLOAT}")

@@ -66,7 +66,7 @@ _FOREIGN = (  # Magic numbers of binary formats.
 )
 _TEXT = re.compile(rb"[\t\n\r -~]{2}[\t\n\r -\xff]*+")  # Matches most text, and no other format except bzip2.
 _WARC = re.compile(rb"WARC/[01]\.[0-9]+\r?\n")
-_NUL_HEADED = ((b"ORC", "an ORC file", 'input_format = "orc" reads it'), (b"%PDF-", "a PDF", _WHOLE))
+_BINARY_IF_NUL = ((b"ORC", "an ORC file", 'input_format = "orc" reads it'), (b"%PDF-", "a PDF", _WHOLE))
 
 
 class DetectedContent(msgspec.Struct, frozen=True):
@@ -98,7 +98,7 @@ def recognise(head: bytes, url: str, *, encoding: str = "") -> DetectedContent:
 
 
 def is_zip(url: str) -> bool:
-    """Return True for a ZIP archive. Only the name can tell, because spreadsheets have the same magic number."""
+    """Return True for a ZIP archive. This checks the name, because spreadsheets have the same magic number."""
     return url.lower().endswith(".zip")
 
 
@@ -117,7 +117,7 @@ def recognise_text(head: bytes, *, encoding: str = "") -> DetectedContent:
             foreign='a WARC file: input_format = "warc" reads it, or input.encoding = utf-8 its lines'
         )
     if not encoding and b"\x00" in head:
-        for magic, description, advice in _NUL_HEADED:
+        for magic, description, advice in _BINARY_IF_NUL:
             if head.startswith(magic):
                 return DetectedContent(foreign=f"{description}: {advice}")
         if name := _guess_utf16(head):
@@ -132,7 +132,7 @@ def detect_compression(head: bytes, url: str) -> str:
     for magic, kind in _COMPRESSED:
         if head.startswith(magic):
             return kind
-    if head[:3] == b"BZh" and head[4:10] in (b"1AY&SY", b"\x17rE8P\x90"):  # The second marks an empty file.
+    if head[:3] == b"BZh" and head[4:10] in (b"1AY&SY", b"\x17rE8P\x90"):  # The latter is an empty stream.
         return "bz2"
     named = compression_of(url)
     if named == "lz4":
@@ -149,7 +149,7 @@ def decompress_head(head: bytes, url: str) -> bytes:
         return b""
     try:
         return zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(head, HEAD_BYTES)
-    except zlib.error:  # The reader reports it.
+    except zlib.error:  # The reader will report the corruption.
         return b""
 
 
@@ -201,7 +201,7 @@ def check_encoding(keyword: str, encoding: str) -> None:
         raise SpecError(f"{keyword} must name a Python text encoding such as latin-1 or cp1252, not {encoding!r}")
 
 
-_ZSTD_SAMPLE_BYTES = 16 << 20  # After decompression. Arrow reads ahead, which would distort a small sample.
+_ZSTD_SAMPLE_BYTES = 16 << 20  # Decompressed bytes. Arrow reads ahead, which would distort a smaller sample.
 _SAMPLE_TEXT_BYTES = 800_000  # Slightly less than a bzip2 block, which is decompressed only when it is complete.
 _SAMPLE_STEP_BYTES = 1 << 12
 _SAMPLE_STEP_TEXT_BYTES = 48 << 20  # Bounds the memory for very repetitive text, but holds any whole bzip2 block.
@@ -209,43 +209,44 @@ _SAMPLE_STEP_TEXT_BYTES = 48 << 20  # Bounds the memory for very repetitive text
 
 def _estimate_zstd_bytes(file: BinaryIO, size: int) -> int:
     stream = compression.DecompressedFile(file, "", "zstd")
-    text = 0
+    text_bytes = 0
     try:
-        while text < _ZSTD_SAMPLE_BYTES and (data := stream.read(1 << 16)):
-            text += len(data)
+        while text_bytes < _ZSTD_SAMPLE_BYTES and (data := stream.read(1 << 16)):
+            text_bytes += len(data)
     except compression.BadCompression:
         return 0
-    return size * text // max(1, file.tell())
+    return size * text_bytes // max(1, file.tell())
 
 
 def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
     """Estimate the decompressed size of a gzip, bz2, xz or zstd file from its start, or return 0 if that is corrupt.
 
-    It runs in the submitter, so only zstd imports Arrow. Raises OSError.
+    This runs in the submitter, so it avoids importing pyarrow except for zstd. Raises OSError.
     """
     if codec == "zstd":
         return _estimate_zstd_bytes(file, size)
     gzip = partial(zlib.decompressobj, 16 + zlib.MAX_WBITS)
-    start: Any = {"gzip": gzip, "bz2": bz2.BZ2Decompressor, "xz": lzma.LZMADecompressor}[codec]
-    stream = start()
+    new_decompressor: Any = {"gzip": gzip, "bz2": bz2.BZ2Decompressor, "xz": lzma.LZMADecompressor}[codec]
+    stream = new_decompressor()
     members = 1
     stored = 0
-    text = 0
-    while text < _SAMPLE_TEXT_BYTES and (data := read_exactly(file, _SAMPLE_STEP_BYTES)):
+    text_bytes = 0
+    while text_bytes < _SAMPLE_TEXT_BYTES and (data := read_exactly(file, _SAMPLE_STEP_BYTES)):
         stored += len(data)
         while data:
             if stream.eof:
-                stream = start()
+                stream = new_decompressor()
                 members += 1
             try:
-                text += len(stream.decompress(data, _SAMPLE_STEP_TEXT_BYTES))
+                text_bytes += len(stream.decompress(data, _SAMPLE_STEP_TEXT_BYTES))
             except (OSError, zlib.error, lzma.LZMAError):
                 return 0
             data = stream.unused_data.lstrip(b"\0\r\n")
-    estimate = size * text // max(1, stored)
+    estimate = size * text_bytes // max(1, stored)
     if codec != "gzip" or members > 1:
         return estimate
-    # A gzip member ends with its size modulo 2**32. If that is much smaller, the file probably has several members.
+    # A gzip member ends with its decompressed size modulo 2**32. If that is far below the estimate, the file probably
+    # has several members.
     file.seek(size - 4)
     recorded = int.from_bytes(read_exactly(file, 4), "little")
     overflows = round((estimate - recorded) / (1 << 32))

@@ -68,7 +68,7 @@ _PROBLEMS_SHOWN = 5
 _LARGE_SPLITS = 4  # Warn about unsplittable files larger than this many splits.
 _ARCHIVES = (".zip", ".7z", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")
 _BUFFER_BYTES = 1 << 16
-# Limits of a list of records that were yielded individually.
+# The size limits of the lists into which individually yielded records are collected.
 _CHUNK_RECORDS = 4_096
 _CHUNK_BYTES = 1 << 21
 
@@ -89,23 +89,23 @@ class BadRecord(BadInput):
 
 
 class TableSize(NamedTuple):
-    """Upper bounds for some columns of a source. `bytes` is their size in Arrow."""
+    """Upper bounds on the row count and the in-memory size of a source's selected columns."""
 
     rows: int
     bytes: int
 
 
 class ScanWork(msgspec.Struct, frozen=True, kw_only=True):
-    """What a dataset knows about its Parquet files, besides their size."""
+    """The estimated work of a dataset's scan of Parquet files, which determines the number of tasks."""
 
     share: float  # The fraction of the stored bytes that is in the columns to read.
-    groups: int  # The number of row groups to read. Further tasks would have to share them.
-    rows: int = 0  # An estimate.
+    groups: int  # The number of row groups to read. With more tasks than this, tasks share row groups.
+    rows: int = 0  # The estimated number of rows to read.
     opening_bytes: int = 0  # See the function of that name.
 
 
 def opening_bytes(urls: Iterable[str]) -> int:
-    """Return the number of bytes that take as long to process as these files take to open."""
+    """Return the cost of opening these files, expressed as the number of bytes that take equally long to process."""
     return sum(_LOCAL_OPENING_BYTES if is_local(url) else _REMOTE_OPENING_BYTES for url in urls)
 
 
@@ -113,13 +113,13 @@ class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
     """What is known about a source's columns from the table that the dataset is written to."""
 
     types: Mapping[str, pa.DataType] = {}  # For the columns that reach the table unchanged.
-    is_lenient: bool = False  # These types also accept texts such as 007, as declared types do.
+    is_lenient: bool = False  # If true, `types` are parsed like declared types, which accept strings such as "007".
     sequences: frozenset[str] = frozenset()  # The source's names for the `sequence_by` column.
     optional: frozenset[str] = frozenset()  # The columns that are None if no file has them.
     unparsed: frozenset[str] = frozenset()  # The CSV columns that stay text until they are written.
 
     def choose_type(self, name: str, texts: pa.Array, inferred: pa.DataType, *, is_lenient: bool) -> pa.DataType:
-        """Return the destination's type if the texts fit it, and otherwise `inferred`. Raises SpecError."""
+        """Return the destination's type if the strings fit it, and otherwise `inferred`. Raises SpecError."""
         kind = inferred
         if name in self.types:
             with suppress(value_texts.TextParseError):
@@ -286,7 +286,7 @@ class InputFormat:
 
     @property
     def _shows_file_names(self) -> bool:
-        """True if functions see the names under which files are listed, so that each link is an input."""
+        """True if user functions see file names. Each link to the same file is then a separate input."""
         return self._one_record_per_file or self._chooses_splits
 
     @property
@@ -327,8 +327,9 @@ class InputFormat:
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         """Return the columns of all `files` together, or None if the records are not known to be rows of a table.
 
-        It runs in the submitter, for a dataset. The schema lacks the columns that only directory names hold. `files` is
-        empty for input that does not consist of files. `context` has the job's settings. Raises SpecError or OSError.
+        It runs in the submitter, for a dataset. The schema omits partition columns that the files do not store. `files`
+        is empty for input that does not consist of files. `context` has the job's settings. Raises SpecError or
+        OSError.
         """
         return None
 
@@ -337,7 +338,7 @@ class InputFormat:
         return None
 
     def with_columns(self, schema: pa.Schema) -> InputFormat:
-        """Return a format that reads only the columns of `schema`, which are some or none of those of `table_schema`.
+        """Return a format that reads only the columns of `schema`, a possibly empty subset of `table_schema`.
 
         Its batches may have other columns too, in any order, and may lack those that a file lacks. The caller selects
         the columns, fills in None and widens the types, so the default of reading everything is correct.
@@ -409,7 +410,7 @@ class FileInputFormat(InputFormat):
         """
 
     def _path_texts(self, file: InputFile) -> dict[str, str | None]:
-        """Return the columns that follow from a file's path, as text."""
+        """Return the columns that are derived from a file's path, as text."""
         return file_columns(file)
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
@@ -450,8 +451,8 @@ class SeekingFormat(FileInputFormat):
         return True
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
-        packed = [file for file in files if compression_of(file.url) or is_archive(file.url)]
-        problems = [f"{shown_url(file.url)} is compressed: unpack it" for file in packed]
+        compressed = [file for file in files if compression_of(file.url) or is_archive(file.url)]
+        problems = [f"{shown_url(file.url)} is compressed: unpack it" for file in compressed]
         problems += [f"{shown_url(file.url)} has an unknown size: copy it" for file in files if file.bytes == UNSIZED]
         refuse_files(problems, "files that are not compressed")
         return super().check_files(files, context)
@@ -506,10 +507,10 @@ def _read_heads(
     format: FileInputFormat, files: Sequence[InputFile], split_bytes: int
 ) -> Iterable[tuple[int, bytes | None]]:
     """Return the index and first bytes of each file to validate, or None for an unreadable file."""
-    stored = [number for number, file in enumerate(files) if file.bytes and not _decompresses(format, file)]
-    small = [files[number] for number in stored if files[number].bytes <= split_bytes]
+    uncompressed = [number for number, file in enumerate(files) if file.bytes and not _decompresses(format, file)]
+    small = [files[number] for number in uncompressed if files[number].bytes <= split_bytes]
     sample = {file.url for file in sample_of(small)}
-    wanted = [number for number in stored if files[number].bytes > split_bytes or files[number].url in sample]
+    wanted = [number for number in uncompressed if files[number].bytes > split_bytes or files[number].url in sample]
 
     if not format.head_bytes:
         return [(number, b"") for number in wanted]
@@ -565,7 +566,7 @@ def open_file_range(
 
 
 def reading_ranges(ranges: Iterable[tuple[FileInputFormat, ByteRange]]) -> FileQueue:
-    """Return a context in which `open_range` expects these ranges in this order, and requests them ahead."""
+    """Return a context manager that prefetches these ranges. They must be opened in the same order."""
     return reading_ahead((span.file, partial(format._request_ahead, byte_range=span)) for format, span in ranges)
 
 
@@ -681,7 +682,7 @@ class _FileReader(_FormatReader):
         except Exception:
             if raw.error is None:
                 raise
-        if raw.error is not None:  # Without the format's frames, the error is attributed to the storage.
+        if raw.error is not None:  # Drop the format's traceback, so that the error is blamed on the storage.
             raise raw.error.with_traceback(None)
 
     def _with_fields(self, records: list[Any]) -> list[Any]:
@@ -721,7 +722,7 @@ def path_value(format: FileInputFormat, file: InputFile, name: str, kind: pa.Dat
 
 
 def record_share(byte_range: ByteRange, count: int) -> tuple[int, int]:
-    """Scale the start and the end of a byte range to the nearest indices among its file's `count` records."""
+    """Map a byte range proportionally to a range of indices among its file's `count` records."""
     size = byte_range.file.bytes
     first, end = ((2 * count * offset + size) // (2 * size) for offset in (byte_range.start, byte_range.end))
     return first, end
@@ -770,7 +771,7 @@ class _RecordShare(RecordReader):
                 break
 
     def _open(self, *, reports: bool) -> RecordReader:
-        """Open the whole file. Bad records and counters are dropped unless `reports`, so that they count only once."""
+        """Open the whole file. Only the pass with `reports` set updates counters and reports bad records."""
         file = self._range.file
         context = self._range.context
         if not reports:
@@ -872,7 +873,7 @@ class _YieldedRecords(RecordReader):
                 continue
             records.append(object_reuse.copy_if_mutable(item))
             size += _size_of(item)
-            is_shared = records[-1] is item and not object_reuse.is_immutable(item)  # It cannot be copied.
+            is_shared = records[-1] is item and not object_reuse.is_immutable(item)  # Copying has failed.
             if is_shared or len(records) >= _CHUNK_RECORDS or size >= _CHUNK_BYTES:
                 yield records
                 records = []
@@ -940,7 +941,7 @@ def dicts_of(names: Sequence[str], columns: Sequence[Iterable[object]]) -> list[
 
 @lru_cache(maxsize=64)
 def _dict_builder(width: int) -> Callable[..., list[dict[str, Any]]]:
-    """Compile a dict display, which is twice as fast as dict(zip()). The names are arguments, never source code."""
+    """Compile a row builder with a dict literal, twice as fast as dict(zip()). Column names are never evaluated."""
     names = "".join(f"k{number}, " for number in range(width))
     values = "".join(f"v{number}, " for number in range(width))
     items = ", ".join(f"k{number}: v{number}" for number in range(width))

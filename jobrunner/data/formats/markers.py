@@ -18,10 +18,10 @@ def find_marker(file: BinaryIO, marker: bytes, *, start: int, end: int) -> int |
 
 
 def sync_marker(first_block: bytes) -> bytes:
-    """Return 16 bytes for a new file, given its first records in any encoding.
+    """Return a 16-byte sync marker for a new file, derived from a hash of its first records.
 
-    A random marker would make the output of a job differ between runs. A constant one would be a false boundary in a
-    file that stores another such file.
+    A random marker would make the output of a job differ between runs. A constant marker would cause false split
+    boundaries if a record contained another file of the same format.
     """
     import hashlib  # Slow, and submitters do not need it here.
 

@@ -22,7 +22,7 @@ class PublicStructMeta(msgspec.StructMeta):
 
 
 class PlannerHints(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a dataset adds to the user's options. The hints ship with the format, in its private field `_hints`."""
+    """Internal options that a dataset sets. They ship with the format, in its private field `_hints`."""
 
     path_column: str | None = None  # The source's `include_file_paths`.
     typed_columns: tuple[tuple[str, str], ...] | None = None  # CSV: the name and type of each column to read.

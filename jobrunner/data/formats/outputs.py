@@ -68,7 +68,7 @@ def as_pair(pair: object) -> tuple[Any, Any]:
 class FileStats(msgspec.Struct, frozen=True):
     """The column types of a part, for the manifest. Both fields are JSON lists of `ColumnType`."""
 
-    types: str = ""  # The types of this part's keys and values, if the format loses them.
+    types: str = ""  # The types of this part's keys and values, if the format does not record them.
     schema: str = ""  # The types that all parts must share. Tasks whose schema is too narrow are rerun.
 
 
@@ -76,7 +76,7 @@ class RecordWriter:
     """Base class for writers of one part file. A subclass must implement only `write`."""
 
     def write(self, key: Any, value: Any) -> None:
-        """Write one `key` and its `value`. The writer may keep both objects: mutable ones are copies."""
+        """Write one `key` and its `value`. The writer may keep both objects: mutable objects are copied first."""
         raise NotImplementedError
 
     def close(self) -> FileStats | None:
@@ -155,7 +155,7 @@ class RowTexts:
 
 
 class StoredPart(msgspec.Struct, frozen=True):
-    """A part of a committed output. Both ways of reading it raise CorruptData if it does not match the manifest."""
+    """A part of a committed output. `blocks` and `open` raise CorruptData if it does not match the manifest."""
 
     name: str
     file: InputFile
@@ -224,7 +224,7 @@ class OutputFormat:
         return schema
 
     def _adapt_rows(self, rows: list[dict[str, Any]]) -> None:
-        """Change copies of the job's rows before their types are inferred."""
+        """Modify rows in place before their types are inferred. The rows are copies of the user's objects."""
 
     def partitioning(self) -> Sequence[str]:
         """Return the fields whose values name the directories of the parts, outermost first."""
@@ -235,7 +235,7 @@ class OutputFormat:
         return None
 
     def _merge_rule(self) -> MergeRule | None:
-        """Return how rows are merged into a table, which needs stages of its own."""
+        """Return the merge options, or None unless the rows are merged into a table. A merge adds stages to the job."""
         return None
 
     def _file_bytes_max(self) -> int | None:
@@ -295,7 +295,7 @@ class OutputFormat:
         return None
 
     def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
-        """Return an expression that reads the glob `parts`, which `jobrunner run` prints. "" prints none."""
+        """Return example code that reads the glob `parts`, for `jobrunner run` to print, or "" for no hint."""
         return ""
 
 
@@ -379,7 +379,7 @@ class PartWriter:
     def __init__(self, writer: Any) -> None:
         self.records = 0
         self.stats = FileStats()
-        self.copies: list[Any] | None = None  # If set, it receives every pair too, so columns are declined.
+        self.copies: list[Any] | None = None  # If set, collects a copy of every pair and disables `write_columns`.
         self._writer = writer
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
@@ -437,7 +437,12 @@ def writing_rows(plan: OutputPlan, file: BinaryIO, schema: pa.Schema) -> Abstrac
 
 @contextmanager
 def _writing(
-    plan: OutputPlan, file: BinaryIO, method: str, kind: type, schema: str | pa.Schema, workspace: WriterContext | None
+    plan: OutputPlan,
+    file: BinaryIO,
+    method: str,
+    writer_class: type,
+    schema: str | pa.Schema,
+    workspace: WriterContext | None,
 ) -> Iterator[PartWriter]:
     name = type(plan.format).__name__
     codec = compression_of(plan.extension.removeprefix(plan.format.extension))
@@ -446,7 +451,7 @@ def _writing(
         compressor = compression.CompressingWriter(file, codec)
     sink = _GuardedSink(cast(BinaryIO, compressor or file))
     try:
-        writer, stream = _open_writer(plan.format, method, kind, _WriterStream(sink, workspace), schema)
+        writer, stream = _open_writer(plan.format, method, writer_class, _WriterStream(sink, workspace), schema)
         yield writer
         writer.close()
     except Exception:
@@ -454,7 +459,7 @@ def _writing(
             raise
     finally:
         sink.is_finished = True
-    if sink.error is not None:  # Without the format's frames, the error is attributed to the storage.
+    if sink.error is not None:  # Drop the format's traceback, so that the error is blamed on the storage.
         raise sink.error.with_traceback(None)
     writer.release()
     _flush_wrappers(stream)
@@ -468,14 +473,14 @@ def _writing(
 
 
 def _open_writer(
-    format: OutputFormat, opener: str, kind: type, stream: _WriterStream, schema: str | pa.Schema
+    format: OutputFormat, opener: str, writer_class: type, stream: _WriterStream, schema: str | pa.Schema
 ) -> tuple[PartWriter, weakref.ref[_WriterStream]]:
     writer = getattr(format, opener)(stream, schema)
-    if not isinstance(writer, kind):
+    if not isinstance(writer, writer_class):
         problem = f"{type(format).__name__}.{opener}() returned {writer!r:.100}"
-        raise TaskError(f"{problem}, expected a jobrunner.{kind.__name__}")
+        raise TaskError(f"{problem}, expected a jobrunner.{writer_class.__name__}")
     names = ["write", "close"]
-    if kind is RowWriter:
+    if writer_class is RowWriter:
         names.append("write_batch")
     for name in names:
         method = getattr(writer, name)
@@ -485,7 +490,7 @@ def _open_writer(
 
 
 def _flush_wrappers(stream: weakref.ref[_WriterStream]) -> None:
-    """Flush any wrapper that a released writer left open. Most have done so in their finalizers."""
+    """Flush any stream wrapper that a released writer left open. Most wrappers flush when they are finalized."""
     if stream() is not None:
         gc.collect()
     alive = stream()

@@ -1,4 +1,4 @@
-"""The formats with which a dataset reads some columns of a source, all with the same types. See `dataset/scans/`.
+"""Format wrappers that select a source's columns and convert them to one schema. See `dataset/scans/`.
 
 The list of chosen files stays in the submitter. The rest of the format ships with the job and does not depend on the
 files, so `--resume` can reuse the tasks of unchanged files.

@@ -97,7 +97,7 @@ def require_extras(formats: Iterable[InputFormat | OutputFormat], *, where: str 
 
 
 def row_output(plan: OutputPlan) -> OutputPlan:
-    """Return the plan with which an output's rows are written. Raises BadOutput if its format has no rows."""
+    """Return the plan with which an output's rows are written. Raises BadOutput if its format writes only pairs."""
     if plan.format._writes_rows():
         return plan
     if not plan.is_printed:
@@ -124,8 +124,8 @@ def with_schema(plan: OutputPlan, given: str) -> OutputPlan:
     return msgspec.structs.replace(plan, schema=row_values.encode_arrow_schema(schema))
 
 
-def _resolve(key: str, value: object, kind: type) -> Any:
-    if isinstance(value, kind):
+def _resolve(key: str, value: object, base: type) -> Any:
+    if isinstance(value, base):
         return value
     name = options = ""
     if isinstance(value, str):
@@ -133,30 +133,30 @@ def _resolve(key: str, value: object, kind: type) -> Any:
     format_class = None
     if name in BUILT_IN or (name and not options):
         format_class = _class_named(name)
-    if format_class is not None and issubclass(format_class, kind):
+    if format_class is not None and issubclass(format_class, base):
         try:
             if options:
                 return _with_options(key, format_class, options)
             return format_class()
         except TypeError as error:
             raise SpecError(f"{key}: {value!r} needs options, as in {format_class.__name__}(...): {error}") from None
-    if isinstance(value, type) and issubclass(value, kind):
+    if isinstance(value, type) and issubclass(value, base):
         raise SpecError(f"{key} must be an instance, as in {value.__name__}(), not the class {value.__name__}")
-    names = _built_in_choices(kind)
+    names = _built_in_choices(base)
     installed = {point.name for point in _entry_points()} - set(BUILT_IN)
-    if format_class:  # It is a format of the other kind.
+    if format_class:  # The user named an input format for output, or vice versa.
         installed.discard(str(value))
     names += sorted(installed)
-    expected = f"{', '.join(names)}, or an instance of {kind.__name__}"
+    expected = f"{', '.join(names)}, or an instance of {base.__name__}"
     raise SpecError(f"{key} must be {expected}, not {shown_url(repr(value))}")
 
 
-def _built_in_choices(kind: type) -> list[str]:
-    """List the built-in formats of a kind as a user writes them: by name, or by class if options are required."""
+def _built_in_choices(base: type) -> list[str]:
+    """List the built-in input or output formats for an error message: by name, or by class if they need options."""
     choices = []
     for name in BUILT_IN:
         format = _load_class(BUILT_IN[name])
-        if not issubclass(format, kind):
+        if not issubclass(format, base):
             continue
         if any(field.required for field in msgspec.structs.fields(format)):
             choices.append(f"{format.__name__}(...)")
@@ -189,14 +189,14 @@ def _with_options(key: str, format: Any, text: str) -> Any:
         raise SpecError(f"{key}: the options {shown_url(text)!r} are invalid: {error}") from None
 
 
-def _choices(kind: object) -> list[str]:
-    """Return the values of a Literal, which may be optional. Any other type has none."""
-    alternatives = get_args(kind)
+def _choices(annotation: object) -> list[str]:
+    """Return the values of a Literal or optional Literal type, or an empty list for any other type."""
+    alternatives = get_args(annotation)
     if alternatives[1:] == (type(None),):
-        kind = alternatives[0]
-    if get_origin(kind) is not Literal:
+        annotation = alternatives[0]
+    if get_origin(annotation) is not Literal:
         return []
-    return list(map(str, get_args(kind)))
+    return list(map(str, get_args(annotation)))
 
 
 def is_table(format: object) -> bool:

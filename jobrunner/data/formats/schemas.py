@@ -1,4 +1,4 @@
-"""The option `schema` of formats and datasets: as users give it, and as plans and manifests hold it."""
+"""The option `schema` of formats and datasets: its conversion to Arrow, and its serialization."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from jobrunner.support.errors import SpecError
 
 SchemaLike: TypeAlias = "pa.Schema | Mapping[str, object] | type | None"
 
-_SERIALIZED = "/////"  # The start of any Arrow message in base64, and of no alias.
+_SERIALIZED = "/////"  # Every base64-encoded Arrow message starts with this, and no type alias does.
 _EXAMPLES = {  # The Arrow type of each class is inferred from an example value.
     bool: True, int: 0, float: 0.0, str: "", bytes: b"", Decimal: Decimal(0), UUID: "", date: date.min, time: time.min,
     datetime: datetime.min, timedelta: timedelta(0),
@@ -40,7 +40,7 @@ def declared_schema(owner: str, schema: SchemaLike) -> pa.Schema | None:
 
 
 def _declared_fields(row: Any, parents: tuple[object, ...]) -> list[pa.Field]:
-    """Return the fields of a dict of types or of a class of rows, and none for anything else."""
+    """Return the fields of a dict of types, a dataclass or a pydantic model, or [] for anything else."""
     if any(row is parent for parent in parents):
         raise ValueError("a type cannot contain itself")
     hints: Mapping[str, object] = {}
