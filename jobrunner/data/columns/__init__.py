@@ -4,7 +4,7 @@
                             │                                                           │
                     inference.type_of                                            types.wider_type
 
-types           families and layouts of Arrow types, and the common type of two
+types           families and layouts of Arrow types, and the common type of two types
 inference       the type of Python values
 conversion      the conversion of an array to a type
 rows            the only converter of Python values to Arrow, and the capture of rows

@@ -31,12 +31,12 @@ Mask = npt.NDArray[np.bool_]
 
 NUMPY = (np.generic, np.ndarray)  # Scalars and arrays.
 
-# The most rows in a batch that an operator makes. Their keys and row numbers fit in the CPU cache.
+# The maximum number of rows in an operator's output batch, chosen so that keys and row numbers fit in the CPU cache.
 BATCH_ROWS = 1 << 17
 _BYTES_MAX = (1 << 31) - 1  # Per column.
 _BINARY = pa.binary()
 _SHORT_TEXT_CHARS = 48
-_COMMON_DAYS = 36_525  # From 1970 on, these dates are created once and shared.
+_COMMON_DAYS = 36_525  # The `date` objects for this many days from 1970 are created once and shared.
 _SHARED_DATES_ROWS_MIN = 512  # Building the shared dates does not pay off for shorter columns.
 _EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # The default context rounds to 28 digits.
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -51,7 +51,7 @@ def number_column(values: np.ndarray) -> pa.Array:
 
 
 def array_of(values: np.ndarray, kind: pa.DataType, valid: Mask | None = None) -> pa.Array:
-    """Wrap values that have the layout of `kind`, or booleans."""
+    """Wrap a numpy array as an Arrow array. Except for booleans, it must already have the type's memory layout."""
     if pa.types.is_boolean(kind):
         data = np.packbits(values, bitorder="little")
     else:
@@ -63,7 +63,7 @@ def array_of(values: np.ndarray, kind: pa.DataType, valid: Mask | None = None) -
 
 
 def stored(array: pa.Array, dtype: npt.DTypeLike) -> np.ndarray:
-    """Return a view of the values of a fixed-width array, including whatever lies under its nulls."""
+    """Return a view of the value buffer of a fixed-width array. The values at null positions are undefined."""
     item = np.dtype(dtype)
     if not len(array):
         return np.empty(0, item)
@@ -102,7 +102,7 @@ def batch_of(
 
 
 def join_batches(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
-    """Concatenate batches of one schema, as far as offsets and dictionary indices allow. A single one is not copied."""
+    """Concatenate batches of one schema into as few as fit their offset and index types. A lone batch is not copied."""
     if len(batches) < 2:
         return batches
     try:
@@ -179,14 +179,14 @@ def decimal_column(values: Sequence[Decimal], kind: pa.DataType) -> pa.Array:
         strings = [string if value else "0" for string, value in zip(strings, values, strict=True)]
     texts = text_column(strings)
     if pa.types.is_decimal128(kind) and _can_parse(texts, kind.scale):
-        with suppress(pa.ArrowInvalid):  # The message below names the value.
+        with suppress(pa.ArrowInvalid):  # `_unscaled` below raises an error that names the value.
             return texts.cast(kind)
     numbers = [_unscaled(value, kind).to_bytes(kind.byte_width, "little", signed=True) for value in values]
     return pa.Array.from_buffers(kind, len(values), [None, pa.py_buffer(b"".join(numbers))])
 
 
 def _can_parse(texts: pa.Array, scale: int) -> bool:
-    """Return True if numbers cannot overflow 128 bits when places are added. Arrow's parser would wrap around."""
+    """Return True if the numbers cannot overflow 128 bits at this scale. Arrow's parser would silently wrap around."""
     _, offset_buffer, data_buffer = texts.buffers()
     offsets = np.frombuffer(offset_buffer, np.int32)
     codes = np.frombuffer(data_buffer, np.uint8)
@@ -203,7 +203,7 @@ def _can_parse(texts: pa.Array, scale: int) -> bool:
 
 
 def _unscaled(value: Decimal, kind: pa.DataType) -> int:
-    """Return the integer that stands for a value in a decimal type. Raises ArrowInvalid."""
+    """Return the unscaled integer that represents a value in a decimal type. Raises ArrowInvalid."""
     if not value:
         return 0
     if value.is_finite() and value.adjusted() < kind.precision - kind.scale:
@@ -278,7 +278,7 @@ class Float32List(list[float]):
 
 
 def with_typed_lists(value: Any, kind: pa.DataType, is_wanted: Callable[[pa.DataType], bool]) -> Any:
-    """Return a Python value of type `kind`, in which the wanted lists have become tensors or `Float32List`s."""
+    """Convert the lists in a Python value to tensors or `Float32List`s, where their Arrow type passes `is_wanted`."""
     if value is None or not contains_type(kind, is_wanted):
         return value
     if is_float32_vector(kind):

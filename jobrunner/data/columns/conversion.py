@@ -189,7 +189,7 @@ def _conform_fields(column: pa.StructArray, target: pa.StructType, path: str, *,
 
 
 def as_list(column: pa.Array) -> pa.Array:
-    """Return maps as lists of their entries, and any other array itself."""
+    """Convert a map array to an array of entry lists. Return any other array unchanged."""
     if not pa.types.is_map(column.type):
         return column
     entries = pa.list_(column.type.field(0))
@@ -206,7 +206,7 @@ def child_arrays(column: pa.Array) -> list[pa.Array]:
 
 
 def with_child_arrays(column: pa.Array, target: pa.DataType, arrays: list[pa.Array]) -> pa.Array:
-    """Return an array of the type `target` with the nulls and lengths of `column`, but other `child_arrays`."""
+    """Return an array of the type `target` with the nulls and lengths of `column`, and `arrays` as children."""
     is_valid = numbers_of(column.is_valid()).view(np.bool_)
     buffers = [array_of(is_valid, pa.bool_()).buffers()[1] if column.null_count else None]
     if pa.types.is_struct(target):
@@ -221,7 +221,7 @@ def with_child_arrays(column: pa.Array, target: pa.DataType, arrays: list[pa.Arr
         buffers += [number_column(numbers).cast(width).buffers()[1] for numbers in (offsets, lengths)]
     elif np.any(lengths[is_valid] != target.list_size):
         raise pa.ArrowInvalid(f"each list must have {target.list_size} items")
-    elif column.null_count:  # A null list has items too.
+    elif column.null_count:  # In a fixed-size list array, a null also occupies `list_size` items.
         has_item = np.repeat(is_valid, target.list_size)
         arrays = [arrays[0].take(array_of(np.cumsum(has_item) - 1, pa.int64(), has_item))]
     return pa.Array.from_buffers(target, len(column), buffers[: target.num_buffers], children=arrays)
@@ -278,7 +278,7 @@ def _conform_decimals(column: pa.Array, target: pa.DataType, path: str) -> pa.Ar
     if pa.types.is_integer(column.type):  # Arrow would require room for the largest integer of the type.
         column = column.cast(pa.decimal128(DIGITS_MAX, 0))
     result = column.cast(target)
-    if not result.cast(column.type, safe=False).equals(column):  # Arrow misses some overflows when it adds places.
+    if not result.cast(column.type, safe=False).equals(column):  # Arrow misses some overflows when it rescales.
         raise field_error(path, f"a value has more digits than a {target}")
     return result
 
@@ -306,7 +306,7 @@ def _wrong_family(column: pa.Array, target: pa.DataType, path: str) -> ColumnTyp
 
 
 def first_failure(count: int, convert: Callable[[int, int], object]) -> int:
-    """Return the first of `count` values that cannot be converted. `convert(start, end)` tries a range of them."""
+    """Bisect `count` values for the index of the first that fails to convert. `convert(start, end)` tries a range."""
     start = 0
     end = count
     while end - start > 1:

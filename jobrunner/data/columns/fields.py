@@ -1,17 +1,17 @@
-"""The fields of a row, as datasets and outputs both see them. Submitters import this module, so it is light."""
+"""Access to the fields of a row, for datasets and outputs. Submitters import this module, so it avoids slow imports."""
 
 import dataclasses
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
-Fields = dict[object, object]  # The values of a row by name. A dict's names need not be strings.
+Fields = dict[object, object]  # A row's values by field name. If the row is a dict, the names may be of any type.
 
 
 def as_row(record: Any) -> Fields | None:
     """Return the fields of a mapping, a dataclass or a pydantic model, or None for any other record.
 
-    A dict is returned itself. A model has the fields of its `model_dump()`, which leaves out those that it excludes.
+    A dict is returned without a copy. A model's fields come from `model_dump()`, so excluded fields are omitted.
     """
     kind: Any = type(record)
     if kind is dict:

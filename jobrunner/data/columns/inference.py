@@ -1,6 +1,6 @@
 """The column type of Python values, in the notation of `support.spec.column_types`, and its Arrow type.
 
-Arrow's own inference is not used: it truncates datetimes to dates, treats naive times as UTC, and has no type for a
+Arrow's type inference is not used: it truncates datetimes to dates, treats naive times as UTC, and has no type for a
 tuple of a string and a number.
 """
 
@@ -55,7 +55,7 @@ def type_of(values: Sequence[object]) -> ColumnType | None:
 
 
 def type_as_written(value: Decimal | datetime) -> pa.DataType:
-    """Return the type of an operand of an expression: unlike a column, it keeps its scale or its offset from UTC.
+    """Return the Arrow type of a literal in an expression, preserving its exact scale or UTC offset.
 
     Raises ColumnTypeError.
     """

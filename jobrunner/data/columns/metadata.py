@@ -33,7 +33,7 @@ _MALFORMED = (KeyError, TypeError, ValueError, AttributeError)
 
 
 def metadata_of(schema: pa.Schema) -> dict[str, ColumnMetadata]:
-    """Return the metadata of each column that stays true for any subset of its rows."""
+    """Return the metadata of each column that remains valid for any subset of its rows."""
     columns = {field.name: dict(_entries(field, ())) for field in schema if not pa.types.is_null(field.type)}
     with suppress(*_MALFORMED):
         for name, feature in json.loads(schema.metadata[b"huggingface"])["info"]["features"].items():
@@ -117,13 +117,13 @@ def common_metadata(name: str, sources: Sequence[tuple[str, ColumnMetadata]]) ->
 
 
 def _comparable(value: bytes) -> object:
-    """Ignore the details that differ between versions of a writer, such as the description of an EPSG code."""
+    """Normalize metadata for comparison, dropping details that vary by writer, such as an EPSG code's description."""
 
     def essence(fields: dict[str, Any]) -> object:
         if str(fields.get("type")).endswith("CRS") and "id" in fields:
             return "{authority}:{code}".format_map(fields["id"])
         defaults = [("id", None), ("edges", "planar"), ("crs", "OGC:CRS84"), ("crs", "EPSG:4326")]
-        return {key: item for key, item in fields.items() if (key, item) not in defaults}
+        return {key: member for key, member in fields.items() if (key, member) not in defaults}
 
     with suppress(*_MALFORMED):
         return json.loads(value, object_hook=essence)

@@ -96,7 +96,7 @@ def copy_if_mutable(value: Any) -> Any:
 
 
 def own_copy(record: Any) -> Any:
-    """Return a copy of a record that shares no mutable value with it. For a dict, this is the fastest way."""
+    """Like `copy_if_mutable`, with a fast path for dicts."""
     if type(record) is not dict:
         return copy_if_mutable(record)
     if IMMUTABLE.issuperset(map(type, record.values())):
@@ -124,7 +124,7 @@ def item_bytes(item: object) -> int:
 
 
 def _size(value: Any) -> int:
-    """Return the size of a value in bytes. That of a tuple, or of a short list or dict, is the size of its items."""
+    """Return a value's size in bytes. For a tuple, or a short list or dict, return the total size of its items."""
     kind = type(value)
     if kind is tuple or (kind in (list, dict) and len(value) <= _SHORT_ITEMS):
         size = sum(map(getsizeof, value))

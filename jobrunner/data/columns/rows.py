@@ -1,4 +1,4 @@
-"""Rows, and the conversion of Python values to Arrow columns, which pairs and batches of input use too.
+"""The conversion of Python values to Arrow columns. It is used for rows, and also for pairs and input batches.
 
     dict, dataclass, pydantic model ──► capture_rows ──► plain dicts ──► column_of ──► struct array
     Arrow table ──────────────────────► capture_table ───────────────────────────────► struct array
@@ -92,7 +92,7 @@ class InvalidRowError(ColumnTypeError):
 
 
 def capture_rows(items: Iterable[object]) -> list[dict[str, Any]]:
-    """Return rows as dicts that share no mutable object with them. Raises InvalidRowError, ColumnTypeError.
+    """Copy rows to dicts that share no mutable object with the originals. Raises InvalidRowError, ColumnTypeError.
 
     Each row is copied before the iterator advances, so user code may reuse it.
     """
@@ -175,7 +175,7 @@ def capture_table(table: pa.Table | pa.RecordBatch) -> Iterable[pa.StructArray]:
 
 
 def row_type(kind: pa.DataType) -> ColumnType:
-    """Return the column type of an Arrow type. Layouts of the same values, such as dictionaries, have the same type."""
+    """Return the column type of an Arrow type, ignoring its physical layout, such as dictionary encoding."""
     if pa.types.is_struct(kind):
         return {field.name: row_type(field.type) for field in kind}
     if pa.types.is_list(kind) or pa.types.is_large_list(kind):
@@ -255,7 +255,7 @@ def decode_arrow_schema(text: str) -> pa.Schema:
 
 
 def widened(kind: ColumnType, other: ColumnType, path: str = "") -> ColumnType:
-    """Return the narrowest type for the values of both. Raises ColumnTypeError."""
+    """Return the narrowest column type that can represent the values of both types. Raises ColumnTypeError."""
     merged = merge_row_types(kind, other)
     if merged is None:
         raise ColumnTypeError(f"{describe_conflict(kind, other, path)}; a column must have one type")
@@ -319,7 +319,7 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
 
 
 def is_struct_with_union(kind: pa.DataType) -> bool:
-    """Return True for a type whose values we do not allow to be null, since a union has no validity bitmap."""
+    """Return True for a struct that contains a union. It must not be null, because a union has no validity bitmap."""
     if not pa.types.is_struct(kind):
         return False
     return any(pa.types.is_union(field.type) or is_struct_with_union(field.type) for field in kind)
@@ -399,7 +399,7 @@ def _is_numeric_array(value: npt.NDArray[Any]) -> bool:
 
 
 def _inferred_scalars(kind: type, values: Sequence[Any]) -> pa.Array:
-    """Convert scalars whose Arrow type depends on their values, or which are too rare for a builder."""
+    """Convert scalars whose Arrow type depends on their values, or which are too rare for an entry in `_BUILDERS`."""
     column_type = inference.type_of(values)
     if column_type is None:
         raise ColumnTypeError("the values have no common type, as for datetimes with and without a time zone")

@@ -1,4 +1,4 @@
-"""Arrow types: their families, their layouts, and the common type of two."""
+"""Arrow types: their families, their layouts, and type promotion."""
 
 from collections.abc import Callable, Sequence
 from enum import Enum
@@ -20,7 +20,7 @@ _WITHOUT_VIEWS = {pa.string_view(): pa.string(), pa.binary_view(): pa.binary()}
 
 
 class NoCommonType(ValueError):
-    """No type holds the values of two types."""
+    """Two types cannot be promoted to a common type."""
 
 
 class ColumnTypeError(ValueError):
@@ -40,7 +40,7 @@ def path_below(path: str, name: str) -> str:
 
 
 class Family(Enum):
-    """The types that differ only in size, unit or layout."""
+    """A group of types that differ only in size, unit or layout."""
 
     NULL = "None"
     BOOL = "a boolean"
@@ -118,14 +118,14 @@ def is_ordered_categorical(kind: pa.DataType) -> bool:
 
 
 def value_type(kind: pa.DataType) -> pa.DataType:
-    """Return the type of a dictionary's values, or any other type itself."""
+    """Return the value type of a dictionary type. Return any other type unchanged."""
     if pa.types.is_dictionary(kind):
         return kind.value_type
     return kind
 
 
 def decimal_with(precision: int, scale: int) -> pa.DataType | None:
-    """Return a decimal type of 128 bits, or else of 256, or None if Arrow has none with so many digits."""
+    """Return a decimal128 type if the precision fits, otherwise a decimal256 type, or None if neither fits."""
     if precision <= DIGITS_MAX:
         return pa.decimal128(precision, scale)
     if precision <= WIDE_DIGITS_MAX:
@@ -144,7 +144,7 @@ def children(kind: pa.DataType) -> list[pa.Field]:
 
 
 def with_fields(kind: pa.DataType, fields: Sequence[pa.Field]) -> pa.DataType:
-    """Return a struct, list or map type with other `children`, or any other type itself. List views become lists."""
+    """Replace the `children` of a struct, list or map type. List views become lists; other types are unchanged."""
     if pa.types.is_struct(kind):
         return pa.struct(fields)
     if pa.types.is_map(kind):
@@ -164,7 +164,7 @@ def map_children(kind: pa.DataType, change: Callable[[pa.DataType], pa.DataType]
 
 
 def contains_type(kind: pa.DataType, test: Callable[[pa.DataType], bool]) -> bool:
-    """Return whether a type, or one at any depth inside it, passes a test."""
+    """Return whether `test` is true for a type or for any type nested in it."""
     return test(kind) or any(contains_type(field.type, test) for field in children(kind))
 
 
@@ -192,7 +192,7 @@ def plain_type(kind: pa.DataType) -> pa.DataType:
         if isinstance(kind.value_type, pa.BaseExtensionType):  # Arrow's IPC format cannot describe it.
             return plain_type(kind.value_type)
         index = kind.index_type
-        if index.bit_width < 32:  # The dictionaries of several batches together might not fit.
+        if index.bit_width < 32:  # A narrow index could overflow when the dictionaries of batches are combined.
             index = pa.int32()
         return pa.dictionary(index, plain_type(kind.value_type), kind.ordered)
     if kind.num_fields:
