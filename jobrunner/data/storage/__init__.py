@@ -16,7 +16,7 @@
     native_hdfs           the file system of hdfs:// URLs
     object_store, hdfs    the operations that output committers need; `s3` and `gcs` specialize the former
     capabilities          opening an object store and probing its capabilities
-    planning_cache        the requests that the planning of a job makes only once
+    planning_cache        a cache of request results while a job is planned
     concurrency           sending independent requests together
 
 Local files bypass fsspec, which is too slow for thousands of small files.

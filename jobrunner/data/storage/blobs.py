@@ -41,7 +41,7 @@ class BlobFile(msgspec.Struct, frozen=True, eq=False, weakref=True):
 
 
 class BlobCatalog:
-    """The blobs that this process can open. A spool leaves the catalog when its submission no longer refers to it."""
+    """The blobs that this process can open. A BlobSpool is weakly referenced, and disappears with its submission."""
 
     def __init__(self) -> None:
         self._blobs: weakref.WeakKeyDictionary[BlobFile | BlobSpool, None] = weakref.WeakKeyDictionary()
@@ -57,7 +57,7 @@ class BlobCatalog:
             self.add(self._files[name, digest])
 
     def hash_of(self, name_or_hash: str) -> Hash:
-        """Return the hash of the latest blob with a name. A hash is returned unchanged."""
+        """Return the hash of the most recently added blob of this name. A hash is returned unchanged."""
         return next((blob.hash for blob in self._latest_first() if blob.name == name_or_hash), Hash(name_or_hash))
 
     def open(self, name_or_hash: str) -> BinaryIO:
@@ -121,7 +121,7 @@ class BlobSpools:
 
 
 class BlobSpool:
-    """A blob in a temporary file without a name, which even a killed submitter does not leave behind."""
+    """A blob in an anonymous temporary file, which disappears even if the submitter is killed."""
 
     def __init__(self, name: str, spools: BlobSpools) -> None:
         self.name = name
@@ -153,7 +153,7 @@ class BlobSpool:
 
     def open(self) -> BinaryIO:
         file = RemoteFile(lambda start, end: self.read_at(start, end - start), self.size, uses_threads=False)
-        file.expect(())  # Read only what is asked for.
+        file.expect(())  # Disable read-ahead.
         return cast(BinaryIO, file)
 
     def read_at(self, offset: int, size: int) -> bytes:

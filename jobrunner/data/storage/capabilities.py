@@ -28,7 +28,7 @@ from jobrunner.support.errors import CommitRefused
 from jobrunner.support.system.files import user_cache, write_atomically
 
 _CACHE_TTL_S = 24 * 3600
-_RELEASE_TRIES = 2  # Servers refuse a second release with all kinds of errors, but a single error may be transient.
+_RELEASE_TRIES = 2  # Any error may mean that a second release was refused, so retry to rule out a transient error.
 _OTHER_VERSION = {"multipart": '"0123456789abcdef0123456789abcdef"', "move": "1", "manifest": ""}
 
 
@@ -119,7 +119,7 @@ def _run_tests(store: ObjectStore, path: str, **tests: Callable[[ObjectStore, st
         try:
             return tests[suffix](store, f"{path}.{suffix}")
         except OSError as error:
-            if tests[suffix] is _test_create:  # It also proves that the store is writable.
+            if tests[suffix] is _test_create:  # This test also checks that the store is writable.
                 raise
             if error.errno not in (*UNKNOWN_REQUEST, errno.ENOENT):  # Some servers answer unknown requests with 404.
                 raise
@@ -200,7 +200,7 @@ def _test_release(store: ObjectStore, path: str) -> bool:
         sink.sync()
         if store.head(path) is not None:
             return False
-        with contextlib.suppress(FileNotFoundError):  # The request was repeated, or the server does not know it.
+        with contextlib.suppress(FileNotFoundError):  # The request was retried, or the server does not support it.
             store.release(sink.staged, if_absent=True)
         released = store.head(path)
         store.delete(path)

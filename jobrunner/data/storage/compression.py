@@ -40,7 +40,7 @@ except ImportError:  # No wheel is available for this platform.
 DAMAGED = (EOFError, ValueError, lzma.LZMAError, zlib.error, _zlib.error)  # Raised for corrupt or truncated data.
 MEMBER_BYTES = 1 << 20
 _STEP_BYTES = 1 << 16  # Small, because some codecs allocate this much for each value of a SequenceFile.
-_HADOOP_BLOCK_BYTES = 1 << 17  # Hadoop's default buffer of 256 KiB must also hold a chunk that has grown.
+_HADOOP_BLOCK_BYTES = 1 << 17  # Leaves room in Hadoop's default 256 KiB buffer if compression expands a chunk.
 _LENGTH = struct.Struct(">I")
 _PADDING = b"\0\r\n"  # xz allows null bytes after each stream, and some tools append a trailing newline.
 

@@ -21,8 +21,8 @@ _ERRORS_MAX = 1_000
 def map_concurrently(action: Callable[[T], R], items: Sequence[T], *, serial_max: int = SERIAL_MAX) -> list[R]:
     """Return the result of `action` for each item. The calls must not depend on each other's order.
 
-    Up to `serial_max` items are processed by this thread. Otherwise the calls go on after an error, so that a retry has
-    little left to do, unless there are very many errors. The earliest item's error is raised once all calls have ended.
+    Up to `serial_max` items are processed serially in this thread. With more items, processing continues after an error
+    (up to `_ERRORS_MAX` errors), so that a retry has little left to do. The earliest item's error is raised at the end.
     EIO takes precedence, because a retry could hide it: a second fsync may succeed although the data was lost.
     """
     if len(items) <= serial_max:
@@ -69,7 +69,7 @@ def concurrently(url: str, a: Callable[[], T], b: Callable[[], U], c: Callable[[
 @overload
 def concurrently(url: str, /, *steps: Callable[[], object]) -> tuple[Any, ...]: ...
 def concurrently(url: str, /, *steps: Callable[[], object]) -> tuple[Any, ...]:
-    """Like `map_concurrently`, for steps that send requests to the store of `url`. Without latency, they run in order.
+    """Run steps that access the store of `url` concurrently, or in order if the store is local or in memory.
 
     Each step must be safe in any order, and even if another one fails.
     """

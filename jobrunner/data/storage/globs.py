@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from jobrunner.data.storage.filesystem import ABSENT, exists
 
-PathFilter = Callable[[str], bool]  # A path that it rejects is neither matched nor searched.
+PathFilter = Callable[[str], bool]  # A rejected path is neither matched nor searched.
 
 
 def is_hidden(name: str) -> bool:

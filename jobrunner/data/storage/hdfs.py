@@ -1,7 +1,7 @@
 """HDFS and WebHDFS, which rename a directory atomically.
 
     hdfs://     RPC to a NameNode             renaming onto an existing directory fails
-    webhdfs://  HTTP to a NameNode or HttpFS  likewise, but HttpFS ignores that option and moves the source into it
+    webhdfs://  HTTP to a NameNode or HttpFS  likewise, but HttpFS moves the source into that directory instead
 
 The response to a rename cannot be trusted: WebHDFS reports failure with status 200, a proxy may drop the response to a
 successful rename, and some servers report success without doing anything. `rename_and_check` therefore verifies the
@@ -26,7 +26,7 @@ from jobrunner.data.storage.urls import scheme_of
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
 
-# Stores with atomic directory rename. Never add one where fsspec copies and deletes (S3, adlfs): no probe can prove
+# Stores with atomic directory rename. Never add a store where fsspec copies and deletes (S3, adlfs): no probe can prove
 # that a rename is atomic.
 RENAME_SCHEMES = frozenset({"hdfs", "webhdfs"})
 
@@ -214,7 +214,7 @@ def probe_renames(tree: FileTree, directory: str) -> RenameResult:
         if rename_and_check(tree, f"{top}/a", f"{top}/c") is not RenameResult.DONE:
             return RenameResult.NOTHING
         result = rename_and_check(tree, f"{top}/c", f"{top}/b")
-        if result is RenameResult.OCCUPIED:  # A request that has failed looks the same.
+        if result is RenameResult.OCCUPIED:  # Try again, because a failed request also looks like OCCUPIED.
             result = rename_and_check(tree, f"{top}/c", f"{top}/b")
         if tree.list(f"{top}/b") == ["y"]:
             return result

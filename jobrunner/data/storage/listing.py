@@ -2,7 +2,7 @@
 
     file       the file itself, regardless of its name
     directory  all files below it, sorted by path, except hidden names (starting with `_` or `.`)
-    glob       all matches except hidden names, unless the pattern has the first character literally
+    glob       all matches except hidden names, unless the pattern spells out the leading `_` or `.`
 
 As in Spark, a name such as `_day=1` is a partition and is not hidden.
 
@@ -76,13 +76,13 @@ class InputDirectory(msgspec.Struct, frozen=True):
     has_input: bool = True  # False if a glob matched nothing in or below this directory.
     named: frozenset[str] = frozenset()  # Files that were named explicitly. Local directories only.
     source: int = 0
-    seen: Sequence[str] | None = None  # All entries, if a glob listed them only to select some. `names` is then None.
+    seen: Sequence[str] | None = None  # All entries, if they were listed only to match a glob. `names` is then None.
 
 
 class Listing(msgspec.Struct, frozen=True):
     files: tuple[InputFile, ...]
     directories: tuple[InputDirectory, ...] = ()
-    missing: Mapping[str, str] = {}  # With `may_be_empty`: the canonical URLs that do not exist, each with its problem.
+    missing: Mapping[str, str] = {}  # With `may_be_empty`: an error message for each canonical URL that is missing.
     skipped: Sequence[str] = ()  # The paths that look like data, but have hidden names.
     warnings: Sequence[str] = ()  # Added by `check_directories`.
     links: Mapping[str, set[str]] = {}  # With `may_be_empty`: the symlinked paths that led to each canonical path.
@@ -105,7 +105,7 @@ class _ListingNotes(msgspec.Struct):
             self.links.setdefault(real, set()).add(link)
 
     def is_wanted(self, match: str, pattern: str) -> bool:
-        """Like `_is_visible_match`, but note a skipped path that may be or hold a match."""
+        """Like `_is_visible_match`, but record a hidden path as skipped if it might match or contain a match."""
         if _is_visible_match(match, pattern):
             return True
         name = os.path.basename(match)
@@ -163,7 +163,7 @@ def list_inputs(
 
     def list_remote(text: str) -> tuple[list[InputFile], _ListingNotes]:
         call = partial(_list_remote, text, as_records=as_records, may_be_empty=may_be_empty)
-        if may_be_empty:  # An incremental load lists overlapping sources twice, to see what has arrived since.
+        if may_be_empty:  # Bypass the cache: an incremental load lists sources again to find new arrivals.
             return call()
         return shared_result((text, as_records), call)
 
@@ -182,7 +182,7 @@ def list_inputs(
             notes.skipped += remote_notes.skipped
     refuse_inputs(notes.problems)
     for directory in notes.directories:
-        if directory.names and _SUCCESS not in directory.names:  # An output hides its other files on purpose.
+        if directory.names and _SUCCESS not in directory.names:  # The hidden files of a job's output need no warning.
             notes.skipped += (
                 f"{directory.url}/{name}" for name in filter(is_hidden, directory.names) if not _MARKER.match(name)
             )
@@ -197,7 +197,7 @@ def list_inputs(
 def list_names(url: str, *, prefixes: Sequence[str] = ()) -> list[str]:
     """Return the names in a directory, or [] if it is missing or access is denied. Raises OSError.
 
-    With `prefixes`, names that have none of them may be left out, so that a large directory costs little.
+    With `prefixes`, the result may omit names that start with none of them, which is faster for large directories.
     """
     try:
         if is_local(url):
@@ -277,7 +277,7 @@ def _list_local(text: str, notes: _ListingNotes) -> Iterator[InputFile]:
 
 
 def _real_path(path: str) -> str:
-    """Resolve links. By default, `realpath` keeps a link after any error, which would give its file a second name."""
+    """Resolve symlinks. Non-strict `realpath` leaves a link unresolved on any error, so a file could get two names."""
     try:
         return os.path.realpath(path, strict=True)
     except FileNotFoundError:
@@ -292,14 +292,14 @@ def _glob_directories(
     top = parent
     while glob.has_magic(top):
         top = os.path.dirname(top)
-    above: set[str] = set()
+    ancestors: set[str] = set()
     for path in (match.rstrip("/") for match in matches):
         # Hidden entries are not part of their parent's data.
         while len(path) > len(top) and not is_hidden(os.path.basename(path)):
             path = os.path.dirname(path)
-            if path in above:
+            if path in ancestors:
                 break
-            above.add(path)
+            ancestors.add(path)
     # Include directories without matches, since their files may have been lost.
     if parent == top:
         last = {parent}
@@ -308,8 +308,8 @@ def _glob_directories(
         if parent.endswith("**") and os.path.dirname(parent) == top:  # ** also matches zero directories.
             last.add(top)
     return [
-        InputDirectory(url_of(path), pattern=name if path in last else "", has_input=path in above)
-        for path in sorted(above | last)
+        InputDirectory(url_of(path), pattern=name if path in last else "", has_input=path in ancestors)
+        for path in sorted(ancestors | last)
     ]
 
 
@@ -385,10 +385,12 @@ def _has_bytes(path: str) -> bool:
         return bool(file.read(1))
 
 
-def _files_below(directory: str, link: str, above: set[tuple[int, int]], notes: _ListingNotes) -> Iterator[InputFile]:
+def _files_below(
+    directory: str, link: str, ancestors: set[tuple[int, int]], notes: _ListingNotes
+) -> Iterator[InputFile]:
     """Yield the files below a directory reached through `link`, sorted by path.
 
-    `above` identifies its ancestors, to detect symlink cycles.
+    `ancestors` has the device and inode of each ancestor, to detect symlink cycles.
     """
     problems = notes.problems
     try:
@@ -413,8 +415,8 @@ def _files_below(directory: str, link: str, above: set[tuple[int, int]], notes: 
             yield from _file(real, f"{link}/{entry.name}", status, notes)
             continue
         identity = (status.st_dev, status.st_ino)
-        if identity not in above:
-            yield from _files_below(real, f"{link}/{entry.name}", above | {identity}, notes)
+        if identity not in ancestors:
+            yield from _files_below(real, f"{link}/{entry.name}", ancestors | {identity}, notes)
 
 
 def _path_order(entry: os.DirEntry[str]) -> str:
@@ -481,7 +483,7 @@ def _list_remote(
 
 
 def _is_literal(url: str) -> bool:
-    """Return True if a URL that looks like a glob is a name. Some web servers reject every path with an asterisk."""
+    """Return True if a URL with wildcards exists literally. Some web servers reject every path with an asterisk."""
     try:
         return exists(url)
     except OSError as error:
@@ -492,7 +494,7 @@ def _is_literal(url: str) -> bool:
 
 
 def _is_in_bucket(url: str) -> bool:
-    """Return True for a URL in an existing bucket, where an empty directory cannot be told from a missing one."""
+    """Return True for a URL in an existing bucket, where an empty directory is indistinguishable from a missing one."""
     if not is_object_store(url) and scheme_of(url) != "oss":
         return False
     try:

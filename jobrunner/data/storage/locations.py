@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_SERVED = frozenset({"nfs", "nfs4", "cifs", "smb3"})
+_NETWORK_MOUNTS = frozenset({"nfs", "nfs4", "cifs", "smb3"})
 _FILES_MAX = 10_000  # Only this many of the largest files per HDFS are located; each costs a NameNode request.
 _CONNECT_S = 2.0
 _REQUESTS_MAX = 16  # Concurrent requests.
@@ -57,7 +57,7 @@ def locate_files(files: Sequence[PlannedInput]) -> dict[int, list[Extent]]:
 
 
 def _host_behind(mount: Mount, this_host: DataHost) -> DataHost | None:
-    if mount.kind in _SERVED:  # The source is server:/path or //server/share.
+    if mount.kind in _NETWORK_MOUNTS:  # The source is server:/path or //server/share.
         address = next(
             (option.removeprefix("addr=") for option in mount.options.split(",") if option.startswith("addr=")), ""
         )

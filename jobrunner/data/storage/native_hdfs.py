@@ -36,8 +36,8 @@ _ERRNOS = {
     "NSQuotaExceededException": errno.EDQUOT,
 }
 
-# A client's destructor waits for the client's threads, so it must never run in a fork. fsspec keeps file systems for
-# the life of a process too, but releases them in every fork.
+# Keeps all clients alive. A client's destructor waits for its threads, so it would hang in a forked child. fsspec's
+# instance cache does not suffice, because it is cleared after a fork.
 _clients: list[Any] = []
 
 
@@ -94,7 +94,7 @@ class NativeHdfs(BaseFileSystem):
         return entries
 
     def web_addresses(self) -> list[str]:
-        """Return the host and port of the HTTP server of each NameNode, as far as the configuration tells."""
+        """Return the host and port of the HTTP server of each NameNode, according to the configuration."""
         settings = self._configuration()
         name = "dfs.namenode.http-address"
         host = self.host or urlsplit(settings.get("fs.defaultFS", "")).netloc.partition(":")[0]

@@ -2,7 +2,7 @@
 
     store.stage(target, source) ──► write ──► StagedObject ──► release(staged): visible at its path    (or withdraw)
 
-`kind` determines how files are staged. A release is safe to repeat at any time, because the first one consumes the
+`kind` determines how files are staged. A release is safe to repeat at any time, because the first release consumes the
 source:
 
     multipart  an incomplete upload to the final path; a release completes it (S3)
@@ -152,7 +152,7 @@ def check_decodable(encoding: str | None, path: str) -> None:
 
 
 def is_denial(error: BaseException) -> bool:
-    """Return True for a lack of permission. aiohttp and Azure report it by a status, and gcsfs only by a text."""
+    """Return True for a permission error. aiohttp and Azure report it as a status code, and gcsfs only in a message."""
     status = getattr(error, "status", None) or getattr(error, "status_code", None)
     return isinstance(error, PermissionError) or status in (401, 403) or str(error).startswith("Forbidden")
 
@@ -183,7 +183,7 @@ def os_errors(path: str) -> Iterator[None]:
 
 
 def send_for(filesystem: AbstractFileSystem, path: str, call: Callable[[], T]) -> T:
-    """Make a call to a filesystem under the retry policy, unless the filesystem applies that to its own requests."""
+    """Call a filesystem under the retry policy, unless the filesystem already retries its own requests."""
     if getattr(filesystem, "has_retry_policy", False):
         return call()
     return send(filesystem.unstrip_protocol(path), call)
@@ -373,7 +373,7 @@ class ManifestStore:
 
 
 class DeferredSink:
-    """A sink that sends no request for a small file until `sync`, which the writer can leave to another thread."""
+    """A sink that buffers a small file until `sync`, so that all its requests can be sent from another thread."""
 
     def __init__(self, begin: Callable[[], ObjectSink]) -> None:
         self._begin = begin

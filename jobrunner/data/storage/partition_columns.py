@@ -3,8 +3,9 @@
 Values are strings unless `Csv.types` or the manifest of a jobrunner output declares a type. A column of the same name
 in the file takes precedence.
 
-Names are written in the one spelling that DuckDB, Polars, pyarrow, Spark and Ray all read: ASCII other than letters,
-digits and `-_.~` is percent-encoded, and all other characters stay as they are. Spark would decode those as Latin-1.
+Names are written in the only encoding that DuckDB, Polars, pyarrow, Spark and Ray all read: ASCII other than letters,
+digits and `-_.~` is percent-encoded, and all other characters stay as they are. Spark would decode escaped non-ASCII
+bytes as Latin-1.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""A cache of listings, probes and table snapshots, which lets the planning of a job request each early and only once.
+"""A cache of listings, probes and table snapshots, so that planning can prefetch them and requests each only once.
 
 Planning may use a snapshot that is no longer the latest, because the commit checks everything again. Commits never use
 this cache.
@@ -26,7 +26,7 @@ def sharing_results() -> Iterator[None]:
 
 
 def shared_result(key: Hashable, call: Callable[[], T]) -> T:
-    """Make a call. Within `sharing_results`, all calls with one key get the result or the error of the first."""
+    """Return `call()`. Within `sharing_results`, the result or error is cached by `key`."""
     first: BackgroundCall[T] = _calls.get({}).setdefault(key, BackgroundCall(call, is_deferred=True))
     return first.result()
 

@@ -3,7 +3,7 @@
     FileQueue     the next files of a task     [being read] [opened ahead] [opened ahead] [waiting] ...
     RemoteFile    the next pieces of a file    [being read] [requested] [requested] [queued] ...
 
-A format that knows what it will read says so with `expect`. Otherwise the window grows while reads are consecutive.
+A format can declare its future reads with `expect`. Otherwise the read-ahead window grows while reads are sequential.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from jobrunner.data.storage.traffic import REQUESTS_MAX, BackgroundCall
 from jobrunner.support.spec.plan_values import InputFile
 
 Span = tuple[int, int]  # The bytes [start, end).
-Prepare = Callable[["RemoteFile"], None]  # Tells a file what to expect. It runs in the background, and may read.
+Prepare = Callable[["RemoteFile"], None]  # Starts a file's prefetching. It runs in the background, and may read.
 
 SMALL_BYTES = 1 << 18  # The smallest size that is worth a request. A file of up to this size is always fetched whole.
-PIECE_BYTES = 2 << 20  # One connection transfers it in about the time that a request waits for its first byte.
+PIECE_BYTES = 2 << 20  # Chosen so that the transfer time of a piece is about equal to a request's latency.
 WINDOW_BYTES = 32 << 20  # The read-ahead limit for one file, or for all queued files together.
 BUDGET_BYTES = 48 << 20  # The read-ahead limit for all files of a process.
 
@@ -37,7 +37,7 @@ _DEPTH_STEP = 16  # Each file that is read in order raises the number of files o
 
 
 class _ByteBudget:
-    """The bytes of this process that were requested and are still held."""
+    """The number of bytes that this process has requested and not yet discarded."""
 
     def __init__(self) -> None:
         self.reset()
@@ -54,7 +54,7 @@ class _ByteBudget:
 class _Piece(msgspec.Struct, eq=False):
     start: int
     end: int
-    step: int = 0  # Reading a piece discards those of earlier steps.
+    step: int = 0  # See `RemoteFile.expect`. Reading a piece discards the pieces of earlier steps.
     is_streamed: bool = False  # The piece's step exceeds the window, so the piece is discarded once it has been read.
 
     @property
@@ -65,7 +65,7 @@ class _Piece(msgspec.Struct, eq=False):
 class RemoteFile(io.RawIOBase):
     """A seekable file whose reads may be short. Not thread-safe. `fetch` returns exactly the bytes of a span.
 
-    `range_end` is where consecutive reads will probably stop. Without `uses_threads`, nothing is requested ahead.
+    `range_end` is the offset at which sequential reads will probably stop. Prefetching requires `uses_threads`.
     """
 
     def __init__(self, fetch: Callable[[int, int], bytes], size: int, *, uses_threads: bool = True) -> None:
@@ -83,16 +83,16 @@ class RemoteFile(io.RawIOBase):
         self._is_guessing = True
 
     def keep(self, start: int, data: bytes) -> None:
-        """Hold some content, such as a footer, until the file is closed."""
+        """Cache the bytes at offset `start`, such as a footer, until the file is closed."""
         self._kept = (start, data)
 
     def keep_tail(self, count: int) -> None:
-        """Hold the last `count` bytes, unless the file is small enough to be fetched whole."""
+        """Fetch and cache the last `count` bytes, unless the file is small enough to be fetched whole."""
         if self.size > SMALL_BYTES and not self._kept[1]:
             self.keep(self.size - count, self._fetch(self.size - count, self.size))
 
     def expect(self, steps: Iterable[Sequence[Span]]) -> None:
-        """Request the spans that will be read. Steps are read in order, and the spans of one step in any order."""
+        """Prefetch groups of spans, called steps. The caller reads the steps in order, and their spans in any order."""
         if self.size <= SMALL_BYTES or len(self._kept[1]) == self.size:
             return
         requested = {(piece.start, piece.end): piece for piece in self._requested}
@@ -109,7 +109,7 @@ class RemoteFile(io.RawIOBase):
         self._request_ahead()
 
     def expect_start(self) -> None:
-        """Request the first piece of a consecutive read."""
+        """Prefetch the start of the file, for a sequential read."""
         self._guess(0, first_bytes=PIECE_BYTES)
         self._request_ahead()
 
@@ -192,7 +192,7 @@ class RemoteFile(io.RawIOBase):
         return piece.start, self._requested[piece].result()
 
     def _guess(self, start: int, *, first_bytes: int) -> None:
-        """Queue consecutive pieces that grow, so that a short look at a file transfers little."""
+        """Queue pieces for a sequential read. They start small and double, so that reading a header stays cheap."""
         self._discard(self._requested)
         self._queued.clear()
         self._window = first_bytes
@@ -229,7 +229,7 @@ def _pieces_of(spans: Sequence[Span], step: int) -> Iterator[_Piece]:
             for offset in range(start, end, PIECE_BYTES):
                 yield _Piece(offset, min(offset + PIECE_BYTES, end), step)
         return
-    # Spans that exceed the window are read side by side, as the columns of a large row group are.
+    # The spans exceed the window. Interleave their pieces, because the columns of a row group are read in lockstep.
     piece_bytes = max(_GAP_BYTES, min(PIECE_BYTES, WINDOW_BYTES // (2 * len(spans))))
     by_progress: list[tuple[float, int, int]] = []
     for start, end in spans:
@@ -249,7 +249,7 @@ def _joined(spans: Sequence[Span]) -> list[Span]:
 
 
 def remote_file_of(stream: object) -> RemoteFile | None:
-    """Return the remote file below any buffers of a stream."""
+    """Return the RemoteFile that a possibly buffered stream wraps, or None."""
     while hasattr(stream, "raw"):
         stream = stream.raw
     return stream if isinstance(stream, RemoteFile) else None
@@ -266,10 +266,10 @@ def borrowed_buffer(file: RemoteFile) -> Iterator[BinaryIO]:
 
 
 class FileQueue:
-    """A context in which `take_opened` finds these files, and opens their successors ahead. Thread-safe.
+    """A context manager that prefetches files in order, for `take_opened` to return. Thread-safe.
 
-    Nothing is requested before the first file is taken, and little while files are skipped: a user's function may read
-    few of those that it receives. Errors are raised only when the file is read.
+    Prefetching starts when the first file is taken, and slows down if files are skipped, because a user's function may
+    read only a few of its files. Errors are raised only when the file is read.
     """
 
     def __init__(self, files: dict[InputFile, Prepare], open_file: Callable[[InputFile], RemoteFile]) -> None:
@@ -337,14 +337,14 @@ def _prepared(file: RemoteFile, prepare: Prepare) -> RemoteFile:
         else:
             prepare(file)
     except Exception as error:
-        if getattr(error, "errno", None):  # Any other error recurs when the format reads the file, which explains it.
+        if getattr(error, "errno", None):  # Other errors recur, with a better message, when the format reads the file.
             raise
     file.seek(0)
     return file
 
 
 def take_opened(file: InputFile) -> RemoteFile | None:
-    """Return a file of a `FileQueue`, at most once. Raises OSError."""
+    """Take a prefetched file from any active `FileQueue`, or return None if none has it. Raises OSError."""
     for queue in list(_queues):
         if opened := queue.take(file):
             return opened
@@ -365,7 +365,7 @@ class TailCache:
         self._room = WINDOW_BYTES
 
     def __exit__(self, *_: object) -> None:
-        self.reset()  # Another thread's query then merely fetches its files again.
+        self.reset()  # This is harmless for a query in another thread, which fetches its files again.
 
     def add(self, file: InputFile, tail: bytes) -> None:
         if file.etag and len(tail) <= self._room:
@@ -373,7 +373,7 @@ class TailCache:
             self._contents[file.url, file.etag] = tail
 
     def get(self, file: InputFile) -> bytes:
-        """Return the last bytes of a file, which may be all or none of them."""
+        """Return the cached end of a file, which may be the whole file, or b"" if nothing is cached."""
         return self._contents.get((file.url, file.etag), b"")
 
 

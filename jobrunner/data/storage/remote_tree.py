@@ -59,7 +59,7 @@ class RemoteTree:
         path = self.path.rstrip("/")
         directory = {"name": path, "type": "directory"}
         if not self.has_prefixes:
-            return directory  # A file lists itself.
+            return directory  # If the path is a file, listing it returns that file.
         # A name with an extension is probably a file, so request its status concurrently with the listing.
         as_file = BackgroundCall(lambda: file_info(self.filesystem, path), is_deferred="." not in _base_name(directory))
         try:
@@ -90,7 +90,7 @@ class RemoteTree:
                     return self._candidates(directory, remaining)
                 return self._ls(directory)
             except ABSENT:
-                if directory != root and is_file_server(self._url):  # fsspec reports any error of FTP in this way.
+                if directory != root and is_file_server(self._url):  # fsspec reports any FTP error as a missing file.
                     raise
                 return []
 
@@ -159,7 +159,7 @@ class RemoteTree:
         return self._listed[directory, ""]
 
     def _list_on_file_server(self, path: str) -> list[Info]:
-        """FTP and SFTP servers list only directories, and do not follow links."""
+        """List a path on an FTP or SFTP server. These servers list only directories, and do not follow links."""
         entries = [self.filesystem.info(path or "/")]
         hidden = []
         if entries[0]["type"] == "directory":
@@ -174,7 +174,7 @@ class RemoteTree:
         return entries + hidden
 
     def _list_on_web_server(self, url: str) -> list[Info]:
-        """fsspec would treat every URL as an index page, and list its links."""
+        """List the links of an index page, or return a file's own entry. fsspec treats every URL as an index page."""
         info = file_info(self.filesystem, url)
         links = []
         if info["may_be_index"]:
@@ -187,13 +187,13 @@ class RemoteTree:
     # --- object stores -----------------------------------------------------------------------------------------------
 
     def _candidates(self, directory: str, parts: Sequence[str]) -> list[Info]:
-        """Return the entries of a directory that may match the first of the parts of a glob."""
+        """Return the entries of a directory that may match `parts[0]`, the next component of a glob."""
         prefix = _LITERAL.findall(parts[0])[0]
         takes_prefix = parts[0] == f"{prefix}*" and all(map(_EVERY_DIRECTORY.fullmatch, parts[1:-1]))
         return self._entries(directory, prefix, is_flat=takes_prefix or parts[0] == "**")
 
     def _entries(self, directory: str, prefix: str = "", *, is_flat: bool) -> list[Info]:
-        """Return at least the entries whose names have a prefix. With `is_flat`, also cache their descendants."""
+        """Return at least the entries whose names start with `prefix`. With `is_flat`, also cache their descendants."""
         for key in ((directory, ""), (directory, prefix)):
             if key in self._listed:
                 return self._listed[key]

@@ -2,7 +2,7 @@
 
     TEMPORARY_URL/jobrunner-result-CLUSTER-TIME-RANDOM/out
 
-Each output has its own parent directory, which also holds its staging. Nothing with another name is ever deleted.
+Each output has its own parent directory, which also contains its staging files. Only such directories are deleted.
 """
 
 import logging
@@ -42,7 +42,7 @@ def list_temporary_urls(root: str, cluster_id: str, *, before_ms: int) -> list[s
 
 
 def delete_temporary(url: str) -> None:
-    """Delete a temporary output, if it exists. An error only leaves it to the workers' next sweep."""
+    """Delete a temporary output, if it exists. Errors are only logged, because the workers' next sweep retries."""
     from jobrunner.data.storage.capabilities import open_store
 
     assert temporary_name(url), url

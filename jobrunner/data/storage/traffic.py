@@ -125,7 +125,7 @@ class BackgroundCall(Generic[T]):
             self._unfinished.release()
 
     def result(self) -> T:
-        """Wait for the result. This thread makes the call if none has begun it, so nested calls cannot deadlock."""
+        """Wait for the result. If the call has not started, run it in this thread, so nested calls cannot deadlock."""
         self.run()
         if self._unfinished.locked():
             with traffic.waiting(), self._unfinished:
@@ -142,7 +142,7 @@ class BackgroundCall(Generic[T]):
 
 
 def map_in_background(call: Callable[[Item], T], items: Iterable[Item]) -> Iterator[T]:
-    """Like `map`, with concurrent calls. An error or an interrupt does not wait for the others."""
+    """Like `map`, with concurrent calls. An error or an interrupt is raised without waiting for the other calls."""
     calls = deque[BackgroundCall[T]]()
     try:
         for item in items:
@@ -157,7 +157,7 @@ def map_in_background(call: Callable[[Item], T], items: Iterable[Item]) -> Itera
 
 
 class _RequestThreads:
-    """Daemon threads that end when idle. Those of ThreadPoolExecutor would delay Ctrl-C until their retries end."""
+    """A pool of daemon threads that exit when idle. ThreadPoolExecutor would delay Ctrl-C until all retries end."""
 
     def __init__(self) -> None:
         self.reset()

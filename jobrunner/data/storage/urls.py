@@ -28,7 +28,7 @@ _COMPRESSED = {
     ".snappy": "snappy",
     ".deflate": "deflate",
 }
-# The leader applies these to the errors of jobs, so they must take linear time.
+# The leader applies these patterns to arbitrary error messages, so they must match in linear time.
 _PASSWORD = re.compile(r"(?P<before>://[^/@:]*+):(?:[^/\s]*|[^/@]*)@")
 _NAME = re.compile(r"(?<![\w.-])[\w.-]++=")
 _PARAMETER = re.compile(rf"{_NAME.pattern}[^&#\s]*")

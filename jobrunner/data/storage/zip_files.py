@@ -16,7 +16,7 @@ class ZipMemberReader:
             if len(members) != 1:
                 raise ValueError(f"it holds {len(members)} files instead of one")
             self._member = archive.open(members[0].filename)
-        except (zipfile.BadZipFile, RuntimeError) as error:  # The latter is for a password or an unknown method.
+        except (zipfile.BadZipFile, RuntimeError) as error:  # RuntimeError: encrypted, or unsupported compression.
             raise ValueError(str(error)) from error
 
     def read(self, size: int) -> bytes:
