@@ -27,7 +27,7 @@ class MasterConfig(msgspec.Struct, frozen=True):
     member: MemberId
     members: dict[MemberId, tuple[int, str]]
     settings: Settings
-    slots: int = 1  # Only stored in backups, for the workers of a new group.
+    slots: int = 1  # Slots per worker. Used only in backups, so that a restored cluster can start its workers.
 
     @property
     def address(self) -> str:
@@ -94,7 +94,7 @@ def check_new_group(section: ClusterSection, masters: int) -> None:
 
 
 def check_same_rules(section: ClusterSection, recorded: GroupRules, record: Path) -> None:
-    """Raise SpecError if the settings contradict the rules in the file `record`, or are meaningless with them."""
+    """Raise SpecError if the settings conflict with the group's rules, which were read from the file `record`."""
     for key, configured, fixed in (
         ("consensus", section.consensus, recorded.protocol),
         ("commit_quorum", section.commit_quorum, recorded.commit_quorum),

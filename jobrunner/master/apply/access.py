@@ -1,8 +1,8 @@
 """Rules that track which workers can access a job's paths and each other, and that fail jobs no worker can finish.
 
 The masters make no assumptions about a host. A worker checks all of a job's paths before its first attempt of that job,
-and rechecks an attempt's paths after a storage error. It reports a denial for each inaccessible path. The attempt is
-not charged, and the worker is excluded from tasks that need the path (see state/jobs.py).
+and rechecks an attempt's paths after a storage error. It reports a denial for each inaccessible path. The attempt does
+not count as a task failure, and the worker is excluded from tasks that need the path (see state/jobs.py).
 
 A reader that cannot fetch map output is excluded from tasks that fetch. If two readers fail to reach the same source,
 or no reader would remain, the source is excluded from storing map output instead. The set of broken links only grows,
@@ -44,7 +44,7 @@ _CLEANUP = StageName(TaskKind.CLEANUP.value)
 
 
 def _inputs(job: JobRecord) -> tuple[InputPath, ...]:
-    """Return the job's input paths. If it reads no files, its whole input counts as one path."""
+    """Return the job's input paths. A job that reads no files has a single placeholder path."""
     if job.submit.rules.inputs:
         return job.submit.rules.inputs
     return (InputPath("its input", 0, 0, sum(stage.spec.tasks for stage in job.split_stages)),)
@@ -57,7 +57,7 @@ def _url_of(job: JobRecord, path: int) -> str:
 
 
 def checked_paths(job: JobRecord, kind: TaskKind) -> int:
-    """Return the paths that a worker checks before its first attempt of this kind.
+    """Return the bitmask of paths that a worker checks before its first attempt of this kind.
 
     Setup skips remote inputs because it runs without the job's code, which may provide their library or credentials.
     """
@@ -84,7 +84,7 @@ def paths_to_check(job: JobRecord, kind: TaskKind, session: SessionId, *, is_fir
 
 
 def _confirmed(job: JobRecord) -> int:
-    """Return the paths that at least one worker has accessed successfully."""
+    """Return the bitmask of paths that at least one worker has accessed successfully."""
     if any(stage.ends.get(EndCause.DONE) for stage in job.split_stages):
         return checked_paths(job, TaskKind.MAP)
     is_set_up = job.commit_stages[StageName(TaskKind.SETUP.value)].done
@@ -134,7 +134,7 @@ def same_requirement_until(job: JobRecord, stage: StageRecord, partition: int) -
 
 
 def others_may_differ(job: JobRecord, stage: StageRecord, partition: int) -> bool:
-    """Return whether later tasks of the stage may be allowed on workers that are excluded from this one."""
+    """Return whether a worker that is excluded from this task may be eligible for later tasks of the stage."""
     return bool(job.exclusions.denied) and same_requirement_until(job, stage, partition) < stage.spec.tasks
 
 
@@ -160,8 +160,8 @@ def open_requirements(job: JobRecord) -> Iterator[tuple[StageRecord, Requirement
 def _stages_to_move(job: JobRecord) -> set[StageName]:
     """Return the stages with output on an unreachable worker that some task will read.
 
-    That includes the input of tasks that run only because their own output moves. Otherwise a move could begin that no
-    worker can complete, be undone, and begin again forever.
+    Moving an output means rerunning its task, so the stages that such a task reads are included too. Otherwise a move
+    that no worker can complete could be started and cancelled in an endless loop.
     """
     moving = set[StageName]()
     for name, stage in reversed(job.stages.items()):
@@ -176,13 +176,13 @@ def eligible_workers(
 ) -> Iterator[SessionId]:
     """Yield the live workers that are large enough for a task and not known to violate its requirement.
 
-    A draining worker counts only while it is still running attempts of the job.
+    A draining worker is included only while it is still running attempts of the job.
     """
     resources = stage.spec.resources
-    # If a task fits no worker, the job waits for another one and reports that.
-    is_any_size = stage.spec.kind in COMMIT_KINDS or not fits_any(resources, state.assigned.shapes)
+    # Ignore size if the task fits no worker: the job is then not stranded, but waits for a larger worker.
+    ignores_size = stage.spec.kind in COMMIT_KINDS or not fits_any(resources, state.assigned.shapes)
     for id, session in state.sessions.live.items():
-        fits = session.slots if is_any_size else slots_for(resources, state.assigned.shape_of(id))
+        fits = session.slots if ignores_size else slots_for(resources, state.assigned.shape_of(id))
         if fits and job.exclusions.allows(id, needed, with_retries=False):
             running_jobs = (running.attempt.job for running in state.assigned.by_session.get(id, {}).values())
             if not state.sessions.is_draining(session) or job.submit.job in running_jobs:
@@ -267,9 +267,9 @@ def choose_unreachable(state: MasterState, job: JobRecord) -> None:
     readers = list(exclusions.cut_off.values())
     credible = (reader for reader in readers if len(reader.sources) <= sources_max)
     reports = Counter(source.id for reader in credible for source in reader.sources)
-    agreed = [source for source, count in reports.items() if count > 1]
+    reported_by_several = [source for source, count in reports.items() if count > 1]
     for_one_reader = ([source.id for source in reader.sources] for reader in readers[:SOURCES_MAX])
-    for choice in (agreed, [], *for_one_reader):
+    for choice in (reported_by_several, [], *for_one_reader):
         exclusions.unreachable = choice
         if unmet_requirement(state, job) is None:
             return
@@ -319,7 +319,7 @@ def stranded_timeout_ms(state: MasterState, job: JobRecord, needed: Requirement)
         return rules.commit_timeout_ms
     if job.phase in (JobPhase.FAILED, JobPhase.KILLED):
         if _has_begun(job.commit_stages[_CLEANUP]):
-            # Cleanup deletes the sentinel, so a retry is also denied if the report of a successful cleanup was lost.
+            # Cleanup deletes the sentinel. If it succeeded but its report was lost, every retry is denied access.
             return 0
         if not _has_begun(job.commit_stages[StageName(TaskKind.SETUP.value)]):
             return 0
@@ -439,7 +439,7 @@ def describe_requirement(job: JobRecord, needed: Requirement) -> str:
 
 
 def excluded_workers(job: JobRecord) -> tuple[ExcludedWorker, ...]:
-    """Return up to LISTED_MAX exclusions. Omit denials of a finished cleanup, which itself deletes the sentinel."""
+    """Return up to LISTED_MAX exclusions. Omit a finished cleanup's denials, since cleanup deletes the sentinel."""
     if not job.exclusions.has_any:
         return ()
     excluded = job.exclusions.denied.values()

@@ -9,8 +9,9 @@ Map output is stored on one worker's disk until all partitions that depend on it
     different                no                                All dependent tasks restart.
     different                yes                               The job fails: a user function is not deterministic.
 
-Meanwhile, readers keep what they have fetched and wait for the rest (see scheduling/lending.py). If the job has
-a checkpoint, they read lost output from there, and it is recomputed only if they report that copy as lost too.
+While lost output is recomputed, readers keep what they have fetched and wait for the rest (see scheduling/lending.py).
+If the job has a checkpoint, they read lost output from there, and it is recomputed only if they report that copy as
+lost too.
 
 A task may itself crash its worker, so each unannounced worker loss counts against the tasks that were running there.
 After two losses a task runs in isolation, and at `losses_max` it fails the job.
@@ -38,8 +39,9 @@ from jobrunner.support.error_text import first_few
 from jobrunner.support.ids import AttemptId, SessionId, Token
 
 _NAMED_MAX = 10  # Maximum number of workers listed in a message.
-# From this attempt on, every loss counts. The task itself may trigger SIGTERM, as under earlyoom, and in a cluster that
-# loses workers all the time, every loss looks like part of a mass loss.
+# Once a task has had this many attempts, no worker loss is excused. Otherwise it could be retried forever: it may
+# itself cause the SIGTERM of an announced loss (as under earlyoom), and in a cluster that constantly loses workers,
+# every loss looks like part of a mass loss.
 EXCUSED_ATTEMPTS_MAX = 100
 _WAITING_MAX = 512  # Limit on queued attempts that a lost worker may have started without reporting it.
 MASS_LOSS_MS = 10_000
@@ -118,17 +120,17 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
 
 
 def _fall_back_to_checkpoint(job: JobRecord, session: SessionId) -> None:
-    """Tell readers that a lost worker's outputs are now in the checkpoint only. Their tasks stay finished."""
+    """Redirect readers of a lost worker's outputs to the checkpoint. The tasks that wrote them stay finished."""
     for stage in job.stages.values():
         for partition in stage.outputs_at(session):
-            # Workers fetch only the locations that have changed, and would keep sending readers to the lost worker.
+            # Workers refresh only the locations marked as changed. Otherwise they would keep the old address.
             stage.note_change(partition)
 
 
 def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) -> Iterator[tuple[StageRecord, int]]:
     """Reopen the tasks whose output is on this worker and still needed. Yield each stage with its count."""
-    # A task that is being handed over is open, so the second loop would overlook it, although its copy has just lost
-    # its source. Cancelling the move makes it finished again, and it is then rerun like any other.
+    # First cancel the handovers from this worker, which have lost their source. That marks their tasks as finished
+    # again, so that the second loop, which sees only finished tasks, reruns them.
     for stage in job.stages.values():
         for partition in stage.recorded_at(session):
             if partition in stage.moving:
@@ -155,8 +157,8 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
     for assigned in (*ran.values(), *queued[:_WAITING_MAX]):
         task = assigned.attempt
         job = state.jobs[task.job]
-        # A queued attempt is not blamed, but it may have started unreported. Its empty entry stops the leader from
-        # queueing more tasks of the stage, so that the next loss has a known cause.
+        # The loss is not counted against a queued attempt, although it may have started without a report. Its empty
+        # list of losses disables prefetching for the stage, so that the next loss can be attributed.
         losses = job.losses.setdefault(task.stage, {}).setdefault(task.partition, [])
         if assigned.token in ran:
             _add_loss(losses, loss, losses_max=job.submit.rules.losses_max)
@@ -181,7 +183,7 @@ def _has_suspect(state: MasterState, attempts: Iterable[AssignedAttempt]) -> boo
 
 
 def _add_loss(losses: list[WorkerLoss], loss: WorkerLoss, *, losses_max: int) -> None:
-    """Append a loss. Keep the first `losses_max` losses, and up to as many of the latest ones that still count."""
+    """Append a loss. Keep the first `losses_max` losses, and up to `losses_max` of the latest unexcused losses."""
     later = [recorded for recorded in losses[losses_max:] if not recorded.is_excused]
     later.append(loss)
     losses[losses_max:] = later[-losses_max:]
@@ -216,8 +218,8 @@ def excuse_mass_loss(state: MasterState, interrupted: Collection[AssignedAttempt
 def _excuse(losses: list[WorkerLoss], *, independent: int, since_ms: int) -> None:
     """Excuse a task's recent losses, if enough of the recent independent losses did not involve the task."""
     recent = [position for position, loss in enumerate(losses) if loss.at_ms >= since_ms]
-    with_task = sum(losses[position].is_independent for position in recent)
-    if independent - with_task >= _INDEPENDENT_LOSSES_MIN:
+    involving_task = sum(losses[position].is_independent for position in recent)
+    if independent - involving_task >= _INDEPENDENT_LOSSES_MIN:
         for position in recent:
             losses[position] = replace(losses[position], is_excused=True)
 
@@ -241,20 +243,21 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
     """Handle map output that `reader` could not read, and now waits for.
 
     Missing or corrupt output is recomputed; repeated loss of the same output fails the job. If the output's worker is
-    unreachable, access.py decides whether to move the reader or the output. A reader that moves is not charged.
+    unreachable, access.py decides whether to move the reader or the output. Moving the reader does not count as a task
+    failure.
     """
     job = state.jobs.get(reader.job)
     if job is None or job.phase != JobPhase.RUNNING:
         return
-    broken: list[SessionId] = []  # Workers that the reader cannot use.
+    unusable_workers: list[SessionId] = []  # Workers that the reader cannot use.
     for attempt in lost:
-        stage = _stage_of_current(job, attempt)
+        stage = _stage_if_output_is_current(job, attempt)
         if stage is None:
             continue
         owner = SessionId(stage.owner[attempt.partition])
         # Output that is missing twice may mean that a different worker now listens at the owner's address.
         if kind == LossKind.UNREACHABLE or (kind == LossKind.MISSING and attempt.partition in stage.corruptions):
-            broken.append(owner)
+            unusable_workers.append(owner)
         if kind == LossKind.UNREACHABLE:
             continue
         _rerun(state, job, stage, [attempt.partition])
@@ -263,15 +266,15 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
         if _is_lost_too_often(state, job, stage, attempt, kind):
             return
     running = state.find_attempt(reader)
-    if running is None or not broken:
+    if running is None or not unusable_workers:
         return
-    access.cut_off(state, job, running.session, broken)
+    access.cut_off(state, job, running.session, unusable_workers)
     if not access.allows(job, job.stages[reader.stage], reader.partition, running.session):
         state.drop_attempt(running, EndCause.LOST_INPUT, f"map output was {kind}: {first_few(lost, 3)}")
     evacuate_unreachable(state, job)
 
 
-def _stage_of_current(job: JobRecord, attempt: AttemptId) -> StageRecord | None:
+def _stage_if_output_is_current(job: JobRecord, attempt: AttemptId) -> StageRecord | None:
     """Return an attempt's stage if its output is the task's current one, and is still needed."""
     stage = job.stages.get(attempt.stage)
     if stage is None or stage.spec.final or stage.state_of(attempt.partition) != TaskState.DONE:
@@ -289,7 +292,7 @@ def holders_of(state: MasterState, outputs: list[AttemptId]) -> list[SessionId]:
     holders: dict[SessionId, None] = {}
     for attempt in outputs:
         job = state.active.get(attempt.job)
-        if job is not None and (stage := _stage_of_current(job, attempt)) is not None:
+        if job is not None and (stage := _stage_if_output_is_current(job, attempt)) is not None:
             holders[SessionId(stage.owner[attempt.partition])] = None
     return [id for id in holders if id in state.sessions.live]
 
@@ -313,7 +316,7 @@ def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
 
 
 def movable_outputs(state: MasterState, session: SessionId) -> Iterator[tuple[JobRecord, StageRecord, list[int]]]:
-    """Yield the needed outputs that a draining worker can hand over. Those in a checkpoint need not move."""
+    """Yield the needed outputs that a draining worker can hand over. Checkpointed outputs need no handover."""
     for job in state.active.values():
         if job.submit.keeps is not WorkRetention.WORKERS or job.phase != JobPhase.RUNNING or not _can_move(state, job):
             continue
@@ -332,8 +335,8 @@ def _can_move(state: MasterState, job: JobRecord) -> bool:
 def hand_over(state: MasterState, session: SessionId) -> None:
     """Reopen the tasks whose output is on a draining worker. Their next attempts copy it: see `earlier_attempt`."""
     for job, stage, partitions in movable_outputs(state, session):
-        # Unlike `_rerun`, this leaves the tasks' inputs alone, since a copy needs none. The old owner stays recorded
-        # until the copy is accepted. Otherwise it would count as drained, and could leave with the only copy.
+        # Unlike `_rerun`, do not recompute the tasks' inputs, which copying does not need. The draining worker remains
+        # the owner until the copy is accepted. Otherwise it would appear drained and could exit with the only copy.
         _reopen(state, job, stage, partitions, event="output moving")
         stage.moving.update(dict.fromkeys(partitions))
         cause = f"{len(partitions)} outputs of {stage.spec.name} are copied to other workers"
@@ -350,8 +353,8 @@ def earlier_attempt(state: MasterState, stage: StageRecord, partition: int) -> E
 
 def copy_failed(state: MasterState, job: JobRecord, stage: StageRecord, partition: int) -> None:
     """Recompute the output of a moving task, if it is still needed."""
-    # A copy needs no input, so input that was lost meanwhile may not have been recomputed. The task is open already,
-    # but it goes through `_rerun` so that its parents are reopened too.
+    # Recomputing needs the task's input, which copying did not, and that input may have been lost. Although the task is
+    # already open, pass it through `_rerun`, which also reopens the upstream tasks.
     _cancel_move(state, job, stage, partition)
     _rerun(state, job, stage, job.needed_outputs(stage.spec.name, [partition]))
 

@@ -1,7 +1,8 @@
 """Retries: the rules that decide whether a task runs again after a failed attempt.
 
-A failed attempt reopens its task, which the scheduler then places like any other open task. A task is charged only for
-its own failures, and `failures_max` of them fail the job. For the attempts of a lost worker, see `lost_output.py`.
+A failed attempt reopens its task, which the scheduler then places like any other open task. Only failures that the task
+itself caused are counted ("charged"), and the job fails when a task reaches `failures_max`. For the attempts of a lost
+worker, see `lost_output.py`.
 """
 
 from jobrunner.master.apply import access, lost_output
@@ -26,13 +27,13 @@ def fail_attempt(
     partition = failure.attempt.partition
     running = state.assigned.by_token.get(failure.token)
     if running is None or running.session != reporter:
-        # A report is sent again if its response is lost, and must not charge the task twice.
+        # A worker resends its report if the response was lost. Do not count the failure twice.
         return Verdict.GONE
     state.end_running(job, stage, running, failure.cause)
     worker = state.describe_worker(reporter)
     session = state.sessions.live[reporter]
     job.add_attempt_event(failure.attempt, state.at_ms, failure.cause, worker=worker, cause=failure.message)
-    # Compare before recording this failure, which on a single worker would count as its own repetition.
+    # Check before recording this failure. With a single worker, it would otherwise match itself.
     is_permanent = failure.cause in FAILS_JOB or _is_repeated_failure(state, job, stage, reporter, failure)
     job.add_unsuccessful(
         AttemptInfo(
@@ -51,7 +52,7 @@ def fail_attempt(
             record=failure.record,
         )
     )
-    # A worker that lacks a mount must not use up the retries of a task that the others could run.
+    # A worker that lacks a mount must not use up the retries of a task that other workers could run.
     if access.deny(state, job, stage, failure.attempt, session, failure.denials):
         lost_output.evacuate_unreachable(state, job)
         return Verdict.ACCEPTED

@@ -163,7 +163,7 @@ def assign(state: MasterState, job: JobRecord, stage: StageRecord, placement: Pl
     partition = placement.partition
     session = placement.session
     size = size_at(task_resource_request(job, stage, partition, state.assigned.shapes), state.sessions.live[session])
-    if stage.spec.kind in COMMIT_KINDS:  # It needs no slot, so it fits any worker.
+    if stage.spec.kind in COMMIT_KINDS:  # A commit task needs no slot, so it fits any worker.
         size = ONE_SLOT
     if size is None or not access.allows(job, stage, partition, session):
         return False
@@ -211,7 +211,7 @@ def end_attempt(state: MasterState, reporter: SessionId, item: Ended) -> Verdict
     stage = job.stage(item.attempt.stage)
     if stage is None or not _was_assigned(stage, item):
         return Verdict.GONE
-    if item.traffic and item.token in state.assigned.by_token:  # A repeated report finds its attempt ended.
+    if item.traffic and item.token in state.assigned.by_token:  # Do not count a duplicate report twice.
         job.tally.traffic = add_traffic(job.tally.traffic, item.traffic)
     if isinstance(item, OutputResult):
         return _seal(state, job, stage, reporter, item)
@@ -241,15 +241,16 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
         if winner.token != item.token:
             _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
             return Verdict.LOST
-        # The winner repeats its report if the response was lost. LOST would make it delete the files to be published.
+        # The winner's worker resends its report if the response was lost. Responding with LOST would make it delete the
+        # files that are to be published.
         is_same = (winner.files, winner.input_digest) == (item.files, item.input_digest)
         if is_same:
             return Verdict.WON
         return Verdict.REFUSED
     if job.phase != JobPhase.RUNNING or not stage.spec.final:
         return Verdict.GONE
-    # A reducer that was cut off may report after one of its maps was rerun with different output. The other partitions
-    # read the new output, so accepting this one would lose or duplicate keys.
+    # A disconnected reducer may report after one of its maps was rerun with different output. The other partitions read
+    # the new output, so accepting this result would lose or duplicate keys.
     if not _input_is_current(job, stage, item):
         _reject_old_input(state, job, stage, item)
         return Verdict.LOST
@@ -267,7 +268,7 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
     running = _finish(state, job, stage, item)
     before = job.written.bytes
     job.add_written(item.files)
-    _note_run(state, job, stage, running, item, read=item.read_bytes, written=job.written.bytes - before)
+    _record_run_statistics(state, job, stage, running, item, read=item.read_bytes, written=job.written.bytes - before)
     _count(state, job, stage, reporter, item, is_rerun=job.is_counted)
     _check_tally(state, job, stage, item)
     return Verdict.WON
@@ -300,7 +301,7 @@ def _check_tally(
         return
     parents = {str(name): [edge.source for edge in other.spec.edges] for name, other in job.stages.items()}
     complete = {str(name) for name, other in job.stages.items() if other.complete}
-    if job.all_sealed():  # Lost output that no task needs is never recomputed.
+    if job.all_sealed():  # Treat all stages as complete, even those with lost output that is no longer needed.
         complete = set(parents)
     if text := job.tally.failed_calls_error(parents, complete, job.submit.max_error_rate):
         state.fail_job(job, JobError("bad_records", text))
@@ -379,7 +380,7 @@ def _record_output(
     is_counted = stage.owner[partition] > 0  # The task has produced output before, even if it was since discarded.
     running = _finish(state, job, stage, item)
     if isinstance(item, MapResult):
-        _note_run(state, job, stage, running, item, read=item.read_bytes, written=item.bytes)
+        _record_run_statistics(state, job, stage, running, item, read=item.read_bytes, written=item.bytes)
     stage.record_output(
         partition, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=item.digest, bytes=item.bytes
     )
@@ -415,13 +416,13 @@ def _end_commit_task(
         is_late = job.cleaned_up
     else:
         is_late = job.ended
-    is_forged = item.attempt.partition > 0  # A commit stage has one task.
-    if event is None or is_late or is_forged or stage.state_of(0) == TaskState.DONE:
+    is_invalid = item.attempt.partition > 0  # A commit stage has one task.
+    if event is None or is_late or is_invalid or stage.state_of(0) == TaskState.DONE:
         _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
         return Verdict.GONE
     running = _finish(state, job, stage, item)
-    _note_run(state, job, stage, running, item)
-    owner = SessionId(max(0, reporter))  # The column is unsigned.
+    _record_run_statistics(state, job, stage, running, item)
+    owner = SessionId(max(0, reporter))  # `stage.owner` is an unsigned array.
     stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=0, bytes=0)
     if item.outcome == CommitOutcome.REFUSED and job.error is None:
         job.error = JobError("commit_refused", item.detail, str(item.attempt.task), str(item.attempt))
@@ -468,7 +469,7 @@ def _finish(
     return finished
 
 
-def _note_run(
+def _record_run_statistics(
     state: MasterState,
     job: JobRecord,
     stage: StageRecord,

@@ -22,7 +22,7 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff]")  # ZooK
 
 
 class ExternalLockAddress(msgspec.Struct, frozen=True):
-    """A parsed lock service URL. `shown` omits the path and options. `hosts` are interchangeable."""
+    """A parsed lock service URL. `shown` is its display form, without the path and options."""
 
     kind: str
     shown: str

@@ -2,7 +2,8 @@
 
     PREFIX/.lock     a key acquired by the session, with flags that mark it as a lock
 
-`consul lock -n` uses the same key as a semaphore. That admits several holders, so a job never joins it.
+`consul lock -n` uses the same key as a semaphore. A semaphore allows several holders, so a job waits instead of joining
+it.
 """
 
 import contextlib

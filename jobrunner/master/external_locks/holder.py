@@ -78,7 +78,7 @@ class LockHolder:
         """Set the session and the locks to hold. `locks` must not be mutated afterwards."""
         self._wanted = session, locks
         self._changed.set()
-        if not self._thread.ident:  # Starting earlier would create a second session.
+        if not self._thread.ident:  # Start only now: without the session id, the thread would open a new session.
             self._thread.start()
 
     def stop(self) -> None:
@@ -123,7 +123,7 @@ class LockHolder:
         previous_problem = self._problem
         if isinstance(error, ExternalLockError):
             self._problem = f"which rejects the request: {error}"
-        elif not previous_problem:  # Keep the first reason, or hosts that fail in different ways would grow the log.
+        elif not previous_problem:  # Keep the first reason, because each new reason would add a log entry.
             self._problem = self._explain(error)
         if self._problem != previous_problem:
             logger.warning("%s: %s", self._address.shown, self._problem)

@@ -33,7 +33,7 @@ class BackupInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     index: int  # Last entry that the state contains.
     epoch: int
     made_ms: int  # Unix milliseconds.
-    # True if taken from the leader, so that it includes all acknowledged writes. False if read from a directory.
+    # True if the backup came from the leader and so has all acknowledged writes. False if it was read from disk.
     complete: bool
     masters: int
     slots: int  # Slots per worker.

@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 PATH = "/peer-status/"
 _RESPONSE_BYTES_MAX = 4096
 _POLL_S = 0.1
-_WAIT_FOR_ALL_PROBES = 4  # A new group waits this many probe timeouts for all its masters, before a majority suffices.
+_WAIT_FOR_ALL_PROBES = 4  # Probe timeouts for which a new group waits for all masters. After that, a majority suffices.
 _REMIND_S = 10.0
 
 
@@ -124,7 +124,7 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
     if not record.directory:
         record = BootstrapRecord(uuid.uuid4().hex)
         record.write(config.directory)
-    if record.heard:  # The process exited before writing its first log record.
+    if record.heard:  # A previous run decided to bootstrap, but exited before writing its first log record.
         return Admission.BOOTSTRAP
     others = {member: address for member, (_, address) in config.members.items() if member != config.member}
     peers: dict[MemberId, PeerStatus] = {}

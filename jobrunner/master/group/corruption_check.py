@@ -33,10 +33,10 @@ from jobrunner.support.encoding.big_integers import BigIntegerEncoder
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.ids import JobId, MemberId
 
-PART_ROWS = 2048  # Encoding them takes about a millisecond.
+PART_ROWS = 2048  # Encoding this many rows takes about a millisecond.
 _COLUMNS = ("state", "last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes")
 _BY_PARTITION = ("running", "earlier", "faults", "corruptions", "moving")
-# Cost of one item of each kind, where a row of a stage costs 1.
+# The cost of hashing one item of each type, relative to one task row of a stage.
 _CLUSTER_COST = 256
 _JOB_COST = 64
 _RECORD_COST = 64
@@ -73,17 +73,17 @@ def encode_part(state: MasterState, start: StateCursor, rows: int) -> tuple[byte
     budget = rows
     row = start.row
     for source in _sources(state, start.source):
-        done = 0
+        block_start = 0
         for block in _blocks(state, source):
-            while row < done + block.rows:
+            while row < block_start + block.rows:
                 if budget <= 0:
                     return b"".join(chunks), StateCursor(source, row)
-                first = row - done
+                first = row - block_start
                 count = min(block.rows - first, max(1, budget // block.cost))
                 chunks.append(_encoder.encode(block.values(first, first + count)))
                 budget -= count * block.cost
                 row += count
-            done += block.rows
+            block_start += block.rows
         row = 0
     return b"".join(chunks), START
 

@@ -52,7 +52,7 @@ class CorruptionMonitor:
 
     def applied(self, index: int, command: AnyCommand, state: MasterState) -> None:
         """Forward an applied entry to the check. Raises CorruptData if this master must stop."""
-        # The injected corruption is in the first part.
+        # The failpoint corrupts the first part of the state, so trigger it just before that part is hashed.
         if isinstance(command, HashState) and not command.source and not command.row:
             _inject_corruption(state)
         self._check.applied(index, command, state)

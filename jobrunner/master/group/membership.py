@@ -190,8 +190,8 @@ class GroupMembership:
     async def _check_quorum(self, change: Callable[[set[MemberId]], set[MemberId]], member: MemberId) -> None:
         """Raise QuorumAtRisk unless enough of the voters after the change are responsive.
 
-        Only responses received from now on count, because a master may have just died. Without a quorum, the group
-        could never commit again, not even to undo the change.
+        Earlier responses are ignored, because a master may have just died. Without a quorum, the group could never
+        commit again, not even to undo the change.
         """
         section = self._config.settings.raft
         commit_quorum = self._config.settings.cluster.commit_quorum
@@ -227,7 +227,7 @@ class GroupMembership:
     async def check_election_quorum(self) -> None:
         """Raise Refused if this leader can commit, but too few voters are responsive to elect a successor.
 
-        A transfer would fail, and each retry of it would block proposals for an election timeout.
+        A leadership transfer would fail, and each retry would block proposals for an election timeout.
         """
         section = self._config.settings.raft
         commit_quorum = self._config.settings.cluster.commit_quorum

@@ -23,7 +23,7 @@ from jobrunner.support.ids import MemberId
 
 logger = logging.getLogger(__name__)
 
-_KNOWN_DOWN_S = 0.5  # A master that is already down delays each status request by only this much.
+_KNOWN_DOWN_S = 0.5  # How long a status request waits for a master that is already known to be down.
 _MEMBER_BYTES_MAX = 65_536
 
 
@@ -40,7 +40,7 @@ def master_list(members: MemberList) -> MasterList:
 
 
 class Roster:
-    """The known masters. Calls `on_change` for each committed membership, and `on_removed` if this one is removed."""
+    """The known masters. Calls `on_change` for each committed membership, `on_removed` if this master is removed."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Roster:
         self._on_removed = on_removed
         # Recently removed members. They stay in `peers` for a while so that they learn of their removal.
         self._leaving: set[MemberId] = set()
-        self._belonged = False  # True if this master has been a member at any time since it started.
+        self._was_member = False  # True if this master has been a member at any time since it started.
         self._unknown_peers: dict[MemberId, tuple[str, int]] = {}  # Address, and number of connections.
         self._infos: dict[MemberId, MasterInfo] = {}  # Last known status of each master.
         self._probes: dict[MemberId, asyncio.Task[MasterInfo]] = {}  # Status requests in flight.
@@ -74,10 +74,10 @@ class Roster:
         if not members.committed or not members.voters:
             return
         is_member = self._config.member in self.peers
-        if self._belonged and not is_member:
+        if self._was_member and not is_member:
             logger.warning("this master was removed from the group: stopping")
             self._on_removed()
-        self._belonged |= is_member
+        self._was_member |= is_member
         masters = master_list(members)
         if masters != self.committed:
             self.committed = masters
@@ -178,7 +178,7 @@ class Roster:
         try:
             body = await fetch(self._http, peer.address, "/member", bytes_max=_MEMBER_BYTES_MAX, timeout_s=timeout_s)
             response = msgspec.json.decode(body, type=MasterInfo)
-            if response.member == member:  # Otherwise a new master listens at the address of a lost one.
+            if response.member == member:  # A different member may have taken over the address.
                 info = response
         except (JobrunnerError, msgspec.MsgspecError) as error:
             logger.debug("master %d: %s", peer.master_id, error)

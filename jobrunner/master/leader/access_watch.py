@@ -75,7 +75,7 @@ def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float)
             should_recheck = True
             pause_s = _RECHECK.pause_s(job.exclusions.network_retries)
         elif waited_s * 1000 >= access.stranded_timeout_ms(state, job, needed):
-            # Stop rechecking: on a hung mount the checks would overlap, so one would always be running.
+            # Let running rechecks finish, but start no more. On a hung mount they would overlap forever.
             if _is_retrying(job):
                 return None
             return GiveUp(job.submit.job, job.phase)

@@ -57,7 +57,7 @@ class LeaderLimits(msgspec.Struct, frozen=True):
     queue_max: int  # Prefetched attempts per slot.
     jobs_kept_max: int
     placements_max: int = 512
-    reconciled_max: int | None = None  # The maximum number of workers per tick, or None for no limit.
+    reconciled_max: int | None = None  # The maximum number of workers reconciled per tick, or None for no limit.
     instructions_max: int = 2048  # Per message to a worker, which must fit in a frame.
     gap_s: float = GAP_S
     slow_ms_min: float = SLOW_MS_MIN
@@ -99,7 +99,7 @@ class Controller:
 
     def __init__(self, epoch: Epoch, now: float, limits: LeaderLimits) -> None:
         self.epoch = epoch
-        self.has_backlog = False  # The last tick left changed workers for the next one, which should follow at once.
+        self.has_backlog = False  # Some changed workers are not reconciled yet, so the next tick is due at once.
         self.level = 1  # The highest log level that all masters support.
         self.leases = Leases(limits.ttl_s)
         self.lock_timers = LockTimers(limits.locks)
@@ -108,7 +108,7 @@ class Controller:
         self._limits = limits
         self._ticked_at = now
         self._proposed: set[str] = set()  # Keys of pending proposals.
-        self._is_recorded = False  # This master's election has been proposed for the cluster event log.
+        self._is_election_recorded = False  # This master's election has been proposed for the cluster event log.
         self._sessions_seen: tuple[AssignmentIndex, int] | None = None
         self._changed: dict[SessionId, None] = {}
         self._capacity = WorkerCapacity()
@@ -156,13 +156,13 @@ class Controller:
             ms = run_us / 1000 / len(tasks)
             self._ran_s[last.job] = self._ran_s.get(last.job, 0.0) + run_us / 1e6
             if not any(isinstance(item, AttemptFailure) for item in tasks):
-                usual = self._run_ms.get(key, ms)
-                self._run_ms[key] = update_median(usual, ms)
+                median_ms = self._run_ms.get(key, ms)
+                self._run_ms[key] = update_median(median_ms, ms)
                 if not any(isinstance(item, MapResult | OutputResult) and item.notes.is_reused for item in tasks):
-                    # Reused results are not recorded. Compared with them, every task that runs would be a straggler.
+                    # Skip reused results: they are so fast that every task that runs would look like a straggler.
                     self._stragglers.record(*key, ms)
-                if max(ms, usual) > LONG_MS:  # Shorter run times may be dominated by CPU contention.
-                    self.health.finished(session, ms / max(usual, 1.0), now)
+                if max(ms, median_ms) > LONG_MS:  # Shorter run times may be dominated by CPU contention.
+                    self.health.finished(session, ms / max(median_ms, 1.0), now)
         for item in items:
             if isinstance(item, AttemptFailure):
                 if item.cause in CHARGED and not item.denials:
@@ -205,7 +205,7 @@ class Controller:
 
     def tick(self, state: MasterState, now: float) -> tuple[list[Proposal], list[Instruct]]:
         """Return the commands to propose and the instructions to send."""
-        self._count_gap(now)
+        self._extend_deadlines_after_pause(now)
         self.rate_limits.inherit(state.active)
         self._track_sessions(state, now)
         self._changed |= self.health.changes(now)
@@ -222,7 +222,7 @@ class Controller:
         self._proposed.update(proposal.key for proposal in proposals)
         return proposals, instructs
 
-    def _count_gap(self, now: float) -> None:
+    def _extend_deadlines_after_pause(self, now: float) -> None:
         """Extend all deadlines by the time for which this process was paused.
 
         This must happen in the tick, which may be the first thing to run after the process resumes.
@@ -321,7 +321,7 @@ class Controller:
 
     @property
     def _may_assign(self) -> bool:
-        """False while the cached loads lack some assignments."""
+        """Whether the cached worker loads include all assignments, so that more tasks can be placed."""
         return "assign" not in self._proposed and not self.has_backlog
 
     def _hand_overs(self, state: MasterState, now: float) -> Iterator[Proposal]:
@@ -354,9 +354,9 @@ class Controller:
             yield Proposal("speculate", commands.Speculate(placements))
 
     def _movable(self, state: MasterState, next_job: JobRecord | None) -> list[Token]:
-        """Return attempts queued behind a long one, up to the number of free slots on other workers.
+        """Return attempts that are queued behind a long attempt, up to the number of free slots on other workers.
 
-        If `next_job` is due a slot, return all such attempts, so that they do not take the next free slot.
+        If the next free slot belongs to `next_job`, return all such attempts, so that they do not take that slot.
         """
         crowded = self._crowded.keys() & state.assigned.waiting.keys()
         if not crowded:
@@ -410,8 +410,8 @@ class Controller:
         return min(self._limits.queue_max, max(1, int(PREFETCH_MS / max(ms, 0.1))))
 
     def _housekeeping(self, state: MasterState, now: float) -> Iterator[Proposal]:
-        if self._limits.master and not self._is_recorded:
-            self._is_recorded = True
+        if self._limits.master and not self._is_election_recorded:
+            self._is_election_recorded = True
             yield Proposal("leads", commands.RecordEvent(self._limits.master, "became leader"))
         if self.level > state.level:
             yield Proposal("level", commands.RaiseLevel(self.level))

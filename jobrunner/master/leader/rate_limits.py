@@ -12,8 +12,8 @@ from jobrunner.engine.functions.rate_limit import HORIZON_S, SLICE_S, CallSchedu
 from jobrunner.protocol.worker import RESERVE_TIMEOUT_S, ReserveCalls
 from jobrunner.support.ids import JobId
 
-_FULL_S = 0.25  # A shorter backlog means only that several attempts asked at the same moment.
-_SHOWN_S = 2.0  # A job counts as throttled for this long after the reservation that had to wait.
+_THROTTLED_BACKLOG_S = 0.25  # A shorter backlog is a burst of simultaneous requests, not throttling.
+_THROTTLED_LINGER_S = 2.0  # A job is reported as throttled for this long after its last delayed reservation.
 
 
 class ThrottledPeriod(msgspec.Struct):
@@ -46,14 +46,16 @@ class RateLimits:
             if self._inherited is None or request.job in self._inherited:
                 schedule.free_at = self._elected_at + RESERVE_TIMEOUT_S + HORIZON_S + SLICE_S + interval_s(request.rate)
         reservation = schedule.reserve(request.rate, request.wanted, now)
-        if reservation.count < request.wanted or now + reservation.delay_s - schedule.idle_at > _FULL_S:
+        if reservation.count < request.wanted or now + reservation.delay_s - schedule.idle_at > _THROTTLED_BACKLOG_S:
             period = self.throttling(request.job, now)
             since_ms = period.since_ms if period else wall_ms
-            self._throttled[request.job] = ThrottledPeriod(request.rate, since_ms, now + reservation.delay_s + _SHOWN_S)
+            self._throttled[request.job] = ThrottledPeriod(
+                request.rate, since_ms, now + reservation.delay_s + _THROTTLED_LINGER_S
+            )
         return reservation
 
     def throttling(self, job: JobId, now: float) -> ThrottledPeriod | None:
-        """Return the current period in which a rate limit holds the job back, if any."""
+        """Return the job's current throttled period, or None if it is not throttled."""
         period = self._throttled.get(job)
         if period is not None and now < period.until:
             return period
@@ -63,7 +65,7 @@ class RateLimits:
         return {job for job in self._throttled if self.throttling(job, now)}
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Drop the schedules of all other jobs."""
+        """Drop the schedules of jobs that are not in `jobs`."""
         for job in [job for job in self._schedules if job not in jobs]:
             del self._schedules[job]
             self._throttled.pop(job, None)

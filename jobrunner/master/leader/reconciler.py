@@ -61,7 +61,7 @@ class WorkerReconciler(msgspec.Struct):
     forgotten: dict[JobId, int] = msgspec.field(default_factory=dict)
     # Queued attempts that the worker is asked to give back. The sequence number is 0 until the request is sent.
     reclaimed: dict[Token, int] = msgspec.field(default_factory=dict)
-    resized: dict[int, int] = msgspec.field(default_factory=dict)  # The latest number of slots of an elastic worker.
+    resized: dict[int, int] = msgspec.field(default_factory=dict)  # The last slot count sent to an elastic worker.
     unacked_heartbeats: int = 0
     # Number of heartbeats for which each attempt has been queued.
     waited: dict[Token, int] = msgspec.field(default_factory=dict)
@@ -110,8 +110,8 @@ class WorkerReconciler(msgspec.Struct):
     def reclaim(self, token: Token) -> bool:
         """Ask the worker to give back a queued attempt. Return False if it has been asked before.
 
-        Only the worker knows whether the attempt has started since its last heartbeat. If it has not, the next
-        heartbeat lacks it, and `drops` revokes it.
+        Only the worker knows whether the attempt has started since its last heartbeat. If it has not started, the
+        worker omits it from the next heartbeat, and `drops` then revokes it.
         """
         if token in self.reclaimed:
             return False

@@ -72,7 +72,7 @@ class NamedLock:
         return not owners
 
     def owner(self) -> str:
-        """Describe the holder of a lock that is not free, or else its failed holder, for display."""
+        """Describe the holder of an unavailable lock, or the failed holder that caused its lock delay."""
         if self.job is not None:
             return f"job {self.job}"
         for request in self.holders.values():

@@ -1,7 +1,7 @@
 """Session tables for workers and clients.
 
-A worker session belongs to one process of one worker directory. For both kinds, the leader tracks keepalives in memory,
-and only a log entry ends a session.
+A worker session belongs to one process of one worker directory. For both worker and client sessions, the leader tracks
+keepalives in memory, and only a log entry ends a session.
 
 Source: Burrows, The Chubby lock service, OSDI 2006, section 2.8.
 """

@@ -28,7 +28,7 @@ class SealedOutput(msgspec.Struct, frozen=True):
 
     attempt: int
     token: Token
-    session: SessionId  # Used only to locate the logs.
+    session: SessionId  # Used only to locate the attempt's logs.
     files: list[OutputFile]
     input_digest: int
 

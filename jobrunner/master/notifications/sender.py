@@ -68,7 +68,7 @@ class NotificationSender:
         uses_tls = any(sink.url.startswith("https:") for sink in self._sinks.values())
         context: ssl.SSLContext | bool = True
         if uses_tls:
-            context = await asyncio.to_thread(ssl.create_default_context)  # Reads many files.
+            context = await asyncio.to_thread(ssl.create_default_context)  # Blocks while it reads CA certificates.
         async with aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, ssl=context),
             cookie_jar=aiohttp.DummyCookieJar(),

@@ -45,7 +45,7 @@ def workers_to_avoid(
 
 
 class WideTask(msgspec.Struct, frozen=True):
-    """The task for which a worker is reserved. The worker gets no other task until this one fits."""
+    """The task for which a worker is reserved. The worker gets no other task until this task fits."""
 
     job: JobId
     stage: StageName
@@ -55,7 +55,7 @@ class WideTask(msgspec.Struct, frozen=True):
 class WorkerCapacity:
     """The schedulable workers and the slots that their attempts need. Commit tasks need none.
 
-    A placement is counted immediately; the count is overwritten from the state when the state changes.
+    A placement adds to a worker's load immediately. The load is refreshed whenever the replicated state changes.
     """
 
     def __init__(self) -> None:
@@ -167,7 +167,7 @@ class LeastLoadedWorkers:
                 if excess + 1 >= queued_max:
                     heappop(heap)
                 elif self.fills_one_by_one and excess >= 0:
-                    heap[0] = excess + 1, id  # It stays on top until it is popped.
+                    heap[0] = excess + 1, id  # Keep this worker on top of the heap until its queue is full.
                 else:
                     heapreplace(heap, (excess + 1, id))
         for entry in skipped:
@@ -268,7 +268,7 @@ class FittingWorkers:
             elif current != excess:
                 heapreplace(heap, (current, id))
             elif -excess < slots:
-                break  # The others have even fewer free slots.
+                break  # The remaining workers have no more free slots than this worker.
             elif milli_gpus > self._free_milli_gpus(id) or excludes(id):
                 skipped.append(heappop(heap))
             else:
@@ -334,7 +334,8 @@ class FittingWorkers:
 
     def _may_use_gpus(self, job: JobId, id: SessionId) -> bool:
         """Return whether a job is using a worker's GPUs, or may have been allocated some in this tick."""
-        # An overdue job must reserve the worker now. Otherwise the other job may get the GPU again before a slot frees.
+        # Exempt an overdue job that got nothing in this tick. Unless it reserves the worker now, the job that got the
+        # GPU may get it again.
         if id in self._milli_gpus and (job in self.served or not self._is_overdue(job)):
             return True
         assigned = self._state.assigned

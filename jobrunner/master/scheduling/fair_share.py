@@ -117,7 +117,7 @@ class SharingRules(msgspec.Struct, frozen=True):
         return max(1, int(share * slots))
 
 
-_SHARE_MIN = 0.01  # The share of a queue when the others add up to the whole cluster.
+_SHARE_MIN = 0.01  # The minimum default share, used when the configured shares add up to the whole cluster.
 _UNKNOWN_QUEUE = QueueRule(_SHARE_MIN)
 
 
@@ -164,7 +164,7 @@ class UsageHistory:
         return self.waits_since.get(job, inf) <= now - self.rules.aging_s
 
     def keep_only(self, jobs: Mapping[JobId, JobRecord]) -> None:
-        """Drop the records of all other jobs, users and queues."""
+        """Keep only the records of `jobs` and of their users and queues."""
         submits = [job.submit for job in jobs.values()]
         kept = {_ROOT} | {key for submit in submits for key in (submit.job, (submit.queue, submit.user), submit.queue)}
         self.used = {key: used for key, used in self.used.items() if key in kept}
@@ -183,7 +183,7 @@ class Claimant(msgspec.Struct, eq=False):
     slots: float
     slots_max: float
     weight: float
-    used: float  # Recent usage. For a job, it is bucketed: the number of hexadecimal digits in its seconds.
+    used: float  # Recent usage. For a job, it is on a coarse log scale (base 16), so that similar usages tie.
     job: OpenJob | None = None
     heap: list[tuple[Turn, "Claimant"]] = []  # The claimants that share its slots.
     reserved: int = 0  # The part of a queue's `slots_max` that is reserved for waiting tasks.
@@ -209,7 +209,7 @@ def _assigned_slots(job: JobRecord) -> int:
 def slots_left(*, used: float, limit: float) -> float:
     """Return how many slots the next task of a job or queue may take.
 
-    A sole task may exceed the limit; otherwise a task wider than the limit could never run.
+    The limit does not apply while no slot is in use. Otherwise a task wider than the limit could never run.
     """
     if not used:
         return inf
@@ -223,7 +223,7 @@ class SlotLimits:
         self._counts = counts
         self._rules = rules
         self._slots = slots
-        self.given = SlotCounts()  # Slots that are not in the state yet.
+        self.given = SlotCounts()  # Slots that were just allocated and are not in the replicated state yet.
 
     def allows(self, job: JobRecord, slots: int) -> bool:
         """Return whether the job may start an attempt that takes `slots` slots."""
@@ -314,7 +314,7 @@ class FairOrder:
         weight = PRIORITY_WEIGHTS[submit.priority]
         if self._once:
             slots_max = slots + 1
-        elif submit.slots_max:  # Queued attempts may get a slot at any time.
+        elif submit.slots_max:  # Include queued attempts, which may get a slot at any time.
             slots = _assigned_slots(open_job.job)
             slots_max = submit.slots_max
         used = int(self._usage.used.get(submit.job, 0.0) / self._factor)

@@ -26,14 +26,14 @@ from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.worker import HeldAttempt
 from jobrunner.support.ids import JobId, SessionId, StageName, Token
 
-_SKIPPED_MAX = 16  # Tasks skipped per stage and tick because they fit no worker with room.
+_SKIPPED_MAX = 16  # Tasks skipped per stage and tick because no worker has enough available slots.
 
 
 class _Lender(msgspec.Struct, frozen=True):
     """The slots of one worker's waiting attempts."""
 
     by_stage: Counter[tuple[JobId, StageName]]
-    credit: Counter[JobId]  # The slots that each job's attempts lend, less those that they borrow.
+    credit: Counter[JobId]  # For each job, the slots that its attempts lend minus the slots that they borrow.
 
 
 class SlotLending:
@@ -45,7 +45,7 @@ class SlotLending:
         self._lenders: dict[SessionId, _Lender] = {}
 
     def update(self, state: MasterState, session: SessionId, waiting: Mapping[Token, HeldAttempt]) -> None:
-        """Count a worker's slots again. `waiting` has the attempts that waited at its last heartbeat."""
+        """Recount a worker's lent slots. `waiting` holds the attempts that were waiting at its last heartbeat."""
         if not waiting and session not in self._lenders:
             return
         lender = _Lender(Counter(), Counter())
@@ -65,7 +65,7 @@ class SlotLending:
             self._lenders.pop(session, None)
 
     def follow(self, sessions: Container[SessionId]) -> None:
-        """Drop the records of all other workers."""
+        """Drop the records of workers that are not in `sessions`."""
         self._lenders = {id: lender for id, lender in self._lenders.items() if id in sessions}
 
     def place(
@@ -83,7 +83,7 @@ class SlotLending:
             credit = sum(lender.credit[job.submit.job] for lender in self._lenders.values())
             for stage in stages:
                 count = min(credit, count_max - len(placements))
-                if count <= 0:  # The credit is negative if borrowers have outlasted their lenders.
+                if count <= 0:  # The credit is negative if lenders stopped waiting while borrowers still run.
                     break
                 key = (job.submit.job, stage.spec.name)
                 # The placements of this tick are not applied yet, so their tasks still look open.
@@ -97,7 +97,7 @@ class SlotLending:
     def _place_tasks(
         self, state: MasterState, job: JobRecord, stage: StageRecord, tasks: list[int], *, slots_max: int
     ) -> Iterator[tuple[Placement, int]]:
-        """Yield placements with their slots. The last one may exceed `slots_max`, or a wide task would never run."""
+        """Yield placements and their slot counts. The last may exceed `slots_max`, so that wide tasks can run."""
         capacity = self._capacity
         available = self._available_slots((job.submit.job, stage.spec.name))
         skipped = 0
@@ -136,7 +136,7 @@ class SlotLending:
     def _choose(
         self, state: MasterState, job: JobRecord, stage: StageRecord, partition: int, available: dict[SessionId, int]
     ) -> tuple[SessionId, int] | None:
-        """Return a worker and the slots that the task takes there. Prefer one where it has not failed."""
+        """Return a worker and the slots that the task takes there. Prefer a worker where the task has not failed."""
         resources = task_resource_request(job, stage, partition, state.assigned.shapes)
         barred = unfit_workers(state, job, stage, partition, self._capacity)
         failed = self._failures.of(job.submit.job, stage.spec.name, partition)
@@ -153,6 +153,6 @@ class SlotLending:
 
 def _may_borrow(job: JobRecord, stage: StageRecord) -> bool:
     """Return whether a stage's open tasks recompute lost output, and would not have to wait themselves."""
-    # Readers may fill every slot of the cluster, and yet there is no deadlock: the earliest stage with lost output has
+    # Waiting readers cannot deadlock the cluster, even if they fill every slot. The earliest stage with lost output has
     # all its input, so its tasks can borrow those slots and finish.
     return stage.is_recorded and job.inputs_complete(stage) and job.may_lend()

@@ -27,7 +27,7 @@ from jobrunner.protocol.locations import SplitLocations, host_keys
 from jobrunner.support.ids import JobId, SessionId, StageName
 from jobrunner.support.spec.plan_values import DataHost
 
-_OUTPUTS_MAX = 10_000  # Larger stages are spread over many workers and too expensive to scan.
+_OUTPUTS_MAX = 10_000  # Locality is ignored above this many outputs, which are widely spread and expensive to scan.
 _Sources = tuple[JobId, tuple[StageName, ...]]  # The stages that shuffle into a task.
 
 
@@ -63,7 +63,7 @@ class InputLocator:
         return holder
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Drop the entries of all other jobs."""
+        """Drop the entries of jobs that are not in `jobs`."""
         self._holders = {key: holder for key, holder in self._holders.items() if key[0] in jobs}
         self._hosts.keep_only(jobs)
 
@@ -93,7 +93,7 @@ def _main_holder(sources: list[StageRecord]) -> SessionId:
 # Source: Dean and Ghemawat, MapReduce, OSDI 2004, section 3.4.
 
 WINDOW = 4_096
-_REOPENED_PART = 64  # The window is rebuilt once 1/64 of its size has been reopened.
+_REOPENED_DIVISOR = 64  # The window is rebuilt once the reopened maps amount to 1/64 of its size.
 _SKIPPED_MAX = 256  # Maps skipped per job and tick because they cannot run on any worker with capacity.
 Taken = tuple[int, SessionId, int]  # The partition, its worker, and the slots that it takes there.
 Failures = dict[int, set[SessionId]]  # The workers on which each map has failed.
@@ -107,7 +107,7 @@ class MapWindow:
         self._started = stage.started - stage.speculative_started
         self._open = stage.open_count
         self.by_host: dict[DataHost, list[int]] = {}
-        self.by_worker: dict[SessionId, list[list[int]]] | None = None  # The same lists; None when stale.
+        self.by_worker: dict[SessionId, list[list[int]]] | None = None  # The lists of `by_host`, or None if stale.
         for partition in reversed(stage.next_open(WINDOW)):
             for host in locations.of(partition):
                 self.by_host.setdefault(host, []).append(partition)
@@ -115,7 +115,7 @@ class MapWindow:
     def is_current(self, stage: StageRecord) -> bool:
         started = stage.started - stage.speculative_started - self._started
         reopened = stage.open_count - (self._open - started)
-        has_reopened = reopened * _REOPENED_PART >= min(WINDOW, stage.open_count)
+        has_reopened = reopened * _REOPENED_DIVISOR >= min(WINDOW, stage.open_count)
         return stage is self._stage and started < WINDOW // 2 and not has_reopened
 
 
@@ -159,7 +159,7 @@ class HostDirectory:
         return window.by_worker
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Drop the windows of all other jobs."""
+        """Drop the windows of jobs that are not in `jobs`."""
         self._windows = {key: window for key, window in self._windows.items() if key[0] in jobs}
 
 
@@ -191,7 +191,7 @@ class DataLocalMaps:
         ]
         heapify(self._free)
         self._retries = sorted(filter(self._is_open, failures), reverse=True)[-_SKIPPED_MAX:]
-        self._rest = self._in_order()
+        self._rest = self._open_maps_in_order()
         self._next = next(self._rest, None)
         self._skipped = 0
         self._blocked = range(0)  # Maps that are excluded from all workers with capacity.
@@ -218,7 +218,7 @@ class DataLocalMaps:
     def _is_open(self, partition: int) -> bool:
         return partition not in self._placed and self._stage.state_of(partition) == TaskState.OPEN
 
-    def _in_order(self) -> Iterator[int]:
+    def _open_maps_in_order(self) -> Iterator[int]:
         count = 0
         while more := self._stage.next_open(2 * count + 1)[count:]:
             count += len(more)
@@ -260,7 +260,7 @@ class DataLocalMaps:
                     _, worker, _ = taken
                     local = self._local_map(worker)
                     if local is not None:
-                        return local, worker, 1  # The map will be queued at that worker.
+                        return local, worker, 1  # Queue a data-local map at that worker instead.
                 if taken or (candidates is not None and not candidates):
                     return taken
                 if is_ordinary:

@@ -57,7 +57,7 @@ class FailureTracker:
         self._jobs: dict[JobId, dict[tuple[StageName, int], TaskFailures]] = {}
 
     def add(self, session: SessionId, attempt: AttemptId, now: float) -> None:
-        """Record a charged failure. From the second failure on, a commit task also backs off."""
+        """Record a failure that counts against the task. From the second failure on, a commit task backs off."""
         tasks = self._jobs.setdefault(attempt.job, {})
         if len(tasks) >= TASKS_MAX and (attempt.stage, attempt.partition) not in tasks:
             return
@@ -88,7 +88,7 @@ class FailureTracker:
         return {partition: failed.sessions for (name, partition), failed in tasks.items() if name == stage}
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Drop the records of all other jobs."""
+        """Drop the records of jobs that are not in `jobs`."""
         for job in [job for job in self._jobs if job not in jobs]:
             del self._jobs[job]
 
@@ -220,10 +220,10 @@ class Placer:
             elif tasks.stage is None:
                 order.dismiss()
             elif self._candidates_for(0):
-                may_prefetch = False  # The job's tasks failed on all workers with free slots, so it waits for another.
+                may_prefetch = False  # The job cannot use the free slots, so it waits for another worker.
                 order.dismiss()
             elif not (depth and may_prefetch):
-                self.waiting = job  # No job may prefetch ahead of this one, or no slot would ever become free.
+                self.waiting = job  # Stop here. If later jobs prefetched, no slot would become free for this job.
                 return
             elif self._place_many(job, tasks, depth, depth):
                 order.give()
@@ -298,8 +298,8 @@ class Placer:
     def _place_rest(self, job: JobRecord, tasks: OpenTasks, depth: int) -> None:
         """Allocate all remaining capacity to one job.
 
-        If that takes several log entries, each entry fills a few workers, so that not every worker needs a message
-        after every entry. If there are too few tasks to fill all workers, they are spread evenly.
+        If that takes several log entries, each entry fills a few workers, which reduces the number of workers to
+        instruct after each entry. If there are too few tasks to fill all workers, they are spread evenly.
         """
         assert tasks.stage is not None
         candidates = self._candidates_for(depth)
@@ -412,7 +412,7 @@ class Placer:
             return
         allowance = self._capacity_for_jobs()
         queues = list(state.setup_queues.items())
-        if allowance <= 0:  # A queue with no started job may still start one, up to a limit.
+        if allowance <= 0:  # A queue with no started job may still start its first job, up to a limit.
             begun = {setup_queue_of(state.jobs[id]) for id in (*state.begun, *set_ups)}
             queues = [(name, queue) for name, queue in queues if name not in begun]
             ready = len(self._watch.fresh) + len(set_ups)

@@ -42,13 +42,13 @@ class StragglerFinder:
         self._run_ms: dict[tuple[JobId, StageName], deque[float]] = {}
         self._medians: dict[tuple[JobId, StageName], float] = {}  # Cached medians of `_run_ms`.
         self._long: dict[SessionId, dict[Token, int]] = {}  # Run times of candidate stragglers.
-        self._slow: dict[Token, float] = {}  # Each straggler's run time as a multiple of the typical one.
+        self._stragglers: dict[Token, float] = {}  # Each straggler's run time divided by the typical run time.
         # Original attempts that are racing a speculative one, by worker.
         self._raced: dict[SessionId, dict[Token, AssignedAttempt]] = {}
 
     def __bool__(self) -> bool:
         """Return whether there are any stragglers."""
-        return bool(self._slow)
+        return bool(self._stragglers)
 
     def record(self, job: JobId, stage: StageName, run_ms: float) -> None:
         """Record the run time of a finished attempt."""
@@ -61,7 +61,7 @@ class StragglerFinder:
     def on_heartbeat(self, session: SessionId, held: Iterable[HeldAttempt]) -> None:
         """Record the run times in a heartbeat. The caller must then call `find_stragglers`."""
         for token in self._long.pop(session, ()):
-            self._slow.pop(token, None)
+            self._stragglers.pop(token, None)
         long = {attempt.token: attempt.run_ms for attempt in held if attempt.run_ms >= self._slow_ms_min}
         if long:
             self._long[session] = long
@@ -74,12 +74,12 @@ class StragglerFinder:
             if running is not None:
                 factor = self._slowdown(state, running, run_ms * max(1.0, slowdown))
             if factor >= SLOW_FACTOR:
-                self._slow[token] = factor
+                self._stragglers[token] = factor
             else:
-                self._slow.pop(token, None)
+                self._stragglers.pop(token, None)
 
     def _slowdown(self, state: MasterState, running: AssignedAttempt, run_ms: float) -> float:
-        """Return an attempt's run time as a multiple of the typical one, or 0.0 if it cannot be a straggler."""
+        """Return an attempt's run time divided by the typical run time, or 0.0 if it cannot be a straggler."""
         job, stage = state.records_of(running.attempt)
         partition = running.attempt.partition
         if partition in stage.speculative:
@@ -99,10 +99,10 @@ class StragglerFinder:
         """Drop the stragglers of these jobs until their workers' next heartbeats."""
         if not jobs:
             return
-        for token in list(self._slow):
+        for token in list(self._stragglers):
             running = state.assigned.by_token.get(token)
             if running is not None and running.attempt.job in jobs:
-                del self._slow[token]
+                del self._stragglers[token]
 
     def place(
         self,
@@ -117,10 +117,10 @@ class StragglerFinder:
         limits = SlotLimits(state.assigned.slots, rules, capacity.slots)
         budgets: dict[JobId, int] = {}
         placements: list[Placement] = []
-        for token in sorted(self._slow, key=lambda token: (-self._slow[token], token)):
+        for token in sorted(self._stragglers, key=lambda token: (-self._stragglers[token], token)):
             if not free or len(placements) >= placements_max:
                 break
-            del self._slow[token]  # If it is not placed now, its worker's next heartbeat adds it back.
+            del self._stragglers[token]  # If it is not placed now, its worker's next heartbeat adds it back.
             running = state.assigned.by_token.get(token)
             if running is None or running.size.milli_gpus:
                 continue
@@ -171,12 +171,12 @@ class StragglerFinder:
             self._raced.pop(session, None)
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Drop the run times of all other jobs."""
+        """Drop the run times of jobs that are not in `jobs`."""
         self._run_ms = {key: times for key, times in self._run_ms.items() if key[0] in jobs}
         self._medians.clear()
 
     def follow(self, sessions: Container[SessionId]) -> None:
-        """Drop the records of all other workers."""
+        """Drop the records of workers that are not in `sessions`."""
         for id in [id for id in self._long if id not in sessions]:
             self.on_heartbeat(id, ())
         self._raced = {id: raced for id, raced in self._raced.items() if id in sessions}

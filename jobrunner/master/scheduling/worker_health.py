@@ -80,7 +80,7 @@ class WorkerHealth:
         return changed
 
     def follow(self, sessions: Collection[SessionId]) -> None:
-        """Drop the records of all other workers, and lift exclusions that now exceed the limit."""
+        """Drop the records of workers that are not in `sessions`, and lift exclusions that now exceed the limit."""
         self._workers = len(sessions)
         self._records = {id: record for id, record in self._records.items() if id in sessions}
         self._reasons = {id: reason for id, reason in self._reasons.items() if id in sessions}
@@ -88,7 +88,7 @@ class WorkerHealth:
             self._end(id)
 
     def finished(self, session: SessionId, slowdown: float, now: float) -> None:
-        """Record an attempt's duration relative to the typical one."""
+        """Record a finished attempt. `slowdown` is its run time divided by the stage's typical run time."""
         record = self._records.setdefault(session, WorkerRecord())
         record.slowdown = min(SLOWDOWN_MAX, update_median(record.slowdown, slowdown))
         record.faults *= 1 - _FAILURE_DECAY

@@ -164,7 +164,7 @@ class RequestDispatcher:
                 capacity=message.capacity,
             )
         )
-        # A process that retries after a lost response has not sent a heartbeat yet.
+        # Renew the lease again, because a process that is retrying its registration sends no heartbeats yet.
         controller.leases.renew(session, self._master.now())
         times = self._master.settings.session
         heartbeat_ms = heartbeat_ms_of(times, len(self._master.state.sessions.live))
@@ -234,7 +234,7 @@ class RequestDispatcher:
         return Ack()
 
     async def _reserve_calls(self, message: worker_protocol.ReserveCalls) -> worker_protocol.CallsReserved:
-        await self._master.barrier()  # Otherwise a deposed leader would grant the same times as its successor.
+        await self._master.barrier()  # Otherwise a deposed leader and its successor could both grant calls.
         if message.job not in self._master.state.active:
             raise JobEnded(f"job {message.job} has ended")
         reservation = self._master.leading().rate_limits.reserve(message, self._master.now(), self._master.wall_ms())

@@ -14,8 +14,8 @@ entry. The log holds only the hashes. Each master then compares its files with i
 of active jobs, and deletes those of jobs that were cleaned up or never submitted. Jobs share no blobs, so deletion
 cannot race with submission.
 
-The blobs that a master lacks when its log has first caught up are its backlog. Until it has copied them, it is not
-ready and does not become a voter. Otherwise replacing the masters in turn could lose every copy.
+A master's backlog is the set of blobs that it lacks when its log first catches up. Until it has copied them, it is not
+ready and does not become a voter. Otherwise replacing the masters one after another could lose every copy.
 """
 
 import asyncio
@@ -59,11 +59,11 @@ logger = logging.getLogger(__name__)
 ORPHAN_S = 600.0  # The blobs of a job that is not submitted are deleted after this long without a request.
 
 _SWEEP_S = 1.0
-_BACKOFF = Backoff(first_s=1.0, max_s=60.0)  # After a failed copy.
+_BACKOFF = Backoff(first_s=1.0, max_s=60.0)  # Delay before a failed copy is retried.
 _POLL_S = 2.0  # A request for a copy waits this long before it is answered with 202.
 _TRANSFERS_MAX = 32  # Concurrent uploads and downloads that this master serves.
 _COPIES_MAX = 4  # Concurrent downloads from other masters.
-# After a blob is stored, as many bytes as it takes must remain free for the log, within these bounds.
+# After a blob is stored, free space equal to its size must remain for the log, clamped to these bounds.
 _RESERVE_BYTES_MIN = 64 << 20
 _RESERVE_BYTES_MAX = 1 << 30
 _REQUEST_BYTES_MAX = 1_024
@@ -74,7 +74,7 @@ _NO_SPACE = 507
 
 
 class _CopyFailures(msgspec.Struct, frozen=True):
-    """The failed copies of one blob."""
+    """The failed attempts to copy one blob."""
 
     count: int
     at: float  # The time of the last failure, which raised `error`.
@@ -113,9 +113,9 @@ class LargeBlobs:
         self._held: set[BlobId] = set()
         self._copies: dict[BlobId, asyncio.Task[None]] = {}
         self._failures: dict[BlobId, _CopyFailures] = {}
-        self._lost: set[BlobId] = set()  # Blobs of which no other voter has an intact copy. They are not awaited.
+        self._lost: set[BlobId] = set()  # Blobs that no other voter has intact. `awaited` excludes them.
         self._backlog: set[BlobId] | None = None  # None until the log has caught up.
-        self._may_copy = asyncio.Semaphore(_COPIES_MAX)
+        self._copy_semaphore = asyncio.Semaphore(_COPIES_MAX)
         self._transfers = 0
         self._receiving: list[tuple[JobId, int]] = []  # The job and the reserved bytes of each incoming blob.
         if os.path.isdir(self._root):
@@ -123,7 +123,7 @@ class LargeBlobs:
                 self._adopt(JobId(job))
 
     async def run(self) -> None:
-        """Keep the files in line with the state, until cancelled."""
+        """Reconcile the blob files with the replicated state periodically, until cancelled."""
         try:
             while True:
                 await asyncio.sleep(_SWEEP_S)
@@ -156,7 +156,7 @@ class LargeBlobs:
     def has_backlog(self, *, is_log_current: bool) -> bool:
         """Return whether this master may still lack a blob from before it caught up.
 
-        Later jobs do not count, or a master of a busy cluster might never become ready.
+        Blobs of later jobs are ignored. Otherwise a master in a busy cluster might never become ready.
         """
         if self._state() is not None:
             if self._backlog is not None:
@@ -235,7 +235,7 @@ class LargeBlobs:
         with self._transfer():
             try:
                 await self._store(blob, size, write)
-            except Refused:  # The disk is full. The client reads the reason only after it has sent everything.
+            except Refused:  # The disk is full. Drain the upload, since the client reads the error only afterwards.
                 while unread:
                     await asyncio.wait_for(read(min(unread, _SKIP_BYTES)), STALL_S)
                 raise
@@ -268,7 +268,7 @@ class LargeBlobs:
                 except JobrunnerError as error:
                     errors.append(error)
                 if len(statuses) >= quorum and (statuses.count(200) >= quorum or statuses[-1] == 202):
-                    break  # Do not wait for an unresponsive master. A copy continues without its request.
+                    break  # Do not wait for unresponsive masters. Cancelling a request does not stop the copy.
         finally:
             for task in calls:
                 task.cancel()
@@ -325,11 +325,11 @@ class LargeBlobs:
         try:
             await self._store(blob, 0, link)
         except Unavailable:
-            async with self._may_copy:
+            async with self._copy_semaphore:
                 await self._store(blob, size, lambda path: self._download(blob, size, path))
 
     async def _download(self, blob: BlobId, size: int, path: str) -> None:
-        """Download a blob from any other voter, or note that it is lost. Raises as `download` does."""
+        """Download a blob from any other voter, or mark it as lost. Raises the same errors as `download`."""
         others = self._others()
         random.shuffle(others)
         failure: JobrunnerError = Unavailable("there is no other master")
@@ -355,7 +355,7 @@ class LargeBlobs:
         return os.path.join(self._root, blob.job, blob.hash)
 
     def _adopt(self, job: JobId) -> None:
-        """Take over the files that an earlier process stored for a job."""
+        """Index the blobs that an earlier process stored for a job, and delete its temporary files."""
         self._used_at[job] = time.monotonic()
         for _, _, names in os.walk(os.path.join(self._root, job)):
             for name in names:

@@ -116,7 +116,7 @@ class LockRequests:
         return _to_response(await self._master.propose(_operation(message)))
 
     def _check_response_size(self, message: lock_protocol.OperationRequest, request: lock_protocol.Transact) -> None:
-        """Raise Refused if a transaction's response would not fit in a frame. This must precede applying it."""
+        """Raise Refused if a transaction's response would not fit in a frame. Call this before proposing it."""
         session = self._service.clients.live.get(message.client)
         if session is not None and message.sequence in session.responses:
             return

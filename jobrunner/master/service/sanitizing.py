@@ -1,4 +1,4 @@
-"""The one place where free text enters the replicated state: the leader passes every command through `sanitized`.
+"""Sanitization of free text for the replicated state. The leader passes every command through `sanitized`.
 
 Status, history, notifications, backups and the web UI all derive from that state, so none of them can show a masked
 secret or a terminal control character. Identifiers, such as the name of an output or a lock, are not changed.
@@ -74,7 +74,7 @@ def _result(item: Ended) -> Ended:
         message=sanitize(item.message),
         traceback=sanitize(item.traceback),
         tail=sanitize(item.tail),
-        record=mask_text(item.record),  # It is data, so it is escaped only for display.
+        record=mask_text(item.record),  # The record is user data, so it is escaped only when displayed.
         denials=tuple(replace(denial, reason=sanitize(denial.reason)) for denial in item.denials),
     )
 

@@ -113,7 +113,7 @@ def pass_failpoints(command: AnyCommand, result: object, state: MasterState) -> 
 logger = logging.getLogger(__name__)
 
 TICK_S = 0.05
-# A killed worker's process may remain visible briefly after its sockets close.
+# Delays between checks of a worker's process, which may remain visible briefly after its sockets close.
 _PROBES_S = (0.0, 0.02, 0.1, 0.5)
 _LEVEL_S = 1.0  # Time between checks of the other masters' log levels.
 _OVERDUE_MS = 1_000  # The minimum delay at which a heartbeat is overdue. Shorter delays are normal on a busy host.
@@ -158,15 +158,15 @@ class MasterServer:
         self.settings = config.settings
         self.state = MasterState()
         self._snapshots = SnapshotEncoder()
-        self._snapshot_buffer = bytearray()  # The driver has saved each snapshot before it asks for the next.
+        self._snapshot_buffer = bytearray()  # Safe to reuse: the driver saves each snapshot before requesting the next.
         self.stopped: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         self._config = config
         self._clock = SystemClock()
         self._loop = asyncio.get_running_loop()
         self._decoder = message_decoder(strict=True)
         self._requests = RequestDispatcher(self)
-        self._fresh = store.log.last_index == 1
-        self._joins = store.log.last_index == 0  # An empty directory: this master must join the group.
+        self._is_new_group = store.log.last_index == 1
+        self._must_join = store.log.last_index == 0  # An empty directory: this master must join the group.
         self._controller: Controller | None = None
         self._leader_address = ""
         self._epoch = 0
@@ -273,8 +273,8 @@ class MasterServer:
         if self.settings.web.listen:
             self._web_handler.begin()
         # In a new group all logs are equal, so one master campaigns immediately instead of waiting for a timeout.
-        await self._driver.start(campaign=self._fresh and self._config.master_id == 0)
-        self.membership.start(fresh=self._joins)
+        await self._driver.start(campaign=self._is_new_group and self._config.master_id == 0)
+        self.membership.start(fresh=self._must_join)
         self._start_task(self._large_blobs.run())
         self._timer = self._loop.call_later(TICK_S, self._on_timer)
         return address
@@ -295,7 +295,7 @@ class MasterServer:
         return self._driver.status().members.voters
 
     def _current_state(self) -> MasterState | None:
-        """Return the state, unless there is no leader to bring it up to date."""
+        """Return the state, or None if there is no leader and the state may therefore be stale."""
         if not self._leader_address:
             return None
         return self.state
@@ -356,7 +356,7 @@ class MasterServer:
         return result
 
     def snapshot(self) -> bytes | bytearray:
-        with gc_paused(freezes=False):  # A collection would traverse the encoder's temporary lists of all attempts.
+        with gc_paused(freezes=False):  # Garbage collection would scan the encoder's large temporary lists.
             return self._snapshots.encode(self.state, self._snapshot_buffer)
 
     def restore(self, data: bytes | bytearray) -> None:
@@ -389,7 +389,7 @@ class MasterServer:
         self.wake()
 
     async def _agree_on_level(self, controller: Controller) -> None:
-        """Raise the log level to ours once every master supports it.
+        """Raise the log level to this version's LEVEL once every master supports it.
 
         A new group need not wait, because all its masters have the same version.
         """
@@ -562,7 +562,7 @@ class MasterServer:
 
     async def token_generation(self, user: str) -> int:
         """Return the generation of a user's tokens from this master's local state. Raises Unavailable."""
-        is_personal = bool(user)  # A cookie from the cluster token has no user, and cannot be revoked.
+        is_personal = bool(user)  # A login cookie issued for the cluster token has no user and cannot be revoked.
         if is_personal and self.is_stale():
             raise Unavailable(
                 "this master is out of touch with a leader and may have missed a revocation, so it accepts no "
@@ -702,7 +702,7 @@ class MasterServer:
 
     async def cluster_info(self, after: int | None) -> ClusterInfo:
         infos = []
-        if after is None:  # Only the first page lists the masters, because querying one that is down is slow.
+        if after is None:  # Only the first page lists the masters, because querying a dead master is slow.
             infos = await self._roster.infos(self.own_info())
         jobs: dict[str, int] = dict(self.state.ended_counts)
         for job in self.state.active.values():

@@ -71,13 +71,13 @@ def _check_range(field: str, value: float, low: float, high: float) -> None:
         raise SpecError(f"{field} must be from {low} to {high}, not {value}")
 
 
-def _check_lengths(chars_max: int, texts: Mapping[str, str]) -> None:
-    for field, text in texts.items():
+def _check_lengths(chars_max: int, strings: Mapping[str, str]) -> None:
+    for field, text in strings.items():
         if len(text) > chars_max:
             raise SpecError(f"{field} must have at most {chars_max} characters, not {len(text)}")
 
 
-def _check_form(field: str, text: str, pattern: re.Pattern[str], expected: str) -> None:
+def _check_format(field: str, text: str, pattern: re.Pattern[str], expected: str) -> None:
     if not pattern.fullmatch(text):
         raise SpecError(f"{field} must be {expected}, not {text[:100]!r}")
 
@@ -94,7 +94,7 @@ def _check_amounts(field: str, amounts: msgspec.Struct) -> None:
 
 
 def _check_job(job: SubmitJob) -> None:
-    _check_form("job", job.job, _JOB_ID, "j- followed by 26 characters")
+    _check_format("job", job.job, _JOB_ID, "j- followed by 26 characters")
     _check_lengths(NAME_CHARS_MAX, {"name": job.name, "user": job.user, "queue": job.queue})
     _check_lengths(URL_CHARS_MAX, {"output": job.output, "output.external_lock": job.lock_service})
     _check_lengths(_ID_CHARS_MAX, {"plan": job.plan, "code": job.code})
@@ -113,7 +113,7 @@ def _check_job(job: SubmitJob) -> None:
         _check_amounts("resources", spec.resources)
     _check_range("the number of large blobs", len(job.large_blobs), 0, _LARGE_BLOBS_MAX)
     for large in job.large_blobs:
-        _check_form("blob", large.hash, HASH, "a SHA-256 hash")
+        _check_format("blob", large.hash, HASH, "a SHA-256 hash")
     for name, label in [*job.labels.items(), *job.operations.items()]:
         _check_lengths(NAME_CHARS_MAX, {"stage": name, "label": label})
     for path in job.rules.inputs:
@@ -143,7 +143,7 @@ def _check_chunk(chunk: PutBlob) -> None:
 
 def _check_master(master: AddMaster) -> None:
     _check_range("master", master.id, 0, _INT32_MAX)
-    _check_form("member", master.member, _MEMBER_ID, "32 hexadecimal digits")
+    _check_format("member", master.member, _MEMBER_ID, "32 hexadecimal digits")
     _check_lengths(NAME_CHARS_MAX, {"address": master.address})
     _, port = parse_host_port(master.address, "address")
     _check_range("the port of the address", port, 1, 65_535)

@@ -47,7 +47,7 @@ class EndSession(Command, frozen=True):
 
 
 class LeaveSession(EndSession, frozen=True):
-    """End the session of a worker that announced its shutdown. The loss is not charged to any task."""
+    """End the session of a worker that announced its shutdown. The loss counts against no task."""
 
 
 class PutChunk(Command, frozen=True):
@@ -110,7 +110,7 @@ class EndAttempts(Command, frozen=True):
 
 
 class DropAttempts(Command, frozen=True):
-    """Revoke attempts without charging their tasks."""
+    """Revoke attempts without counting them as task failures."""
 
     tokens: list[Token]
     cause: EndCause
@@ -176,7 +176,7 @@ class DrainWorkers(Command, frozen=True):
 
 
 class ResizeWorkers(Command, frozen=True):
-    """Set the slots of elastic workers. Each keeps at least those that are in use."""
+    """Set the slot counts of elastic workers. Slots that are in use are never removed."""
 
     slots: list[tuple[SessionId, int]]
 

@@ -93,7 +93,7 @@ _RETRACTED = (JobEvent.WITHDRAWN, JobEvent.WITHDRAWN_AFTER_KILL, JobEvent.PUBLIS
 
 def _ignored() -> frozenset[tuple[JobPhase, JobEvent]]:
     pairs: set[tuple[JobPhase, JobEvent]] = set()
-    # Several workers may set up the same job. Only the first result counts.
+    # Several workers may set up the same job. Only the first result is used.
     for phase in JobPhase:
         if phase is not JobPhase.QUEUED:
             pairs |= {(phase, JobEvent.SET_UP), (phase, JobEvent.SET_UP_REFUSED)}

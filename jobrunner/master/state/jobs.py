@@ -131,7 +131,7 @@ class JobEventLog(msgspec.Struct, array_like=True):
     erased: int = 0  # Number of events that `erase` has deleted.
 
     def add(self, event: HistoryEvent, *, kept_max: int) -> None:
-        """Add the event with the number `count + 1`. Events of the job itself, and those with a cause, are notable."""
+        """Add an event, whose number must be `count + 1`. Job-level events and events with a cause are notable."""
         self.count += 1
         events = self.ordinary
         if event.cause or not event.stage:
@@ -239,7 +239,7 @@ class JobRecord(msgspec.Struct):
     # For each output with tables, the narrowest schema that holds the values of all its sealed tables.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)
     has_mixed_schemas: bool = False  # Some sealed table has a narrower schema than its output.
-    is_counted: bool = False  # All partitions were sealed once, so any further result is that of a rerun.
+    is_counted: bool = False  # Every task is already in the tally, so any further result comes from a rerun.
     submitted_ms: int = 0  # On the masters' clock. `submit` has the client's timestamp.
     unsuccessful_count: int = 0  # Total number of attempts added to `unsuccessful`.
     written: OutputTotals = OutputTotals()  # Totals over all sealed partitions.
@@ -348,11 +348,11 @@ class JobRecord(msgspec.Struct):
 
     def dependents(self, name: StageName) -> list[StageRecord]:
         """Return the stages that depend on this stage's output, directly or transitively."""
-        depends = {name: None}
+        reachable = {name: None}
         for other, stage in self.stages.items():
-            if any(edge.source in depends for edge in stage.spec.edges):
-                depends[other] = None
-        return [self.stages[other] for other in depends if other != name]
+            if any(edge.source in reachable for edge in stage.spec.edges):
+                reachable[other] = None
+        return [self.stages[other] for other in reachable if other != name]
 
     def output_needed(self, name: StageName) -> bool:
         """Return whether an unfinished task may still read this stage's output."""
@@ -440,7 +440,7 @@ class JobRecord(msgspec.Struct):
         return all(self.stages[edge.source].complete for edge in stage.spec.edges)
 
     def may_start(self, stage: StageRecord) -> bool:
-        """Return whether a stage's tasks may be assigned: its input is complete, or all that was lost is being rerun.
+        """Return whether a stage's tasks may be assigned: its input is complete, or all lost parts are being rerun.
 
         The second case matters in a cluster that loses workers all the time, where the input may never be complete.
         """
@@ -454,7 +454,7 @@ class JobRecord(msgspec.Struct):
         return {self.submit.resources, *(spec.resources for spec in self.submit.stages)}
 
     def may_lend(self) -> bool:
-        """Return whether an attempt may wait for lost input, because its slots suit the tasks that recompute it."""
+        """Return whether an attempt that waits for lost input can lend its slots to the tasks that recompute it."""
         if len(self.requests()) > 1 or self.submit.resources.milli_gpus:  # A process keeps its GPUs until it exits.
             return False
         return not any(stage.memory for stage in self.stages.values() if stage.is_recorded)
@@ -514,7 +514,7 @@ class JobRecord(msgspec.Struct):
     def add_attempt_event(
         self, attempt: AttemptId, at_ms: int, description: str, *, worker: str = "", cause: str = ""
     ) -> None:
-        """Add an attempt event to the event history. With the attempt number NO_TASK, it is an event of the task."""
+        """Add an attempt event to the event history, or a task event if the attempt number is NO_TASK."""
         event = HistoryEvent(
             number=self.history.count + 1,
             at_ms=at_ms,

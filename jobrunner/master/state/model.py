@@ -98,7 +98,7 @@ class EndedTotals(msgspec.Struct, array_like=True):
             del self.names[next(iter(self.names))]
 
     def add_attempts(self, job: JobRecord) -> None:
-        """Add the attempts of a finished job, or those of an active job when called on a copy."""
+        """Add a job's attempts to the totals. For a job that is still active, call this only on a `copy`."""
         for stage in job.all_stages():
             if not stage.started:
                 continue
@@ -202,7 +202,7 @@ class AssignmentIndex:
         self.sessions_version += 1
 
     def resize(self, session: SessionId, slots: int) -> None:
-        """Change the number of a worker's slots. Only free ones may be removed."""
+        """Change a worker's slot count. Only free slots may be removed."""
         before, capacity = self._shape_of[session]
         if before:
             _decrease(self.shapes, (before, capacity), 1)
@@ -290,7 +290,7 @@ class AssignmentIndex:
             self.slots.add(next_submit, slots)
 
     def _hand_over_slots(self, waiting: OrderedDict[int, SubmitJob], submit: SubmitJob, slots: int) -> bool:
-        """Transfer the slots to the next attempt if job and size match, so no count changes. Otherwise return False."""
+        """Pass the slots directly to the next queued attempt if its job and size match. Return whether they did."""
         token = next(iter(waiting))
         if waiting[token].job != submit.job or self.by_token[token].size.slots != slots:
             return False
@@ -402,7 +402,7 @@ class MasterState:
         return job, stage
 
     def find_attempt(self, attempt: AttemptId) -> AssignedAttempt | None:
-        """Return an attempt of a stage that runs user functions, if it is assigned."""
+        """Return the record of a map or reduce attempt, or None if the attempt is not currently assigned."""
         job = self.active.get(attempt.job)
         if job is None or attempt.stage not in job.stages:
             return None
@@ -439,7 +439,7 @@ class MasterState:
     def drop_attempt(
         self, running: AssignedAttempt, cause: EndCause, reason: str, *, worker_id: int | None = None
     ) -> None:
-        """Revoke an attempt without charging its task. The leader will instruct the worker to stop it.
+        """Revoke an attempt without counting a task failure. The leader will instruct the worker to stop it.
 
         An attempt that never started is erased from the history, unless the task has a later attempt. `worker_id`
         identifies the worker if its session has already ended.

@@ -6,7 +6,7 @@ masters and workers only have to count slots and GPUs.
 An elastic worker is different: an external scheduler has reserved each of its slots for one task with a given request.
 
 An attempt that runs out of memory is retried with twice as much, up to the memory of the largest worker. Only a failure
-at that size is charged to the task.
+at that size counts as a task failure.
 
 All functions are deterministic, because every master must reach the same state.
 """
@@ -78,7 +78,7 @@ def task_resource_request(
     if stage.spec.kind in COMMIT_KINDS:
         return DEFAULT_REQUEST
     resources = stage.spec.resources
-    if partition in stage.moving:  # A copy does not call the stage's functions.
+    if partition in stage.moving:  # Copying output does not run the stage's functions.
         resources = job.submit.resources
     grown = stage.memory.get(partition, 0)
     if grown:
@@ -161,5 +161,5 @@ def describe_workers(shapes: Iterable[WorkerShape]) -> str:
     """Describe the capacity of the largest workers."""
     sizes = {ResourceRequest(total.milli_cpus, total.memory_bytes, 1000 * total.gpus): None for _, total in shapes}
     by_size = attrgetter("memory_bytes", "milli_cpus", "milli_gpus")
-    texts = [str(size) for size in sorted(sizes, key=by_size, reverse=True)[:_NAMED_MAX]]
-    return f"the workers have {'; '.join(texts)}"
+    descriptions = [str(size) for size in sorted(sizes, key=by_size, reverse=True)[:_NAMED_MAX]]
+    return f"the workers have {'; '.join(descriptions)}"

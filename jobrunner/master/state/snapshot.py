@@ -167,10 +167,10 @@ class SnapshotEncoder:
         self._encoded_jobs: dict[JobId, tuple[JobRecord, bytes]] = {}
 
     def encode(self, state: MasterState, buffer: bytearray | None = None) -> bytearray:
-        """Encode the state into `buffer` or a new one, which shares no memory with the state.
+        """Encode the state into `buffer`, or into a new buffer. The result shares no memory with the state.
 
-        This blocks the event loop, so data is written directly to the buffer without intermediate copies. Page faults
-        can double the time for a new buffer.
+        This blocks the event loop, so data is written directly to the buffer without intermediate copies. Reusing a
+        buffer avoids page faults, which can double the time.
         """
         self._encoded_jobs = {id: entry for id, entry in self._encoded_jobs.items() if state.jobs.get(id) is entry[0]}
         if buffer is None:

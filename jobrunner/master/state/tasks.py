@@ -62,7 +62,7 @@ TRANSITIONS: dict[tuple[TaskState, TaskEvent], TaskState] = {
 
 
 class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
-    """An attempt that is queued or running on a worker. A large cluster has so many that they dominate a snapshot."""
+    """An attempt that is queued or running on a worker. In a large cluster, these dominate the snapshot size."""
 
     attempt: AttemptId
     token: Token
@@ -91,14 +91,14 @@ _U32_MAX = (1 << 32) - 1
 
 
 class OutputIndex:
-    """Lookups on the outputs of a stage. Snapshots do not contain them, so they must never affect the state."""
+    """Indexes of a stage's outputs. They are not in snapshots, so their contents must never affect the state."""
 
     __slots__ = ("changes", "stored")
 
     def __init__(self) -> None:
         # For each worker, the tasks whose output it has stored at some time.
         self.stored: dict[SessionId, array[int]] = {}
-        self.changes = array("I")  # The task that each of the latest versions changed, oldest first.
+        self.changes = array("I")  # The task that changed in each recent version, oldest first.
 
     def add(self, owner: SessionId, partition: int) -> None:
         if owner not in self.stored:
@@ -130,7 +130,7 @@ class StageRecord(msgspec.Struct):
     running: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)
     speculative: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)
     reopened: list[int] = msgspec.field(default_factory=list)  # A heap. These tasks run before those without a row.
-    faults: dict[int, int] = msgspec.field(default_factory=dict)  # Failures that are charged to the task.
+    faults: dict[int, int] = msgspec.field(default_factory=dict)  # Failures that count toward `failures_max`.
     corruptions: dict[int, int] = msgspec.field(default_factory=dict)  # Times its output was corrupt or missing.
     ends: dict[str, int] = msgspec.field(default_factory=dict)  # Number of attempts by EndCause.
     started: int = 0
@@ -274,7 +274,7 @@ class StageRecord(msgspec.Struct):
         return self.last_attempt[partition] + 1
 
     def free_number(self, partition: int) -> None:
-        """Forget a task's last attempt, which never started, so that the next one gets its number and a new token."""
+        """Remove a task's last attempt, which never started, so that the next attempt reuses its number."""
         number = self.last_attempt[partition]
         if number == 0:
             self.last_token[partition] = 0
@@ -398,7 +398,7 @@ class StageRecord(msgspec.Struct):
         self.note_change(partition)
 
     def cancel_move(self, partition: int) -> None:
-        """Finish a moving task that has no attempt, and leave its output with its old owner."""
+        """Cancel a task's handover and mark it finished again at its old owner. It must have no running attempt."""
         self.move(partition, TaskEvent.FINISHED)
         self._count_output(SessionId(self.owner[partition]), 1)
         self.note_change(partition)
@@ -411,7 +411,7 @@ class StageRecord(msgspec.Struct):
         return [partition for partition in self.recorded_at(session) if self.state[partition] == TaskState.DONE]
 
     def recorded_at(self, session: SessionId) -> list[int]:
-        """Return the tasks whose recorded output is this worker's, in order, even if they have been reopened."""
+        """Return the tasks whose output is recorded at this worker, in order, including reopened tasks."""
         stored = sorted(set(self.index.stored.get(session, ())))
         return [partition for partition in stored if self.owner[partition] == session and self.done_token[partition]]
 

@@ -17,7 +17,7 @@ from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.ids import SessionId
 
-FAILURE_KEPT_MS = 900_000  # How long a failed job's workers are kept, for the sake of its logs and finished work.
+FAILURE_KEPT_MS = 900_000  # How long a failed job's workers are kept, to preserve its logs and finished work.
 
 
 def slot_demand(state: MasterState, now_ms: int) -> SlotDemand:

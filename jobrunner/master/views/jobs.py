@@ -77,8 +77,8 @@ def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
         finished = sum(stage.run_times)
         if finished < min(FINISHED_MIN, math.ceil(stage.spec.tasks / 2)):
             return None
-        usual_ms = stage.run_ms / finished
-        work_ms = usual_ms * (stage.open_count + len(stage.running) / 2) / slots
+        mean_ms = stage.run_ms / finished
+        work_ms = mean_ms * (stage.open_count + len(stage.running) / 2) / slots
         low += work_ms
         high += _SLOWDOWN_MAX * work_ms + _quantile_ms(stage.run_times, 0.75)  # The last task may run alone.
     return int(low), int(high)
@@ -471,7 +471,7 @@ def worker_page(
 
     `suspect` holds the sessions with overdue heartbeats. `avoided` maps avoided workers to the reason.
     """
-    by_name: dict[int, list[WorkerSession]] = {}  # A lost worker may have the id of a live one.
+    by_name: dict[int, list[WorkerSession]] = {}  # A lost worker and a live worker may share an id.
     for session in (*state.sessions.live.values(), *state.sessions.lost.values()):
         if after is None or session.name > after:
             by_name.setdefault(session.name, []).append(session)

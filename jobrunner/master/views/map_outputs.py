@@ -1,7 +1,7 @@
 """The locations of map outputs, as the leader serves them (see protocol/map_outputs.py).
 
 The cost of a request is proportional to the size of its response. A stage's whole table is encoded once, and reused
-until many of its rows have changed, because a worker that has read it then asks for the changes anyway.
+until many of its rows have changed, because a worker that receives an outdated table requests the later changes next.
 """
 
 import zlib
@@ -22,7 +22,7 @@ from jobrunner.support.ids import JobId, SessionId, StageName
 
 PART_BYTES = 131_072  # Larger parts cost more per byte, and one iteration of the event loop may send dozens.
 _ROW_BYTES = 80  # The typical size of a row, including the address of its worker.
-_CHANGES_KEPT = 64  # Encoded sets of changes per stage. After a loss, most workers ask for the same few.
+_CHANGES_KEPT = 64  # Cached change sets per stage. After a worker loss, most workers request the same sets.
 _STAGES_KEPT = 64
 _IS_DONE = bytes(value == TaskState.DONE for value in range(256))  # For bytes.translate.
 
@@ -88,16 +88,16 @@ class MapOutputsCache:
 
     def _is_outdated(self, whole: _EncodedLocationTable, stage: StageRecord) -> bool:
         changes = stage.version - whole.version
-        if len(whole.data) <= self._bytes_max:  # Encoding it again costs less than a second request from each worker.
+        if len(whole.data) <= self._bytes_max:  # Re-encoding a small table is cheaper than extra requests for changes.
             return changes > 0
         return changes > stage.changes_kept // 2
 
     def _changes(
         self, state: MasterState, job: JobRecord, cache: _StageCache, known: int
     ) -> _EncodedLocationTable | None:
-        """Encode the next changes after version `known`. Return None if the stage does not remember them."""
+        """Encode the next changes after version `known`. Return None if the stage no longer retains them."""
         stage = cache.stage
-        # Long runs of changes are cut at the same versions for all workers, which then share the encodings.
+        # Split long sequences of changes at fixed versions, so that all workers share the cached encodings.
         version = min(stage.version, known - known % self._changes_max + self._changes_max)
         encoded = cache.changes.get(known)
         if encoded is not None and encoded.version == version:

@@ -24,7 +24,7 @@ from jobrunner.support.system.clock import rfc3339
 
 SCANNED_MAX = 2_000  # Tasks scanned per GetAttempts request.
 _ATTEMPTS_MAX = 250
-# A group of attempts that must stay on one page, preceded by the cursor that follows the group.
+# A pair of the cursor after a group of attempts, and the group itself, which must stay on one page.
 _AttemptGroup = tuple[str, list[AttemptInfo]]
 
 

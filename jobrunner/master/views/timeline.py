@@ -1,4 +1,4 @@
-"""The timeline of a job, for the rules in protocol/advice.py. A large job is sampled, to spare the event loop."""
+"""The timeline of a job, for protocol/advice.py. Large jobs are sampled to avoid blocking the event loop."""
 
 from collections.abc import Iterator
 

@@ -87,15 +87,15 @@ def wait_reason(
                     return WaitReason("a slot: none is reserved yet", since_ms)
                 return WaitReason(f"a worker with {resources} for each task", since_ms, describe_workers(shapes))
             if resources != DEFAULT_REQUEST and needs_extra_resources(job, shapes):
-                resource = _capacity_for(job, resources)
-    resource = _whole_worker_for(job) or resource
+                resource = _describe_capacity(job, resources)
+    resource = _describe_isolated_task(job) or resource
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
         if job.exclusions.has_any:
-            resource = f"{resource or _slot_of(job)} on a worker that is not excluded"
+            resource = f"{resource or _describe_slot(job)} on a worker that is not excluded"
         if resource:
             return _blocked_by_jobs(state, resource, since_ms)
-        return _blocked_by_jobs(state, _slot_of(job), since_ms, queue=_full_queue(state, job))
-    return WaitReason(_progress(job, resource or _slot_of(job), workers or {}))
+        return _blocked_by_jobs(state, _describe_slot(job), since_ms, queue=_full_queue(state, job))
+    return WaitReason(_progress(job, resource or _describe_slot(job), workers or {}))
 
 
 def with_wait_reason(status: JobStatus, reason: WaitReason) -> JobStatus:
@@ -115,7 +115,7 @@ def without_quorum(status: JobStatus) -> JobStatus:
 
 
 def with_throttling(status: JobStatus, throttling: ThrottledPeriod | None) -> JobStatus:
-    """Return the status with a rate limit as its wait reason, if one holds back the running attempts."""
+    """Return the status with the rate limit as its wait reason, if the job's running attempts are throttled."""
     if throttling is None or status.waiting_since is not None or not any(stage.running for stage in status.stages):
         return status
     text = f"its rate limit of {throttling.rate:g} call{'s' if throttling.rate != 1 else ''} per second"
@@ -198,18 +198,18 @@ def _wants_slots(job: JobRecord) -> bool:
     return any(stage.running or (job.may_start(stage) and stage.open_count) for stage in job.stages.values())
 
 
-def _slot_of(job: JobRecord) -> str:
+def _describe_slot(job: JobRecord) -> str:
     if job.submit.queue == DEFAULT_QUEUE:
         return "a slot"
     return f"a slot of queue {job.submit.queue}"
 
 
-def _capacity_for(job: JobRecord, resources: ResourceRequest) -> str:
+def _describe_capacity(job: JobRecord, resources: ResourceRequest) -> str:
     queue = "" if job.submit.queue == DEFAULT_QUEUE else f"in queue {job.submit.queue} and "
     return f"capacity for {resources} {queue}at one worker"
 
 
-def _whole_worker_for(job: JobRecord) -> str:
+def _describe_isolated_task(job: JobRecord) -> str:
     """Describe an open task that must run alone on a worker, or return ""."""
     for name, stage in job.stages.items():
         for partition in islice(job.losses.get(name, ()), _SCANNED_MAX):
@@ -219,7 +219,7 @@ def _whole_worker_for(job: JobRecord) -> str:
 
 
 def _full_queue(state: MasterState, job: JobRecord) -> str:
-    """Return the job's queue if the job waits although slots are free, so the queue is at its limit. Else return ""."""
+    """Return the queue of a waiting job if slots are free, which implies that the queue is at its limit, or ""."""
     queues = state.assigned.slots.queues
     if job.submit.queue in queues and sum(queues.values()) < state.assigned.slots_total:
         return job.submit.queue
@@ -239,9 +239,9 @@ def _blocked_by_jobs(state: MasterState, text: str, since_ms: int, *, queue: str
 def _lost_input(job: JobRecord, stage: StageRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
     """Describe the lost or unreachable input that a stage's attempts need, or return "" if there is none."""
     lost = {maps.spec.name: maps.spec.tasks - maps.done for maps in job.parents(stage) if maps.is_recorded}
-    texts = [f"{count} of the outputs of {name}" for name, count in lost.items() if count]
-    if texts:
-        return f", waiting for {' and '.join(texts)} to be recomputed"
+    descriptions = [f"{count} of the outputs of {name}" for name, count in lost.items() if count]
+    if descriptions:
+        return f", waiting for {' and '.join(descriptions)} to be recomputed"
     for running in islice(stage.running.values(), _SCANNED_MAX):
         if running.session in workers and running.token in workers[running.session].waiting:
             return ", waiting for input that could not be fetched yet"
