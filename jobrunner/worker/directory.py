@@ -200,17 +200,17 @@ def drop_job(directory: Directory, job: JobId, blobs: list[Hash]) -> list[str]:
         # Side files and temporary files are prefixed with the hash.
         names = os.listdir(directory.below("blobs"))
         paths += [directory.below("blobs", name) for name in names if name.partition(".")[0] in blobs]
-    expired = []
+    to_delete = []
     for path in paths:
         trash = directory.below("trash", uuid.uuid4().hex)
         try:
             os.rename(path, trash)
         except OSError:
             if os.path.lexists(path):
-                expired.append(path)
+                to_delete.append(path)
         else:
-            expired.append(trash)
-    return expired
+            to_delete.append(trash)
+    return to_delete
 
 
 def delete_leftovers(directory: Directory) -> None:
@@ -219,7 +219,7 @@ def delete_leftovers(directory: Directory) -> None:
     Blobs are deleted too, because this agent does not know their jobs and could never evict them.
     """
     for folder in ("responses", "blobs", "scratch", "trash"):
-        empty_directory(directory.below(folder))  # On a full disk, a deleted directory could not be recreated.
+        empty_directory(directory.below(folder))  # Keep the folder: recreating it could fail on a full disk.
         make_directories(directory.below(folder), levels=1)
 
 
@@ -244,7 +244,7 @@ class AgentConfig(msgspec.Struct, frozen=True):
     advertised_host: str = ""  # The host that peers connect to. Defaults to the bound address.
     advertised_port: int = 0  # Defaults to the bound port.
     ignore_interrupt: bool = False  # The parent process handles Ctrl-C and stops this worker.
-    # Where to keep finished work, instead of worker-N/finished/. The first is on the file system of `directory`.
+    # Directories for finished work, instead of worker-N/finished/. The first shares a file system with `directory`.
     finished: tuple[str, ...] = ()
 
 
@@ -302,8 +302,8 @@ class Janitor:
             self._due.clear()
             paths = self._paths
             self._paths = []
-            prunes = time.monotonic() >= self._prune_at
-            if prunes:
+            should_prune = time.monotonic() >= self._prune_at
+            if should_prune:
                 self._prune_at = time.monotonic() + _PERIOD_S
             left = await asyncio.to_thread(_remove_all, [*paths, *stuck])
             for path in set(left).difference(stuck):
@@ -312,7 +312,7 @@ class Janitor:
             with contextlib.suppress(OSError):
                 # Do not prune logs for space while pending deletions will free some.
                 running = None if self._paths else self._running()
-                await asyncio.to_thread(self._prune, running, finished_work=prunes)
+                await asyncio.to_thread(self._prune, running, finished_work=should_prune)
 
     def _prune(self, running: set[JobId] | None, *, finished_work: bool) -> None:
         for root in self._finished:

@@ -138,7 +138,7 @@ def read_log(cluster_dir: str, attempt: AttemptId, *, stream: str, offset: int, 
 def prune_logs(cluster_dir: str, jobs_max: int, running: Container[str] | None = None) -> None:
     """Delete the logs of all but the newest jobs. Job ids sort by time. Safe to run concurrently in several agents.
 
-    If `running` is given, also delete the logs of other jobs when they fill the disk. Raises OSError.
+    If `running` is given, also delete the logs of jobs outside it if the disk is nearly full. Raises OSError.
     """
     jobs = os.path.join(cluster_dir, "jobs")
     try:

@@ -1,4 +1,4 @@
-"""Worker resources: CPUs, memory and GPUs. A cluster's workers on the same host divide them among themselves."""
+"""Worker resources: CPUs, memory and GPUs. Workers of one cluster on the same host split the host's resources."""
 
 import os
 import re

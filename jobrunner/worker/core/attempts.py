@@ -66,11 +66,11 @@ class AttemptTable:
         self._sequence_last = 0  # The last accepted Instruct. Exceeds `sequence` if there is a gap.
         self.token_peak = Token(0)
         self._attempts: dict[Token, LocalAttempt] = {}
-        # Heaps of (position, token): True for user code, False for commit tasks. The position is normally the token.
+        # Heaps of (position, token), keyed by whether the attempts run user code. The position is normally the token.
         self._ready: dict[bool, list[tuple[Token, Token]]] = {True: [], False: []}
         self._ended: set[Token] = set()  # Attempts awaiting a verdict.
         self._slots: dict[int, Slot] = {}
-        self._slot_last = 0
+        self._last_slot_number = 0
         self._now: float | None = None
 
     # --- from the masters --------------------------------------------------------------------------------------------
@@ -112,7 +112,7 @@ class AttemptTable:
             elif isinstance(item, worker_protocol.Stop):
                 actions += self._withdraw(item.token, f"stopped: {item.cause}")
             elif isinstance(item, worker_protocol.Reclaim):
-                actions += self._give_back(item.token)
+                actions += self._reclaim(item.token)
             elif isinstance(item, worker_protocol.Resize):
                 actions += self._resize(item.slots)
             else:
@@ -170,9 +170,9 @@ class AttemptTable:
         return self._fill_slots()
 
     def expect(self, owner: JobId, count: int) -> list[Action]:
-        """Start free slots for up to `count` expected maps, unless the owner already has a slot."""
+        """Start up to `count` slots ahead of a job's map attempts, unless the job already has a slot."""
         if not self.session:
-            # The worker registers again only after all slots have exited, and nothing would stop a new one.
+            # A new slot would block registration, which waits until all slots have exited.
             return []
         slots = [slot for slot in self._slots.values() if slot.owner is not None and not slot.is_dying]
         if any(slot.owner == owner for slot in slots):
@@ -203,7 +203,7 @@ class AttemptTable:
         return self._fill_slots()
 
     def wake(self, token: Token) -> list[Action]:
-        """Resume a waiting attempt once there is room, after the attempts that this worker has already received."""
+        """Queue a waiting attempt to resume, behind the attempts that this worker has already received."""
         attempt = self._attempts.get(token)
         if attempt is None or not attempt.is_waiting or attempt.is_woken:
             return []
@@ -240,7 +240,8 @@ class AttemptTable:
     ) -> list[Action]:
         """Handle the exit of a slot's process. The agent must first deliver all of the slot's pending reports.
 
-        If the slot had not begun its attempt (`has_begun`), the attempt does not fail but moves to another slot.
+        If `has_begun` is False, the slot had not started its attempt, which then moves to another slot instead of
+        failing.
         """
         slot = self._slots.pop(number, None)
         if slot is None:
@@ -405,8 +406,8 @@ class AttemptTable:
             return [DeleteFiles(attempt.start)]
         return [self._kill(attempt.slot, reason), DeleteFiles(attempt.start)]
 
-    def _give_back(self, token: Token) -> list[Action]:
-        """Drop an attempt if it has not started. A started attempt must stay, since the masters would reuse its id."""
+    def _reclaim(self, token: Token) -> list[Action]:
+        """Drop an attempt only if it has not started, because the masters will reuse its id."""
         attempt = self._attempts.get(token)
         if attempt is None or attempt.phase in (AttemptPhase.RUNNING, AttemptPhase.ENDED):
             return []
@@ -432,15 +433,15 @@ class AttemptTable:
     # --- slots -------------------------------------------------------------------------------------------------------
 
     def _resize(self, slots: int) -> list[Action]:
-        """Kill the idle slots beyond the new number, because another tenant may now get their memory and GPUs."""
+        """Set the slot count and kill surplus idle slots, whose memory and GPUs may now go to another application."""
         self.slots_max = slots
         choice = room_to_resume(self._slots, 0, slots_max=slots)
         return [self._kill(number, "its reservation has ended") for number in choice.to_evict]
 
     def _open_slot(self, owner: JobId | None, size: AttemptSize, gpus: tuple[str, ...] = ()) -> StartSlot:
-        self._slot_last += 1
-        self._slots[self._slot_last] = Slot(owner, width=size.slots, gpus=gpus, milli_gpus=size.milli_gpus)
-        return StartSlot(self._slot_last, owner)
+        self._last_slot_number += 1
+        self._slots[self._last_slot_number] = Slot(owner, width=size.slots, gpus=gpus, milli_gpus=size.milli_gpus)
+        return StartSlot(self._last_slot_number, owner)
 
     def _kill(self, number: int, reason: str) -> Action:
         slot = self._slots[number]
@@ -449,7 +450,7 @@ class AttemptTable:
         return KillSlot(number, reason)
 
     def _fill_slots(self) -> list[Action]:
-        """Dispatch ready and woken attempts in turn, stopping at the first that cannot be placed.
+        """Dispatch ready and woken attempts in order, stopping at the first that cannot be placed.
 
         Attempts that are queued behind waiting attempts are skipped, so as not to block the tasks that recompute input.
         """
@@ -479,7 +480,7 @@ class AttemptTable:
         return actions
 
     def _resume(self, attempt: LocalAttempt) -> list[Action]:
-        """Give a woken attempt its slot back, if there is room."""
+        """Resume a woken attempt if enough slots are free."""
         slot = self._slots[attempt.slot]
         if slot.is_dying:
             attempt.is_woken = False
@@ -505,7 +506,7 @@ class AttemptTable:
         size = attempt.start.size
         owner = attempt.start.attempt.job if user else None
         slots_max = self.slots_max if user else _COMMIT_SLOTS_MAX
-        # No idle slot matches an isolated attempt, because only a fresh process can fork safely.
+        # Give an isolated attempt a new slot, because only a fresh process can fork safely. No slot has the owner "".
         reusable_owner = JobId("") if attempt.start.is_isolated else owner
         choice = choose_slot(self._slots, reusable_owner, size, slots_max=slots_max, gpus=self.gpus)
         actions = [self._kill(idle, "evicted for another job") for idle in choice.to_evict]
@@ -513,7 +514,7 @@ class AttemptTable:
             return actions
         if not choice.idle:
             actions.append(self._open_slot(owner, size, choice.gpus))
-        return [*actions, self._send(choice.idle or self._slot_last, attempt)]
+        return [*actions, self._send(choice.idle or self._last_slot_number, attempt)]
 
     def _send(self, number: int, attempt: LocalAttempt) -> RunAttempt:
         slot = self._slots[number]

@@ -28,10 +28,10 @@ class LocalAttempt(msgspec.Struct):
     timeout_s: float = 0.0
     started_at: float = 0.0
     progress_at: float = 0.0
-    delay: str = ""  # Why the attempt is held up, until the time `delayed_until`.
+    delay: str = ""  # Why the attempt is delayed. Valid until `delayed_until`.
     delayed_until: float = 0.0
     waiting_since: float | None = None  # Set while it waits for input, and then for its slot.
-    is_woken: bool = False  # It waits only for its slot.
+    is_woken: bool = False  # Its input is available again, so it now waits only for a slot.
     report: Ended | None = None
     run_us: int = 0
 
@@ -70,7 +70,7 @@ class Slot(msgspec.Struct):
     forget_again: JobId | None = None  # A job that was forgotten while this slot could still write its files.
     width: int = 1  # Number of slots that it occupies.
     gpus: tuple[str, ...] = ()
-    milli_gpus: int = 0  # Its share of these devices, in total.
+    milli_gpus: int = 0  # The slot's total share of `gpus`, in thousandths of a GPU.
     waits_in: JobStage | None = None  # The stage of its attempt while the attempt waits for input, else None.
 
     def vacate(self) -> None:
@@ -133,7 +133,7 @@ def choose_slot(
 
 
 def room_to_resume(slots: Mapping[int, Slot], width: int, *, slots_max: int) -> SlotChoice:
-    """Make room for an attempt that has waited. It has a process already, so it reuses no idle slot."""
+    """Choose the idle slots to evict so that a waiting attempt can resume in its existing process."""
     no_job = JobId("")
     return choose_slot(slots, no_job, AttemptSize(width), slots_max=slots_max, gpus=())
 
@@ -141,7 +141,8 @@ def room_to_resume(slots: Mapping[int, Slot], width: int, *, slots_max: int) -> 
 def is_held_back(slots: Mapping[int, Slot], attempt: LocalAttempt, *, slots_max: int) -> bool:
     """Return whether an attempt would need the slots of waiting attempts of its own stage.
 
-    Such an attempt would probably wait too, as would the next, until the worker ran out of processes.
+    Such an attempt would probably wait for the same input and lend its slot to the next attempt, so the number of
+    processes would grow without limit.
     """
     busy = [slot for slot in slots.values() if slot.token and slot.owner is not None and not slot.is_dying]
     taken = sum(slot.width for slot in busy if slot.waits_in in (None, attempt.stage))

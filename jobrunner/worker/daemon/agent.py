@@ -92,11 +92,11 @@ from jobrunner.worker.resources import MemoryWatch, WatchedAttempt, memory_messa
 logger = logging.getLogger(__name__)
 
 _TICK_S = 0.1
-_COMMIT_TIMEOUT_S = 600.0  # Minimum for commit tasks, since attempt.timeout_ms is meant for user code.
+_COMMIT_TIMEOUT_S = 600.0  # Minimum timeout of commit tasks, since attempt.timeout_ms is meant for user code.
 _RETRY_S = 0.5  # Delay between artifact fetch retries.
-_EXIT_WAIT_S = 30.0  # A killed slot takes longer to exit only if it is stuck on a dead mount.
+_EXIT_WAIT_S = 30.0  # How long to wait for a killed slot to exit. Only a slot stuck on a dead mount takes longer.
 _REFUSALS_MAX = 60  # Maximum rejected fetches. For Unavailable, see MasterSession.may_retry.
-_EARLY_MAX = 64  # Instructions buffered for a session that is about to start. The leader resends dropped ones.
+_EARLY_INSTRUCTIONS_MAX = 64  # Buffered until the session starts. The leader resends any that are dropped.
 _LAST_TASKS = (TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP)  # No user code of the job runs after these.
 _IDLE_MAX = 4  # Maximum number of idle jobs that may keep their processes.
 
@@ -119,7 +119,7 @@ class Agent:
         self._finished = config.finished or (self._directory.below(FINISHED),)
         self._pool = Pool(fork_server, self)
         self._decoder = message_decoder()
-        self._early: deque[Instruct] = deque(maxlen=_EARLY_MAX)
+        self._early: deque[Instruct] = deque(maxlen=_EARLY_INSTRUCTIONS_MAX)
         self._stopping: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._was_terminated = False
         self._tasks: set[asyncio.Task[None]] = set()
@@ -236,7 +236,7 @@ class Agent:
             return False
         try:
             return bool(self._core.jobs() or jobs_left(self._directory))
-        except OSError:  # The directory is gone, and the output with it.
+        except OSError:  # The directory is gone, so there is no output to hand over.
             return False
 
     async def _drain_and_stop(self) -> None:
@@ -322,7 +322,7 @@ class Agent:
             self._masters.set_masters(message.index, [master.address for master in message.masters])
         elif isinstance(message, Instruct):
             if message.session > self._core.session:
-                self._early.append(message)  # It overtook the registration response.
+                self._early.append(message)  # The instruction arrived before the registration response.
             else:
                 self._instruct(message)
         else:
@@ -332,7 +332,7 @@ class Agent:
         if any(isinstance(item, Start) for item in message.items):
             failpoint("worker.assigned")
         self.perform(self._core.instruct(message))
-        # Release the jobs' modules, which may hold a model whose memory is no longer reserved.
+        # With no slots left, no memory is reserved for this worker. Unload the jobs' modules, which may be large.
         if not self._core.slots_max:
             for job in self._idle_jobs():
                 self._pool.forget(job)
@@ -602,8 +602,8 @@ class Agent:
     def without_secrets(self, failed: AttemptFailure) -> AttemptFailure:
         """Mask the job's secret parameters, this worker's secret variables and the cluster token in a failure.
 
-        The leader sanitizes the failure too, but does not know these values. Escapes make a text longer, so they are
-        added here, before the report is fitted into a frame.
+        The leader sanitizes the failure too, but does not know these values. Control characters are also escaped here,
+        because escaping adds bytes and must precede the check that the report fits in a frame.
         """
         plan = self._artifacts.plan_of(failed.attempt.job)
         values = secret_values(plan.params if plan else {}, os.environ, {"token": self.config.cluster_token})
@@ -661,12 +661,13 @@ class Agent:
         self._spawn(asyncio.to_thread(delete_attempt, self._directory, start, plan))
         if plan is None:
             return
-        # These tasks may still write to the staging directory. A local publish cannot, once the directory is deleted.
+        # A discarded setup or remote publish may write to the staging directory after the job's cleanup. A local
+        # publish cannot, because it fails once the directory is deleted.
         if start.kind is TaskKind.SETUP or (start.kind is TaskKind.PUBLISH and not is_local(plan.output.url)):
             self._spawn(self._clean_up_late(plan))
 
     async def _clean_up_late(self, plan: JobPlan) -> None:
-        """Repeat a job's cleanup. A slot is killed asynchronously, and can write until it has exited."""
+        """Repeat a job's cleanup after its killed slots have exited, since they can write files until then."""
         deadline = time.monotonic() + _EXIT_WAIT_S
         while self._core.is_killing(plan.job) and time.monotonic() < deadline:
             await asyncio.sleep(0.01)

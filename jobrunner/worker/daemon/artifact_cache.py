@@ -77,11 +77,11 @@ class ArtifactCache:
         self._timeout_s = settings.limits.call_timeout_ms / 1000
         self._plans: dict[Hash, JobPlan] = {}
         self._files: dict[tuple[str, Hash], str] = {}  # Blob paths, by kind and name.
-        self._large: dict[JobId, set[Hash]] = {}  # The large blobs that each job has requested.
+        self._large_blobs: dict[JobId, set[Hash]] = {}  # The large blobs that each job has requested.
         self._outputs: dict[GetMapOutputs | GetWinners, EncodedOutputs] = {}
         self._tables: dict[tuple[JobId, StageName], _OutputLocations] = {}
-        self._may_fetch = asyncio.Semaphore(_FETCHES_MAX)
-        self._may_download = asyncio.Semaphore(_DOWNLOADS_MAX)
+        self._fetch_semaphore = asyncio.Semaphore(_FETCHES_MAX)
+        self._download_semaphore = asyncio.Semaphore(_DOWNLOADS_MAX)
         self._fetching: dict[object, asyncio.Task[Any]] = {}
 
     def cached_plan(self, plan: Hash) -> JobPlan | None:
@@ -96,7 +96,7 @@ class ArtifactCache:
         return self._plans[plan]
 
     async def _plan_file(self, job: JobId, plan: Hash) -> str:
-        """Fetch a plan. Only the masters know whether it is a large blob."""
+        """Fetch a plan as an ordinary blob, or else as a large blob. The worker does not know which it is."""
         try:
             return await self.blob(plan)
         except (Refused, Unavailable) as error:
@@ -107,7 +107,7 @@ class ArtifactCache:
 
     async def large_blob(self, job: JobId, blob: Hash) -> str:
         """Return the path of a large blob, fetching it if necessary."""
-        self._large.setdefault(job, set()).add(blob)
+        self._large_blobs.setdefault(job, set()).add(blob)
         return await self._get_or_fetch(self._files, ("large", blob), lambda: self._fetch_large(BlobId(job, blob)))
 
     async def fetch_listing(self, start: Start, plan: JobPlan) -> None:
@@ -120,7 +120,7 @@ class ArtifactCache:
         if not plan.reads_split(start.attempt):
             return
         number = plan.split_of(start.attempt)
-        # Resuming needs only one copy of the run's journal, so only the tasks of splits 0, 1, 2, 4, 8 ... fetch it.
+        # Resuming needs only one surviving copy of the journal, so fetch it only for splits 0, 1, 2, 4, 8 and so on.
         if listing.journal is not None and number.bit_count() <= 1:
             await self.large_blob(plan.job, listing.journal)
         record = await self._fetch_record(GetBlobRecord(job=plan.job, blob=listing.splits, number=number))
@@ -131,7 +131,7 @@ class ArtifactCache:
     async def _fetch_record(self, request: GetBlobRecord) -> bytes:
         stored = bytearray()
         while True:
-            async with self._may_fetch:
+            async with self._fetch_semaphore:
                 part = await self._masters.call_any(msgspec.structs.replace(request, offset=len(stored)))
             assert isinstance(part, BlobRecord), part
             stored += part.data
@@ -170,7 +170,7 @@ class ArtifactCache:
         return table.reader.outputs
 
     def keep_latest(self, job: JobId, stage: StageName, outputs: MapOutputs) -> EncodedOutputs:
-        """Encode a result of `map_outputs` for slots, replacing the previous file. References to it stay valid."""
+        """Encode a result of `map_outputs` for slots. Each call reuses one path, so earlier references stay valid."""
         return keep_outputs(self._directory, job, f"outputs-{stage}-latest", outputs)
 
     def plan_of(self, job: JobId) -> JobPlan | None:
@@ -182,13 +182,13 @@ class ArtifactCache:
 
     def forget(self, job: JobId, running: set[JobId]) -> list[Hash]:
         """Evict a job's artifacts and return the blobs that are now unused. `running` is the jobs with attempts."""
-        dropped = self._large.pop(job, set())
+        dropped = self._large_blobs.pop(job, set())
         for plan in [plan for plan, cached in self._plans.items() if cached.job == job]:
             dropped |= {plan, self._plans.pop(plan).code}
-        if running <= self.jobs():  # All needed blobs are known, so the rest were fetched for withdrawn attempts.
+        if running <= self.jobs():  # Every running job's plan is cached, so any blob that no plan uses can be dropped.
             dropped |= {name for _, name in self._files}
         used = set(self._plans) | {cached.code for cached in self._plans.values()}
-        used.update(*self._large.values())
+        used.update(*self._large_blobs.values())
         for blob in dropped - used:
             self._files.pop(("blob", blob), None)
             self._files.pop(("large", blob), None)
@@ -200,7 +200,7 @@ class ArtifactCache:
         return sorted(dropped - used)
 
     async def _fetch_blob(self, blob: Hash) -> str:
-        async with self._may_fetch:
+        async with self._fetch_semaphore:
             data = await self._masters.fetch(f"/blobs/{blob}", bytes_max=self._bytes_max)
         return keep_blob(self._directory, blob, data)
 
@@ -211,7 +211,7 @@ class ArtifactCache:
 
     async def download(self, blob: BlobId, path: str) -> None:
         """Store a large blob at `path`, without caching it."""
-        async with self._may_download:
+        async with self._download_semaphore:
             if not await asyncio.to_thread(link_copy, self._cluster_dir, blob, path, verifies=True):
                 await self._masters.download_blob(blob, path)
 
@@ -246,7 +246,7 @@ class ArtifactCache:
         return whole
 
     def _evict_older(self, new: GetMapOutputs) -> None:
-        """Drop the older versions of a stage's locations that no attempt needs. Each loss makes new versions."""
+        """Evict the unused older versions of a stage's locations, which would accumulate as outputs are lost."""
         same_job = (old for old in self._outputs if isinstance(old, GetMapOutputs) and old.job == new.job)
         older = {old for old in same_job if old.stage == new.stage and old.version < new.version}
         if not older:
@@ -254,7 +254,7 @@ class ArtifactCache:
         for other in older.difference(self._in_use()):
             evicted = self._outputs.pop(other)
             if evicted.file:
-                with contextlib.suppress(OSError):  # It is deleted with the job at the latest.
+                with contextlib.suppress(OSError):  # If this fails, the file is deleted with the job.
                     os.unlink(evicted.file)
 
     async def _get_or_fetch(self, cache: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -264,7 +264,8 @@ class ArtifactCache:
         task: asyncio.Task[T] | None = self._fetching.get(key)
         if task is None:
             task = self._fetching[key] = asyncio.create_task(self._fetch(cache, key, fetch))
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # There may be no waiter left.
+            # Mark the exception as retrieved, since there may be no waiter left.
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
         return await asyncio.shield(task)
 
     async def _fetch(self, cache: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:

@@ -5,7 +5,7 @@
     GET /finished/LINEAGE/NAME[?start=0&length=N]
     POST /finished/LINEAGE/delete
 
-The agent's server has already authenticated the requests. A personal token reaches only the work of its user.
+The agent's server has already authenticated the requests. A personal token gives access only to its user's work.
 """
 
 import asyncio

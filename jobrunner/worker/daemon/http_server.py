@@ -92,6 +92,6 @@ async def _serve_replay_file(request: web.Request, cluster_dir: str, owner_of: O
         return web.Response(status=400, text=f"{error}\n")
     if not is_replay_file(name):
         return web.Response(status=404)
-    if GRANT in request and await owner_of(job) != request[GRANT].user:  # A plan has the job's secrets.
+    if GRANT in request and await owner_of(job) != request[GRANT].user:  # A plan contains the job's secrets.
         return web.Response(status=403)
     return web.FileResponse(replay_file(cluster_dir, job, name))

@@ -39,7 +39,7 @@ class _InputWait(msgspec.Struct):
 
 
 class InputWaits:
-    """The waiting attempts of one worker. `run` must be running."""
+    """Tracks the attempts of one worker that wait for input. The caller must start `run` as a task."""
 
     def __init__(
         self,
@@ -59,13 +59,13 @@ class InputWaits:
         self._polls = 0
 
     def add(self, attempt: AttemptId, wanted: ipc.InputWanted) -> None:
-        """Let an attempt wait, and lend its slot."""
+        """Record that an attempt waits for input, and make its slot available to other attempts."""
         self._waits[wanted.token] = _InputWait(attempt, wanted, polled_at=time.monotonic())
         self._has_waits.set()
         self._perform(self._core.wait(wanted.token))
 
     def moved(self, job: JobId, stalled: ipc.InputStalled) -> ipc.InputMoved:
-        """Respond to a stalled attempt, and update the locations for its next request."""
+        """Return the inputs of a stalled attempt that are known to have moved, and schedule another poll."""
         self._stalled.add((job, stalled.expected.stage))
         self._has_waits.set()
         outputs = self._artifacts.known_map_outputs(job, stalled.expected.stage)
@@ -89,7 +89,7 @@ class InputWaits:
                 self._polls = 0
             await asyncio.sleep(_BACKOFF.pause_s(self._polls))
             self._polls += 1
-            stages = {(wait.attempt.job, wait.wanted.stage) for wait in self._asleep()}
+            stages = {(wait.attempt.job, wait.wanted.stage) for wait in self._pending_waits()}
             stages |= {(job, stage) for job, stage in self._stalled if job in self._core.jobs()}
             # Clear before the first await, so that an attempt that stalls during a poll is served in the next round.
             self._stalled.clear()
@@ -102,17 +102,17 @@ class InputWaits:
             if not self._waits and not self._stalled:
                 self._has_waits.clear()
 
-    def _asleep(self) -> list[_InputWait]:
+    def _pending_waits(self) -> list[_InputWait]:
         return [wait for token, wait in self._waits.items() if wait.outputs is None and self._core.is_waiting(token)]
 
-    def _asleep_on(self, job: JobId, stage: StageName) -> list[_InputWait]:
-        return [wait for wait in self._asleep() if (wait.attempt.job, wait.wanted.stage) == (job, stage)]
+    def _pending_waits_for(self, job: JobId, stage: StageName) -> list[_InputWait]:
+        return [wait for wait in self._pending_waits() if (wait.attempt.job, wait.wanted.stage) == (job, stage)]
 
     def _poll_failed(self, job: JobId, stage: StageName, error: Exception) -> None:
         """Fail the waiting attempts unless the error is transient, because nothing else would end them."""
         message = f"cannot update the locations of the output of {stage}: {error}"
         logger.info("%s: %s", job, message)
-        for wait in self._asleep_on(job, stage):
+        for wait in self._pending_waits_for(job, stage):
             if not isinstance(error, Unavailable) or not self._may_retry(wait.polled_at):
                 failed = AttemptFailure(wait.attempt, wait.wanted.token, EndCause.STORAGE, message)
                 self._perform(self._core.ended(failed))
@@ -120,7 +120,7 @@ class InputWaits:
     async def _poll(self, job: JobId, stage: StageName) -> None:
         outputs = await self._artifacts.map_outputs(job, stage)
         # Collect the waits only now, because attempts may have been killed or begun to wait during the request.
-        waits = self._asleep_on(job, stage)
+        waits = self._pending_waits_for(job, stage)
         for wait in waits:
             wait.polled_at = time.monotonic()
         woken = [wait for wait in waits if is_worth_fetching(outputs, wait.wanted.missing)]
@@ -128,6 +128,6 @@ class InputWaits:
             return
         encoded = self._artifacts.keep_latest(job, stage, outputs)
         for wait in woken:
-            # If the attempt's slot is free, `wake` resumes it at once, and `take` needs the locations then.
+            # Set the locations first: if a slot is free, `wake` resumes the attempt at once, which calls `take`.
             wait.outputs = encoded
             self._perform(self._core.wake(wait.wanted.token))

@@ -83,7 +83,7 @@ class SessionOwner(Protocol):
     async def delete_blocks(self, blocks: Sequence[worker_protocol.BlockOffer]) -> None: ...
 
     def forget_all_but(self, jobs: set[JobId]) -> None:
-        """Delete the local state of all other jobs, since no master knows that this worker has it."""
+        """Delete the local state of jobs that are not in `jobs`, since no master knows that this worker has it."""
         ...
 
 
@@ -101,14 +101,14 @@ class MasterSession:
     ) -> None:
         """`check_directory` raises CorruptData if the worker's directory is missing.
 
-        The worker then stops reporting, so that the resulting failures are not charged to their tasks.
+        The worker then stops reporting, so that the resulting failures do not count against their tasks.
         """
         self._owner = owner
         self._check_directory = check_directory
         self._core = core
         self._masters = masters
         self._hello = hello
-        self._leave_s = settings.probe_timeout_s / 3  # Two round trips, since the connection is open.
+        self._leave_s = settings.probe_timeout_s / 3  # A short timeout suffices, since the connection is open.
         self._ttl_s = settings.session.ttl_ms / 1000
         self._is_drained = False
         self._leaderless_at = 0.0  # When a heartbeat last failed.
@@ -120,9 +120,9 @@ class MasterSession:
         self.load: WorkerLoad | None = None  # Sent with the next heartbeat.
 
     def may_retry(self, since: float) -> bool:
-        """Return whether to repeat an attempt's request that has been Unavailable since this monotonic time.
+        """Return whether to retry a request that has raised Unavailable since the monotonic time `since`.
 
-        Attempts outlast any outage of the masters, so only the time since the last outage is limited.
+        Attempts must survive an outage of the masters of any length, so the time limit restarts after each outage.
         """
         return time.monotonic() - max(since, self._leaderless_at) < _UNAVAILABLE_S_MAX
 
@@ -131,7 +131,7 @@ class MasterSession:
         self._heartbeat_due.set()
 
     def send_reports(self) -> None:
-        """Report finished attempts, after a short batching delay if others will finish soon."""
+        """Report finished attempts, after a short batching delay if more attempts will finish soon."""
         delay_s = self._core.report_delay_s
         if not delay_s:
             if self._batching is not None:
@@ -288,7 +288,7 @@ class MasterSession:
                 await self._masters.call(worker_protocol.LeaveCluster(self._core.session), deadline_s=self._leave_s)
 
     async def clean_up_late(self, plan: JobPlan) -> None:
-        """Repeat the cleanup of a finished job, because an attempt may have written files after the first one."""
+        """Repeat the cleanup of a finished job, because an attempt may have written files since the first cleanup."""
         while True:
             try:
                 status = await self._masters.call(GetJob(plan.job))

@@ -111,9 +111,9 @@ class ChildLink(Generic[_T]):
 
 
 class AttemptSocket:
-    """A socket that delivers attempts to a slot. It holds at most one, so sending never blocks.
+    """A socket that delivers attempts to a slot. At most one attempt is in flight, so sending never blocks.
 
-    The agent also holds the slot's end, so that it can tell whether a dead slot had read its attempt.
+    The agent also holds the slot's end, so that it can determine whether a dead slot had read its attempt.
     """
 
     def __init__(self) -> None:
@@ -127,7 +127,7 @@ class AttemptSocket:
         self._agent_end.send(ipc.encode(run))
 
     def discard_unread(self) -> bool:
-        """Discard the attempt if the slot has not read it. Return whether there was one."""
+        """Discard the pending attempt if the slot has not read it. Return whether an attempt was discarded."""
         try:
             return bool(self._slot_end.recv(ipc.ATTEMPT_BYTES_MAX, socket.MSG_DONTWAIT))
         except BlockingIOError:

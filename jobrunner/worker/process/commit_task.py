@@ -31,7 +31,7 @@ from jobrunner.support.spec.plan_values import InputFile, is_external
 _PROGRESS_S = 5.0
 _PROOF_VALID_S = 5.0
 _HOST_SPECIFIC_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.
-_proven_until: dict[str, float] = {}  # When the proof of access expires, for the job that this process last set up.
+_proven_until: dict[str, float] = {}  # When the verified output access of the last job set up here expires.
 
 
 def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
@@ -109,8 +109,8 @@ class ProgressTicker:
 # input, one file must have the size and version that the submitter saw, since a file of the same name may be stale.
 
 HANG_S = 20.0  # A mount that is unresponsive for this long is treated as missing.
-_NO_SPACE_ERRORS = (errno.ENOSPC, errno.EDQUOT)  # The storage is accessible, and would be full for other workers too.
-_TRIED_ONCE = ("file", "s3", "gs", "abfs")  # Each request to these stores has its own retries.
+_NO_SPACE_ERRORS = (errno.ENOSPC, errno.EDQUOT)  # Not access errors: the storage would be full for any worker.
+_TRIED_ONCE = ("file", "s3", "gs", "abfs")  # Checks are not retried, because these stores retry each request.
 _Check = tuple[int, str, Callable[[], None]]  # Path number, a URL under it, and a function that raises on failure.
 
 
@@ -171,7 +171,7 @@ def _input_check(path: int, file: InputFile) -> _Check:
 def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
     """Run the checks, using threads for network mounts because a system call on a dead mount never returns.
 
-    Other checks are waited for, because requests to stores have timeouts.
+    The other checks need no deadline, because requests to stores have their own timeouts.
     """
     results: dict[int, Denial | None] = {}
 

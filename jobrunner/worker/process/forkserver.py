@@ -77,10 +77,10 @@ def start_fork_server(
 
 
 def _check_numpy() -> None:
-    """Reject pyarrow 26 or later with numpy 1. That import fails, but pyarrow's metadata does not declare it."""
+    """Reject pyarrow 26 or later with numpy 1. pyarrow would fail to import, but does not declare the conflict."""
     numpy = find_spec("numpy")
     if numpy is None or os.path.isdir(os.path.join(os.path.dirname(numpy.origin or ""), "strings")):
-        return  # Only numpy 2 has this package. The import below would slow down every startup.
+        return  # Only numpy 2 has `numpy.strings`. Returning early avoids the slow import below.
     from importlib.metadata import PackageNotFoundError, version
 
     with contextlib.suppress(PackageNotFoundError):
@@ -281,10 +281,10 @@ def _import_numpy() -> None:
         return
     os.environ[_NUMPY_DISABLED] = _AVX_512
     try:
-        with warnings.catch_warnings(action="ignore"):  # Each version of numpy knows only some of the names.
+        with warnings.catch_warnings(action="ignore"):  # numpy warns about feature names that it does not know.
             import numpy  # noqa: F401
     finally:
-        del os.environ[_NUMPY_DISABLED]  # A task's subprocesses may have another numpy.
+        del os.environ[_NUMPY_DISABLED]  # A task's subprocesses may use a different numpy build.
 
 
 def _import_modules(preload: Sequence[str] = ()) -> None:
@@ -310,9 +310,9 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.
     pyarrow.set_cpu_count(1)  # The default follows OMP_NUM_THREADS, and each thread needs its own buffers.
     for name in preload:
-        with contextlib.suppress(ImportError):  # The submitter reports a missing extra.
+        with contextlib.suppress(ImportError):  # The submitter reports missing optional dependencies.
             import_module(name)
-    # Given a list, pyarrow would try to import pandas.
+    # Build the column from a numpy array, because pyarrow tries to import pandas when it is given a list.
     numbers = jobrunner.data.columns.arrow.number_column(numpy.array([1, 2, 3]))
     table = pyarrow.table({"key": pyarrow.compute.cast(numbers, pyarrow.string()), "value": numbers})
     jobrunner.data.columns.arrow.aggregate("sum", *table.columns)

@@ -62,7 +62,7 @@ class ForkServerState(Enum):
 
 class _SlotChild(msgspec.Struct, eq=False):
     child: int  # Its id in fork server messages.
-    owner: ChildLink[ipc.FromForkServer]  # Link to its parent fork server, the only one that can kill it.
+    owner: ChildLink[ipc.FromForkServer]  # Link to its parent fork server, which handles kill requests.
     link: ChildLink[ipc.AttemptEvent]
     output: ChildOutput
     attempts: AttemptSocket
@@ -106,7 +106,7 @@ class Pool:
     def __init__(self, base: ForkServerHandle, events: PoolEvents) -> None:
         self._events = events
         self._children: dict[int, _SlotChild | _ForkServerChild] = {}  # By child id.
-        self._child_last = 0
+        self._last_child_id = 0
         self._slots: dict[int, _SlotChild] = {}  # By slot number.
         self._loaded: dict[JobId, _LoadedCode] = {}
         self._spare_server: _ForkServerChild | None = None
@@ -222,29 +222,29 @@ class Pool:
             self._spare_server = self._fork_server()
 
     def _fork_server(self) -> _ForkServerChild:
-        self._child_last += 1
+        self._last_child_id += 1
         agent_end, output, fds = _make_pipes()
         link: ChildLink[ipc.FromForkServer] = ChildLink(
             agent_end, ipc.FromForkServer, lambda message: self._on_fork_server_message(server, message), lambda: None
         )
-        server = self._children[self._child_last] = _ForkServerChild(self._child_last, link, output)
+        server = self._children[self._last_child_id] = _ForkServerChild(self._last_child_id, link, output)
         self._base.send(ipc.StartForkServer(server.child), fds)
         return server
 
     def _fork_slot(
         self, number: int, owner: ChildLink[ipc.FromForkServer], imports: ipc.ImportModules | None = None
     ) -> _SlotChild:
-        self._child_last += 1
+        self._last_child_id += 1
         agent_end, output, fds = _make_pipes()
         attempts = AttemptSocket()
         link: ChildLink[ipc.AttemptEvent] = ChildLink(
             agent_end,
             ipc.AttemptEvent,
             lambda message: self._on_slot_message(slot, message),
-            lambda: self.kill_slot(number),  # It can no longer report: it has died, or user code closed its socket.
+            lambda: self.kill_slot(number),  # The slot died or closed its socket, so it can no longer report.
         )
-        slot = self._children[self._child_last] = _SlotChild(
-            child=self._child_last, owner=owner, link=link, output=output, attempts=attempts, number=number
+        slot = self._children[self._last_child_id] = _SlotChild(
+            child=self._last_child_id, owner=owner, link=link, output=output, attempts=attempts, number=number
         )
         owner.send(ipc.ForkSlot(slot.child, imports), [*fds, attempts.other_end()])
         return slot
@@ -261,7 +261,7 @@ class Pool:
         elif loaded.fork_server is not None and loaded.fork_server.state is ForkServerState.READY:
             slot = self._fork_slot(number, loaded.fork_server.link)
         else:
-            self._import_in_fork_server(loaded, loaded.log.tail_only)  # For later slots.
+            self._import_in_fork_server(loaded, loaded.log.tail_only)  # Later slots may be able to fork from it.
             slot = self._fork_slot(number, self._base, imports=loaded.request)
         self._slots[number] = slot
         if not slot.owner.open:

@@ -1,7 +1,8 @@
 """Helpers for forking, killing and reaping child processes.
 
-Each child leads a process group and is killed together with it. When a child dies, its group is killed again.
-Children survive SIGTERM, which a supervisor may send to all processes of a worker that should only drain.
+Each child leads a process group and is killed together with it. When a child dies, the rest of its group is killed.
+Children ignore SIGTERM, because a supervisor may send it to all of a worker's processes, and attempts must keep running
+while the worker drains.
 """
 
 import contextlib
@@ -90,9 +91,10 @@ def begin_child(keep: Iterable[int]) -> None:
 
 
 def _survive_sigterm() -> None:
-    """Ignore SIGTERM in this process, but not in those that user code starts, which it must be able to terminate.
+    """Ignore SIGTERM in this process, but not in its subprocesses, which user code must be able to terminate.
 
-    SIG_IGN would be inherited. A handler is reset by exec, and by the hooks below in a fork.
+    This uses a no-op handler, because SIG_IGN would be inherited. A handler is reset by exec, and after a fork by
+    `_register_fork_hooks`.
     """
     signal.signal(signal.SIGTERM, _ignore)
     signal.siginterrupt(signal.SIGTERM, False)
@@ -140,7 +142,7 @@ def close_all_but(keep: Iterable[int]) -> None:
 
 
 def replace_all_but(kept: list[int]) -> None:
-    """Redirect every other descriptor above 2 to /dev/null, so that its number is not reused."""
+    """Redirect every open descriptor above 2 that is not in `kept` to /dev/null, so that its number is not reused."""
     null = os.open(os.devnull, os.O_RDWR)
     for fd in range(3, portability.descriptor_end()):
         if fd != null and fd not in kept:

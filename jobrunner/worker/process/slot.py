@@ -76,7 +76,7 @@ class SlotProcess:
         code_file: str = "",
     ) -> None:
         self._agent: ipc.MessageSocket[ipc.SlotResponse] = ipc.MessageSocket(agent, ipc.SlotResponse)
-        self._request_lock = threading.Lock()  # Held from a request to the agent until its response.
+        self._request_lock = threading.Lock()  # Held while a request to the agent awaits its response.
         self._waited_s = 0.0  # How long the current attempt has waited for input.
         self._attempts = attempts
         self._code = code
@@ -110,7 +110,7 @@ class SlotProcess:
             flush_stdio()
             self._agent.send(ended)
             if isinstance(ended.report, AttemptFailure) or ended.spent:
-                while self._agent.receive() is not None:  # A cancelled call may still get its permits.
+                while self._agent.receive() is not None:  # Discard late rate limit grants for cancelled calls.
                     pass
                 return
 
@@ -173,7 +173,7 @@ class SlotProcess:
                 self._memory_bytes = 0
             run_us = int((time.perf_counter() - started) * 1_000_000)
             work_us = run_us - int(self._waited_s * 1_000_000)  # The leader uses this time to find stragglers.
-            return ipc.AttemptFinished(_measured(report, run_us), run.start.kind, max(work_us, 0), self._spent)
+            return ipc.AttemptFinished(_with_measurements(report, run_us), run.start.kind, max(work_us, 0), self._spent)
         except LostOutput as error:
             failed = AttemptFailure(run.start.attempt, run.start.token, EndCause.LOST_INPUT, str(error))
             return ipc.AttemptFinished(failed, run.start.kind)
@@ -236,7 +236,7 @@ class SlotProcess:
         return self._code
 
     def _prepare_isolation(self, run: ipc.ExecuteAttempt) -> None:
-        """Set up isolated calls, if needed. Call this before importing the job's modules, which may prevent forks."""
+        """Set up isolated calls, if needed. Call this first: importing the job's modules can make forking unsafe."""
         plan = load_plan(run.plan) if self._code is None else self._code.plan
         if run.start.is_isolated or plan.has_timeouts:
             from jobrunner.engine.runtime.isolated_calls import FunctionProcesses  # Lazy: most jobs need none.
@@ -260,7 +260,7 @@ class SlotProcess:
         return refusal
 
     def _commit(self, run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult | AttemptFailure:
-        """Run a commit task. A refusal fails the job, so report one only if this host can write the output."""
+        """Run a commit task. If it is refused because this host lacks access, fail only the attempt, not the job."""
         result = run_commit_task(run, plan)
         if result.outcome != CommitOutcome.REFUSED:
             return result
@@ -277,7 +277,7 @@ class SlotProcess:
         if size <= self._memory_bytes:
             return  # The memory belonged to the previous attempt, or was only retained by the allocator.
         limit = self._memory_bytes
-        self._memory_bytes = 0  # Raise only once, to protect the reporting code.
+        self._memory_bytes = 0  # Raise only once, so that reporting the failure is not interrupted.
         if limit:
             raise MemoryError(memory_message(size, limit))
 
@@ -293,7 +293,7 @@ def _refuse_without_access(start: Start, plan: JobPlan) -> AttemptFailure | None
     return AttemptFailure(start.attempt, start.token, EndCause.NO_ACCESS, message, denials=denials)
 
 
-def _measured(report: Ended, run_us: int) -> Ended:
+def _with_measurements(report: Ended, run_us: int) -> Ended:
     """Add the attempt's duration and bytes read to its report."""
     ran_ms = -(-run_us // 1_000)
     if isinstance(report, MapResult | OutputResult):
