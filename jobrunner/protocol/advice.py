@@ -15,19 +15,19 @@ from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.support.error_text import counted
 from jobrunner.support.spec.notes import INSTALL_PHASE
 
-LONG_MS = 5_000  # A shorter job, task or pause is not worth advice.
+LONG_MS = 5_000  # Jobs, tasks and pauses shorter than this get no advice.
 _SHOWN_MAX = 3
 _WEIGHT_MIN = 0.05  # Fixing a smaller problem would not be noticeable.
 _FUNCTION_S_MIN = 0.5
 _COMPILE_S = 20  # A function that imports newly installed packages may spend this long compiling them.
 SKEW_FACTOR = 3  # A partition is large if it has this multiple of the median size.
-_PACED_TASKS_MIN = 5  # A worker is compared with others once it has finished this many tasks of a stage.
+_COMPARED_TASKS_MIN = 5  # A worker is compared with others once it has finished this many tasks of a stage.
 _MANY_TASKS = 1_000
 _TINY_TASK_MS = 100
 
 
 class TimelineAttempt(msgspec.Struct, frozen=True, gc=False):
-    """An attempt on the timeline. Times count from the job's submission, and a running attempt ends now."""
+    """An attempt on the timeline. `began_ms` is relative to job submission, and `ran_ms` is the run time so far."""
 
     stage: str
     worker: int
@@ -118,8 +118,8 @@ def _task_seconds(status: JobStatus) -> float:
     return sum(phase.seconds for phases in status.phases.values() for phase in phases.values())
 
 
-def _less_shuffling(stages: Sequence[StageStatus], reducing: Sequence[StageStatus]) -> str:
-    """Return how the `reducing` stages could receive fewer rows, or "" if their functions offer no way."""
+def _shuffle_remedy(stages: Sequence[StageStatus], reducing: Sequence[StageStatus]) -> str:
+    """Suggest how the `reducing` stages could receive fewer rows, or return "" if there is no suggestion."""
     roles = set[str]()
     for stage in reducing:
         parents = {edge.source for edge in stage.edges}
@@ -156,7 +156,7 @@ def _skewed_partition(status: JobStatus, timeline: Timeline) -> _Finding | None:
     )
     if skew.keys:
         finding += f" The key {skew.keys[0].key} alone has about {skew.keys[0].rows:,} rows."
-    remedy = _less_shuffling(status.stages, [stage]) + "A finer key would spread the rows."
+    remedy = _shuffle_remedy(status.stages, [stage]) + "A finer key would spread the rows."
     return time_share * share, Advice(kind="skew", finding=finding, remedy=remedy)
 
 
@@ -168,7 +168,7 @@ def _slow_fetch(status: JobStatus, timeline: Timeline) -> _Finding | None:
     if share <= 0.15:
         return None
     finding = f"Reduce tasks waited for map output during {share:.0%} of all task time."
-    remedy = _less_shuffling(status.stages, status.stages) + "One of the workers may serve its map output slowly."
+    remedy = _shuffle_remedy(status.stages, status.stages) + "One of the workers may serve its map output slowly."
     return share, Advice(kind="slow_fetch", finding=finding, remedy=remedy)
 
 
@@ -224,7 +224,7 @@ def _slow_worker(status: JobStatus, timeline: Timeline) -> _Finding | None:
     candidates = []
     for by_worker in paces.values():
         medians = sorted(
-            (median(times), worker) for worker, times in by_worker.items() if len(times) >= _PACED_TASKS_MIN
+            (median(times), worker) for worker, times in by_worker.items() if len(times) >= _COMPARED_TASKS_MIN
         )
         if len(medians) < 2:
             continue

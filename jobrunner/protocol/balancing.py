@@ -10,10 +10,11 @@ range of maps.
               │           │    task 2     │           │
               └───────────┴───────────────┴───────────┘
 
-A key is divided only if its function allows that. In a join, the tasks divide one side, and each reads all of the
-other.
+The rows of one key are split across tasks only if the reduce function allows it. In a join, one side is split, and
+every task reads the whole other side.
 
-The result does not depend on the slices, so the sizes may be estimates. Masters and inline runs share these functions.
+The job's output does not depend on the slices, so the sizes may be estimates. Masters and inline runs share these
+functions.
 
 Source: the adaptive query execution of Apache Spark 3 (coalesced partitions and skew joins).
 """
@@ -151,9 +152,10 @@ class PartitionSizes(msgspec.Struct):
 def choose_slices(
     rule: BalancingRule, partitions: int, sizes: Sequence[PartitionSizes], maps: Sequence[int]
 ) -> list[Slice]:
-    """Return the slice of each task, in the order of the partitions, or none if task N is to read partition N.
+    """Return each task's slice in partition order, or an empty list if task N simply reads partition N.
 
-    `sizes` and `maps`, the number of parent tasks, have an entry per edge. There are never more slices than partitions.
+    For each edge, `sizes` has the partition sizes and `maps` the number of parent tasks. There are never more slices
+    than partitions.
     """
     tasks = _task_count(rule, partitions, sum(_estimates(sizes, partitions)))
     work = [edge_sizes.as_work() for edge_sizes in sizes]
@@ -169,16 +171,16 @@ def choose_slices(
         return []
     if len(used) < ranges:
         used = list(range(partitions))
-    # However large a partition is, it takes only one of the ranges.
+    # Cap each size at the mean, because even a very large partition occupies only one range.
     starts = _even_starts([min(estimates[partition], mean_bytes) for partition in used], ranges)
     bounds = [0, *(used[start] for start in starts), partitions]
 
     slices = []
-    waiting = hot[::-1]
+    remaining_hot = hot[::-1]
     for first, end in pairwise(bounds):
         hot_in_range = []
-        while waiting and waiting[-1].first < end:
-            hot_in_range.append(waiting.pop())
+        while remaining_hot and remaining_hot[-1].first < end:
+            hot_in_range.append(remaining_hot.pop())
         if hot_in_range:
             pieces = 1 + sum(piece.pieces - 1 for piece in hot_in_range)
             edges = max(hot_in_range, key=attrgetter("pieces")).edges
@@ -205,17 +207,17 @@ def _estimates(sizes: Sequence[PartitionSizes], partitions: int) -> list[int]:
 def _task_count(rule: BalancingRule, partitions: int, total_bytes: int) -> int:
     if not rule.coalesces:
         return partitions
-    for_slots = divide_up(total_bytes, rule.task_bytes_min)
+    tasks_for_slots = divide_up(total_bytes, rule.task_bytes_min)
     if rule.slots:
-        for_slots = min(for_slots, rule.slots)
-    for_size = divide_up(total_bytes, rule.task_bytes_max)
-    return min(partitions, max(1, for_slots, for_size))
+        tasks_for_slots = min(tasks_for_slots, rule.slots)
+    tasks_for_size = divide_up(total_bytes, rule.task_bytes_max)
+    return min(partitions, max(1, tasks_for_slots, tasks_for_size))
 
 
 def _hot_partitions(
     rule: BalancingRule, partitions: int, sizes: Sequence[PartitionSizes], maps: Sequence[int], *, mean_bytes: int
 ) -> list[Slice]:
-    """Return the first piece of each partition in which one side has at least two tasks' worth of bytes, in order."""
+    """Return the first slice of each hot partition, in which one side has enough bytes for at least two tasks."""
     hot = dict[int, Slice]()
     for edges in rule.sides:
         side = PartitionSizes.combine([sizes[edge] for edge in edges])
@@ -231,13 +233,13 @@ def _hot_partitions(
 
 def _even_starts(sizes: Sequence[int], ranges: int) -> list[int]:
     """Divide items into `ranges` non-empty ranges of similar size. Return the start of each range but the first."""
-    before = [0, *accumulate(sizes)]
+    prefix_sums = [0, *accumulate(sizes)]
     starts = []
     start = 0
     for remaining in range(ranges, 1, -1):
-        wanted = before[start] + (before[-1] - before[start]) // remaining
-        end = bisect_left(before, wanted, start + 1)
-        if end > start + 1 and wanted - before[end - 1] < before[end] - wanted:
+        wanted = prefix_sums[start] + (prefix_sums[-1] - prefix_sums[start]) // remaining
+        end = bisect_left(prefix_sums, wanted, start + 1)
+        if end > start + 1 and wanted - prefix_sums[end - 1] < prefix_sums[end] - wanted:
             end -= 1
         start = min(end, len(sizes) - (remaining - 1))
         starts.append(start)
@@ -248,7 +250,7 @@ def _even_starts(sizes: Sequence[int], ranges: int) -> list[int]:
 
 
 def tasks_reading(slices: Sequence[Slice], partition: int) -> range:
-    """Return the tasks that read a partition. Without slices, that is the task with its number."""
+    """Return the tasks that read a partition. Without slices, task N reads partition N."""
     if not slices:
         return range(partition, partition + 1)
     first = bisect_right(slices, partition, key=attrgetter("end"))
@@ -259,7 +261,7 @@ def tasks_reading(slices: Sequence[Slice], partition: int) -> range:
 def shares_of(
     stage: StageSpec, slices: Sequence[Slice], task: int, tasks_of: Callable[[StageName], int]
 ) -> list[tuple[Edge, PartitionShare | None]]:
-    """Return what a task reads, in order. None stands for its own partition of every output.
+    """Return the edges and shares that a task reads, in order. None means the task's partition of every output.
 
     `tasks_of` returns the number of tasks of a parent. There is one share for each edge. If the stage has header rows,
     a task with a divided edge first reads the headers of all maps of that edge, which are in an extra last partition.
@@ -289,7 +291,7 @@ def _share(task_slice: Slice, first: int, last: int) -> PartitionShare:
 
 
 def _piece(task_slice: Slice, position: int, maps: Mapping[int, int]) -> PartitionShare:
-    """Return a piece's share of one edge. `maps` has the number of maps of each divided edge, by position."""
+    """Return the share of the edge at `position` that a slice reads. `maps` counts the maps of each divided edge."""
     total = sum(maps.values())
     earlier = sum(count for other, count in maps.items() if other < position)
     first = total * task_slice.piece // task_slice.pieces - earlier

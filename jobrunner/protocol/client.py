@@ -133,7 +133,7 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
 
 
 def with_followers(stages: Iterable[StageSpec], name: StageName) -> list[StageName]:
-    """Return a stage and those that follow it over one-to-one edges. They all have the same number of tasks."""
+    """Return a stage and its descendants over one-to-one edges, which all have the same number of tasks."""
     names = [name]
     for stage in stages:
         if any(edge.kind == EdgeKind.ONE_TO_ONE and edge.source in names for edge in stage.edges):
@@ -237,11 +237,11 @@ class SubmitJob(Message, frozen=True):
     labels: dict[StageName, str] = msgspec.field(default_factory=dict)
     operations: dict[StageName, str] = msgspec.field(default_factory=dict)  # See `StageStatus.operation`.
     key: JobKey | None = None
-    report: RunReport | None = None  # Set for a run with nothing to do. It has no stages, and is only recorded.
+    report: RunReport | None = None  # Set for a run with nothing to do, which has no stages and is only recorded.
     max_error_rate: float | None = None  # The job fails if a larger share of a function's records have failed.
-    is_split_by_size: bool = False  # The size of an input has decided its number of tasks. For advice only.
+    is_split_by_size: bool = False  # The number of map tasks was derived from the input size. For advice only.
     traffic: StoreTraffic | None = None  # The store requests made during planning. For display only.
-    min_rows: Natural = 0  # The job fails if it has fewer rows to write.
+    min_rows: Natural = 0  # The job fails if it would write fewer rows than this.
 
     @property
     def blobs(self) -> tuple[Hash, ...]:
@@ -355,7 +355,7 @@ class ListJobs(Message, frozen=True):
     since_ms: int = 0  # Submitted at this time or later.
     until_ms: int | None = None  # Submitted before this time.
     limit: Natural = 0
-    repeated_by: JobKey | None = None  # Only jobs of which this key would be a repeat.
+    repeated_by: JobKey | None = None  # Only jobs that a submission with this key would repeat.
 
 
 class FindJobs(Message, frozen=True):

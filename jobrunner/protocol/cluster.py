@@ -18,11 +18,11 @@ class SlotCount(Message, frozen=True):
 
 
 class NewTemporaryUrl(Message, frozen=True):
-    """Ask for an unused output below the cluster's `output.temporary_url`. The response is TemporaryUrl."""
+    """Request an unused output URL under the cluster's `output.temporary_url`. The response is TemporaryUrl."""
 
 
 class TemporaryUrl(Message, frozen=True):
-    url: str  # "" if that setting is empty.
+    url: str  # "" if `output.temporary_url` is not set.
 
 
 class DrainWorker(Message, frozen=True):
@@ -49,7 +49,7 @@ class DrainStatus(Message, frozen=True):
 
 
 class ForgetWorker(Message, frozen=True):
-    """Stop listing lost workers with this id. The response is Ack. Raises Refused if only a live one matches."""
+    """Stop listing lost workers with this id. The response is Ack. Raises Refused if only a live worker has it."""
 
     worker: int
 
@@ -65,7 +65,7 @@ class ScaleWorkers(Message, frozen=True):
     """Set the slot counts of elastic workers. Slots in use are not taken away. The response is SlotDemand."""
 
     slots: list[tuple[SessionId, Natural]]
-    planned_slots: Natural  # The response to GetSlots.
+    planned_slots: Natural  # The slot count that the leader should report in response to GetSlots.
     shortages: list[Shortage]
 
 

@@ -62,7 +62,7 @@ def decode_locations(data: bytes) -> SplitLocations:
 
 
 def check_locations(data: bytes, *, splits: int) -> None:
-    """Raise Refused if a blob is too large for `splits` splits. Decoding it could take gigabytes."""
+    """Raise Refused if a blob is implausibly large for `splits` splits, since decoding it could exhaust memory."""
     hosts_max = min(REPLICAS_MAX * splits, _HOSTS_MAX)
     bytes_max = _ROW.size * splits + _HOST_BYTES_MAX * (hosts_max + 1)
     try:

@@ -70,7 +70,7 @@ class Release(Operation, frozen=True):
 
 
 class Transact(Operation, frozen=True):
-    """Atomically apply `then` if all of `compares` hold, else `otherwise`."""
+    """Atomically apply `then` if all of `compares` are true, and `otherwise` if not."""
 
     compares: list[Compare]
     then: list[KeyStep]
@@ -89,7 +89,7 @@ class LockGrant(OperationResult, frozen=True):
 
 
 class QueuePosition(OperationResult, frozen=True):
-    """The client is in the wait queue, behind `before` others."""
+    """The client is in the wait queue, with `before` waiters ahead of it."""
 
     before: int
 

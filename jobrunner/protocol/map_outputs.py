@@ -25,7 +25,7 @@ _VALUE_BYTES = 8
 class EncodedRows(msgspec.Struct, frozen=True, array_like=True):
     """Rows of a stage's table of outputs. All `bytes` fields are columns from `pack_column`, except `digest`."""
 
-    version: int  # The version that a copy of the table has once it includes these rows.
+    version: int  # The table's version after these rows are applied.
     count: int
     partition: bytes | None  # None: the rows are the whole table.
     owners: list[tuple[SessionId, str, str]]  # The live sessions in `owner`, with their directories and addresses.
@@ -35,7 +35,7 @@ class EncodedRows(msgspec.Struct, frozen=True, array_like=True):
     attempt: bytes
     token: bytes
     size_bits: bytes  # The bit length of the output's size. The exact size would make a row a quarter larger.
-    digest: bytes  # From `little_endian`, since hashes do not compress.
+    digest: bytes  # Uncompressed little-endian values, since hashes do not compress.
 
 
 def pack_column(column: "array[int]") -> bytes:
@@ -47,7 +47,7 @@ def pack_column(column: "array[int]") -> bytes:
         planes.pop()
     if not planes:
         return b""
-    compressor = zlib.compressobj(level=1, strategy=zlib.Z_RLE)  # A search for longer matches would find none.
+    compressor = zlib.compressobj(level=1, strategy=zlib.Z_RLE)  # Run-length encoding suffices for byte planes.
     return compressor.compress(b"".join(planes)) + compressor.flush()
 
 
@@ -78,7 +78,7 @@ class MapOutputsReader:
     """
 
     def __init__(self, job: JobId, stage: StageName) -> None:
-        self.outputs: MapOutputs | None = None  # An update replaces this value, and never changes it.
+        self.outputs: MapOutputs | None = None  # An update replaces this object instead of mutating it.
         self._job = job
         self._stage = stage
         self._table: MapOutputs | None = None  # Ahead of `outputs` during an update.
@@ -188,5 +188,5 @@ def moved_outputs(outputs: MapOutputs, expected: ExpectedOwners) -> list[int]:
 
 
 def replaced_outputs(before: MapOutputs, after: MapOutputs, numbers: Iterable[int]) -> list[int]:
-    """Return the maps among `numbers` whose rerun changed their output. If any did, the tables must not be mixed."""
+    """Return the maps in `numbers` whose rerun changed their output. A reader must not mix old and new output."""
     return [number for number in numbers if before.digest[number] != after.digest[number]]

@@ -43,7 +43,7 @@ def _combined(name: str, members: Sequence[StageStatus]) -> StageStatus:
 
 
 def _renamed(waiting_for: str, names: Mapping[str, str]) -> str:
-    """Rename the stages in a wait reason, and omit those that only wait for others."""
+    """Replace stage names with operation names in a wait reason, and omit stages that only wait for other stages."""
     clauses = []
     for clause in waiting_for.split("; "):
         stage, _, reason = clause.partition(": ")

@@ -53,7 +53,7 @@ class OptionType(msgspec.Struct, frozen=True):
     """The values that an option accepts."""
 
     parse: Callable[[str, Any], Any]  # Takes the option's name and value. Returns it normalized, or raises SpecError.
-    flag_type: Any = None  # Determines the command-line syntax. None: only in Python.
+    flag_type: Any = None  # Determines the command-line syntax. None if the option has no flag.
     metavar: str = ""
 
 
@@ -76,7 +76,7 @@ class Option(msgspec.Struct, frozen=True):
 
 
 def typed(flag_type: Any, allowed: str, metavar: str = "") -> OptionType:
-    """Return the value kind for a msgspec type. `allowed` describes them in error messages."""
+    """Return the OptionType for a msgspec type. `allowed` describes the valid values in error messages."""
 
     def parse(name: str, value: object) -> object:
         try:
@@ -111,9 +111,9 @@ def parse_urls(name: str, value: object) -> tuple[str, ...]:
     return urls
 
 
-def check_utf8(name: str, texts: Iterable[str]) -> None:
+def check_utf8(name: str, strings: Iterable[str]) -> None:
     """Reject strings that cannot be encoded as UTF-8, such as file names in a legacy encoding."""
-    bad = [text for text in texts if text.encode("utf-8", "replace") != text.encode("utf-8", "surrogatepass")]
+    bad = [text for text in strings if text.encode("utf-8", "replace") != text.encode("utf-8", "surrogatepass")]
     if bad:
         more = ""
         if len(bad) > 1:
@@ -123,7 +123,7 @@ def check_utf8(name: str, texts: Iterable[str]) -> None:
 
 @runtime_checkable
 class ClusterClient(Protocol):
-    """A `Client`, which this layer cannot import."""
+    """The interface of `Client`, which this layer cannot import."""
 
     addresses: tuple[str, ...]
 
@@ -209,7 +209,7 @@ _URLS = OptionType(parse_urls, tuple[str, ...], "URL")
 _PARAMS = OptionType(_parse_params, dict[str, str], "K=V")
 _NAME = OptionType(_parse_name, str, "NAME")
 _KEY = OptionType(_parse_key, str, "KEY")
-_UNCHECKED = Option(OptionType(lambda name, value: value))  # `Job` or `Dataset` validates it, and has its default.
+_UNCHECKED = Option(OptionType(lambda name, value: value))  # Left to `Job` or `Dataset` to validate and default.
 
 
 # --- declarations -----------------------------------------------------------------------------------------------------
@@ -424,7 +424,7 @@ class TaskOptions(TypedDict, total=False):
 
 
 class CheckOptions(TypedDict, total=False):
-    """The conditions for committing a dataset, which validates them."""
+    """The conditions under which a dataset's write may commit. `Dataset` validates them."""
 
     checks: Annotated[Mapping[str, Any] | None, _UNCHECKED]
     min_rows: Annotated[int | None, _UNCHECKED]
@@ -484,7 +484,7 @@ def select_options(group: type[Group], given: Mapping[str, object]) -> Group:
 
 
 def resolve_options(group: type[Group], given: Mapping[str, object]) -> Group:
-    """Return all options of `group`: the given ones validated and normalized, and the others with their defaults.
+    """Return all options of `group`, validating and normalizing the given values and filling in the defaults.
 
     Raises SpecError for an invalid value, and the errors of `check_names`.
     """

@@ -59,7 +59,7 @@ def as_repeat(report: RunReport) -> RunReport:
 
 
 class Commit(Value, frozen=True):
-    """What an output remembers of a committed job. `key` is None if the job had none, or if its digests are lost."""
+    """An output's record of a committed job. `key` is None if the job had no key, or if its digests are lost."""
 
     key: JobKey | None
     report: RunReport
@@ -76,7 +76,7 @@ def make_report(
 ) -> RunReport:
     """Return the report of a job that has committed."""
     rows_inserted = rows_written
-    if counters.keys() & {MERGED, INSERTED, UPDATED, DELETED}:  # A merge also writes the rows that it keeps.
+    if counters.keys() & {MERGED, INSERTED, UPDATED, DELETED}:  # A merge's `rows_written` includes unchanged rows.
         rows_inserted = counters.get(INSERTED, 0)
     return RunReport(
         outcome=RunOutcome.COMMITTED,

@@ -55,9 +55,9 @@ _VALUE_CHARS_MIN = 6  # Masking a shorter secret wherever it occurs would garble
 
 # The leader applies the following patterns to the errors of jobs, so they must take linear time.
 _URL = re.compile(r"(?:://|\?(?=[\w.-]++=))\S++")  # Also matches a query alone, as HTTP libraries report it.
-# The lookahead tells a password from a port. `shown_url` knows only passwords without a slash.
+# The lookahead distinguishes a password from a port. Unlike `shown_url`, this handles passwords with a slash.
 _URL_PASSWORD = re.compile(r"""(?P<before>://[^/@:\s\[]*+:)(?!\d*+[/?#"',])[^@\s]{1,200}+(?=@)""")
-_URL_TOKEN = re.compile(r"(?P<before>https?://)[\w.~%+=-]++(?=@)")  # Other schemes have a user or a container here.
+_URL_TOKEN = re.compile(r"(?P<before>https?://)[\w.~%+=-]++(?=@)")  # In other schemes, this is a user or a container.
 _KNOWN_FORMS = re.compile(
     r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----(?:[^-]|-(?!----))*+|(?<![\w-])(?:eyJ[\w-]{8,}+\.[\w.-]++"
     r"|(?:AKIA|ASIA)[A-Z0-9]{16}|(?:gh[opsu]_|github_pat_|glpat-|xox[a-z]-|sk-|AIza|pypi-|[rs]k_live_)[\w-]{16,}+"
@@ -74,7 +74,7 @@ _NAME = re.compile(
     r"""|(?P<option>--?[\w.-]++)(?:["'],)?[ \t]++(?!-))(?P<quote>b?\\?["'])?"""
 )
 _QUOTED = {'"': re.compile(r'(?:\\[^\n]|[^"\n])*+'), "'": re.compile(r"(?:\\[^\n]|[^'\n])*+")}
-_ESCAPED = re.compile(r"""(?:(?!\\["'])[^\n])*+""")  # A quoted value inside another one.
+_ESCAPED = re.compile(r"""(?:(?!\\["'])[^\n])*+""")  # A quoted value nested in another quoted string.
 _CALL = re.compile(r"[\w.]{1,100}+[(\[]")
 # A separator ends a bare value only if another name follows it.
 _BARE = re.compile(
@@ -148,18 +148,18 @@ def mask_values(text: str, values: Sequence[str]) -> str:
 
 
 def _secrets_of_param(name: str, value: str) -> Iterator[str]:
-    """Yield what `mask_value` hides of a parameter, except plain words that are probably the names of fields."""
+    """Yield the parts of a parameter that `mask_value` hides, except plain words that are probably field names."""
     is_ordinary = _is_ambiguous_name(name) and _is_plain_words(value)
     if _is_clearly_secret(name) or _looks_secret(value) or (_is_secret_name(name) and not is_ordinary):
         yield value
     parts = _hidden_parts(value, mask_text(value))
     parts += [part for part in _hidden_parts(value, _mask_word(value)) if not _is_plain_words(part)]
     yield from parts
-    yield from map(unquote, parts)  # A library decodes the password of a URL.
+    yield from map(unquote, parts)  # Libraries may report a URL's password in decoded form.
 
 
 def _is_ambiguous_name(name: str) -> bool:
-    """Return whether a name suggests a secret at most through _AMBIGUOUS_WORDS."""
+    """Return whether nothing in a name suggests a secret, apart from any _AMBIGUOUS_WORDS."""
     words = [word.lower() for word in _WORD.findall(name)]
     other_words = [word for word in words if word not in _AMBIGUOUS_WORDS]
     has_other_hint = any(map(_is_secret_name, other_words))
@@ -258,13 +258,13 @@ def _looks_secret(value: str) -> bool:
     """Return whether a value matches a known secret format or looks random."""
     if _SECRET_FORMS.search(value) or _HEXADECIMAL.search(value):
         return True
-    kinds = (str.islower, str.isupper, str.isdigit)
+    character_tests = (str.islower, str.isupper, str.isdigit)
     is_path = value.startswith(("/", "./", "../", "~"))
-    return not is_path and bool(_RANDOM.match(value)) and all(any(map(kind, value)) for kind in kinds)
+    return not is_path and bool(_RANDOM.match(value)) and all(any(map(test, value)) for test in character_tests)
 
 
 def _mask_word(word: str) -> str:
-    """Redact the secrets in one argument or parameter. In NAME=VALUE, the value reaches to the end."""
+    """Redact the secrets in one argument or parameter. In NAME=VALUE, the value extends to the end."""
     name, equals, _ = word.partition("=")
     if equals and re.fullmatch(r"[\w.-]+", name) and _is_secret_name(name):
         return f"{name}={HIDDEN}"
@@ -273,7 +273,7 @@ def _mask_word(word: str) -> str:
 
 
 def _mask_user_info(text: str) -> str:
-    """Redact the secrets before the @ of a URL that `shown_url` leaves."""
+    """Redact the credentials before the @ of a URL, in the forms that `shown_url` does not handle."""
     text = _URL_PASSWORD.sub(rf"\g<before>{HIDDEN}", text)
     return _URL_TOKEN.sub(rf"\g<before>{HIDDEN}", text)
 

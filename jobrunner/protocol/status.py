@@ -281,7 +281,7 @@ class ExcludedWorker(Value, frozen=True):
         return f"worker {self.worker} on {self.host} ({self.address}) {problem}"
 
 
-STORE_DELAY = "its store: "  # The start of `waiting_for` while requests to a store are being repeated.
+STORE_DELAY = "its store: "  # The prefix of `waiting_for` while requests to a store are being retried.
 
 
 class JobStatus(Message, frozen=True):

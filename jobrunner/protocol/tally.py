@@ -4,10 +4,11 @@ A *provisional error* is a mistake that no single task can prove, such as a fiel
 task may report one. A task of the same stage or of a parallel stage, such as another branch of a union, may *dismiss*
 it. Once all these stages are complete, a remaining provisional error fails the job. Tasks may also dismiss warnings.
 
-The share of a function's calls that have failed is judged at the same time, because a function in the branches of a
-union runs in parallel stages.
+A function's error rate is also checked only once these stages are complete, because a function in the branches of a
+union runs in several parallel stages.
 
-A task that runs again may count differently, so a *ledger* remembers what each task has added until the job ends.
+A rerun of a task may report different counts. A *ledger* therefore stores each task's counts until the job ends, so
+that they can be replaced.
 
 The tally is replicated state, so it depends only on the order of the reports.
 """
@@ -36,7 +37,7 @@ from jobrunner.support.spec.file_counts import (
 from jobrunner.support.spec.notes import INSTALL_PHASE, AttemptNotes, CallCounts, FunctionTime, StoreTraffic, add_counts
 
 LEDGER_BYTES_MAX = 64 << 20
-_PLACE = struct.Struct("<II")  # The start and end of a ledger entry.
+_ENTRY_SPAN = struct.Struct("<II")  # The start and end of a ledger entry.
 _NOT_REPLACED = (
     "the job has too many counters to keep for each task, so tasks that ran again count as in an earlier run"
 )
@@ -129,7 +130,7 @@ class Ledger(msgspec.Struct, array_like=True):
     names: list[str] = []
     numbers: dict[str, int] = {}  # The position of each name.
     entries: bytearray = bytearray()  # Encoded _TaskCounts.
-    places: dict[str, bytearray] = {}  # By stage, a _PLACE for each partition.
+    places: dict[str, bytearray] = {}  # By stage, a _ENTRY_SPAN for each partition.
 
     def counts_of(self, report: MapResult | OutputResult | BlockOffer) -> _TaskCounts:
         if isinstance(report, OutputResult):
@@ -160,12 +161,12 @@ class Ledger(msgspec.Struct, array_like=True):
         if start < LEDGER_BYTES_MAX:
             self.entries += big_integers.encode(counts)
         places = self.places.setdefault(task.stage, bytearray())
-        offset = task.partition * _PLACE.size
-        places += bytes(max(0, offset + _PLACE.size - len(places)))
-        _PLACE.pack_into(places, offset, start, len(self.entries))
+        offset = task.partition * _ENTRY_SPAN.size
+        places += bytes(max(0, offset + _ENTRY_SPAN.size - len(places)))
+        _ENTRY_SPAN.pack_into(places, offset, start, len(self.entries))
 
     def read(self, task: AttemptId) -> _TaskCounts | None:
-        start, end = _PLACE.unpack_from(self.places[task.stage], task.partition * _PLACE.size)
+        start, end = _ENTRY_SPAN.unpack_from(self.places[task.stage], task.partition * _ENTRY_SPAN.size)
         if start == end:
             return None
         return msgspec.msgpack.decode(self.entries[start:end], type=_TaskCounts, strict=False)
@@ -193,7 +194,7 @@ class JobTally(msgspec.Struct, array_like=True):
         names = self._count_names() + stage.count_names()
         if not is_rerun:
             stage.add_first_run(report.notes)
-            if install_us := report.notes.install_us:  # Workers install in parallel, before the first stage.
+            if install_us := report.notes.install_us:  # Workers install in parallel, so record the longest time.
                 first_us = next(iter(self.stages.values())).phase_us
                 first_us[INSTALL_PHASE] = max(install_us, first_us.get(INSTALL_PHASE, 0))
         elif earlier := self.ledger.read(report.attempt):
@@ -212,7 +213,7 @@ class JobTally(msgspec.Struct, array_like=True):
         return replace(self, ledger=Ledger())
 
     def _add_counts(self, stage: StageTally, counts: _TaskCounts, *, sign: int) -> None:
-        """Add a task's counts, or take them back if `sign` is -1."""
+        """Add a task's counts, or subtract them if `sign` is -1."""
         names = self.ledger.names
         counters = {names[number]: sign * count for number, count in counts.counters.items()}
         add_counts(self.counters, counters)
@@ -237,7 +238,7 @@ class JobTally(msgspec.Struct, array_like=True):
     def _add_notes(self, stage: str, notes: AttemptNotes, *, is_rerun: bool) -> None:
         for function, counts in notes.calls.items():
             total = self.calls[function]
-            total.reason = max(total.reason, counts.reason)  # It must not depend on which task finishes first.
+            total.reason = max(total.reason, counts.reason)  # The maximum is independent of report order.
             total.are_kept |= counts.are_kept
             if counts.failed:
                 self.failing.setdefault(stage, {})[function] = None
@@ -252,7 +253,7 @@ class JobTally(msgspec.Struct, array_like=True):
                 add_counts(totals.params_unset, {name: 1})
 
     def _count_names(self) -> int:
-        """Count the names whose number is otherwise unlimited. The number of file names has its own limit."""
+        """Count the distinct counter, function, warning and parameter names. File names are limited separately."""
         notes = self.notes
         in_notes = len(notes.warnings) + len(notes.params_read) + len(notes.params_unset)
         return len(self.ledger.names) + len(self.calls) + in_notes

@@ -90,8 +90,8 @@ def _amount(number: float, unit: str) -> str:
 class ReservedSlot(Value, frozen=True):
     """What an external scheduler, such as Ray, reserves for each slot of an elastic worker."""
 
-    request: ResourceRequest  # The worker runs only the tasks with this request, and commit tasks.
-    memory_bytes: int  # The limit of each attempt.
+    request: ResourceRequest  # The worker runs only commit tasks and tasks with exactly this request.
+    memory_bytes: int  # The memory limit of each attempt.
     retry_bytes_max: int  # A task that exceeds its limit is retried with a larger reservation, up to this size.
 
 
@@ -128,7 +128,7 @@ class EndCause(StrEnum):
     LOST_WORKER = "lost_worker"
     LOST_INPUT = "lost_input"  # Required map output was lost.
     PREEMPTED = "preempted"
-    UNSTARTED = "unstarted"  # Its worker gave it up without starting it. No status or history shows such an attempt.
+    UNSTARTED = "unstarted"  # Withdrawn before it started. Such an attempt appears in no status or history.
     SUPERSEDED = "superseded"  # Another attempt of the task has won.
     OPERATOR = "operator"  # The job was killed, or has failed.
 
@@ -166,7 +166,7 @@ class DenialKind(StrEnum):
 class OutputFile(Value, frozen=True, omit_defaults=True):
     """A closed and synced file written by an attempt. `file` is also its name in the final output.
 
-    Of an attempt's files with rows, only the first of each output has `types` and `schema`.
+    For outputs with rows, `types` and `schema` are set only on the attempt's first file of each output.
     """
 
     output: str  # The name of one of the job's outputs, or of RESERVED_OUTPUTS.
@@ -197,7 +197,7 @@ class WorkerLoad(Value, frozen=True):
     load: float = 0.0  # One-minute load average.
 
 
-ROW_WORK = 32  # The fixed cost of a row, in bytes. Size alone misleads, as a hot key's rows compress very well.
+ROW_WORK = 32  # Work per row, in byte equivalents. Size alone would underrate a hot key, whose rows compress well.
 PARTITIONS_MAX = 32  # Partitions reported per attempt, largest first. Totals are exact up to this many reducers.
 KEYS_MAX = 16
 SHOWN_MAX = 10  # Partitions and keys that `status` shows.
@@ -235,7 +235,7 @@ class BalancingRule(Value, frozen=True, omit_defaults=True):
     task_bytes_min: Natural = 0
     task_bytes_max: Positive = 1
     slots: Natural = 0  # 0: unknown.
-    # The sides of a join that may be divided while the other is replicated, each as positions of the stage's edges.
+    # The join sides that may be split while the other side is replicated. Each lists indexes into the stage's edges.
     sides: tuple[tuple[int, ...], ...] = ()
     has_headers: bool = False  # Each task needs the header rows of all maps. See `FunctionTraits.takes_headers`.
 

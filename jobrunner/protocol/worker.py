@@ -49,7 +49,7 @@ class HeldAttempt(Value, frozen=True, omit_defaults=True):
     """An attempt held by the agent."""
 
     token: Token
-    running: bool  # False if it is waiting for a slot, or has ended and its report is unacknowledged.
+    running: bool  # False until it gets a slot. Stays True after it ends, until its report is acknowledged.
     waits: bool = False  # The attempt waits for map output, or is queued behind waiting attempts of its stage.
     run_ms: Natural = 0  # Run time so far, without waits for map output. 0 if it is waiting or has ended.
     delay: str = ""  # The wait reason, if a store or an installation is delaying the attempt.
@@ -232,19 +232,19 @@ class GetMapOutputs(Message, frozen=True):
     job: JobId
     stage: StageName
     version: int
-    known: int | None = None  # The version that the worker has, if any. It then needs only the changes.
-    offset: int = 0  # The bytes that it has received in earlier parts.
+    known: int | None = None  # The version that the worker has, if any. Only later changes are then sent.
+    offset: int = 0  # The number of bytes received in earlier parts.
     stale: bool = False
 
 
 class MapOutputsPart(Message, frozen=True):
-    """The bytes at `offset` of some encoded locations, which have `total` bytes and this checksum."""
+    """A chunk of an encoded location table. `total` and `checksum` describe the whole encoding."""
 
     data: bytes
     offset: int
     total: int
     checksum: int
-    is_newest: bool  # No changes follow these locations.
+    is_newest: bool  # The table is up to date, so the worker need not request further changes.
 
 
 class OutputPlace(StrEnum):
@@ -318,11 +318,11 @@ class Winners(Message, frozen=True):
     more: bool = False  # More winners follow in another page.
 
 
-RESERVE_TIMEOUT_S = 1.0  # An agent ignores a later response to ReserveCalls.
+RESERVE_TIMEOUT_S = 1.0  # An agent ignores a response to ReserveCalls that takes longer than this.
 
 
 class ReserveCalls(Message, frozen=True):
-    """Reserve up to `wanted` calls under a rate limit of a job (see engine/functions/rate_limit.py). Not logged."""
+    """Reserve up to `wanted` calls under a job's rate limit (see engine/functions/rate_limit.py). Not replicated."""
 
     job: JobId
     group: Natural
@@ -331,7 +331,7 @@ class ReserveCalls(Message, frozen=True):
 
 
 class CallsReserved(Message, frozen=True):
-    """The fields of a Reservation."""
+    """The response to ReserveCalls: `count` calls are granted, starting after `delay_s`."""
 
     delay_s: float
     count: int
@@ -361,7 +361,7 @@ def combine_digests(digests: Sequence[int]) -> int:
 
 
 class EarlierAttempt(Value, frozen=True, array_like=True):
-    """The attempt that has already finished a task whose output must move, and the address of its worker."""
+    """The finished attempt whose output is being handed over, and the address of the worker that stores it."""
 
     token: Token
     address: str
@@ -396,7 +396,7 @@ class Stop(Value, tag=True, frozen=True):
 
 
 class Reclaim(Value, tag=True, frozen=True):
-    """Give up an attempt unless it has started. The next heartbeat shows whether the worker still holds it."""
+    """Cancel an attempt unless it has started. The next heartbeat shows whether the worker still holds it."""
 
     token: Token
 

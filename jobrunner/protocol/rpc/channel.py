@@ -33,7 +33,7 @@ FRAME_BYTES_MAX = 1 << 20  # The largest message between processes.
 PAGE_BYTES = FRAME_BYTES_MAX // 2  # The size limit for the items in one page of a long response.
 QUEUE_BYTES_MAX = 8 << 20  # Unsent bytes per connection before messages are dropped.
 CALLS_MAX = 4_096  # Outstanding calls per connection.
-OPENING_BYTES_MAX = 8_192  # Small enough that a connection's first byte is 0, which no HTTP request starts with.
+OPENING_BYTES_MAX = 8_192  # Keeps the first byte of the length prefix 0, which distinguishes RPC from HTTP.
 
 
 class OpeningFrame(msgspec.Struct, frozen=True):
@@ -41,7 +41,7 @@ class OpeningFrame(msgspec.Struct, frozen=True):
 
     cluster_token: str
     address: str  # The server's address, as the caller knows it.
-    path: str = ""  # Set for a value or a stream (see RpcServer) instead of calls.
+    path: str = ""  # The value or stream to open (see RpcServer), or "" for a connection that carries calls.
 
 
 class OpeningResponse(msgspec.Struct, frozen=True):

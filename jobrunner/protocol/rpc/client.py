@@ -371,7 +371,7 @@ class MasterClient:
         raise failure
 
     async def call_any(self, message: msgspec.Struct) -> msgspec.Struct:
-        """Send a read that any master can answer. Followers are asked first, to spare the leader.
+        """Send a read that any master can answer. Followers are asked first, to reduce the leader's load.
 
         Raises the last master's Unavailable or Refused error.
         """
@@ -389,7 +389,7 @@ class MasterClient:
         raise failure
 
     async def download_blob(self, blob: BlobId, path: str) -> None:
-        """Store a large blob at `path`. Followers are asked first, to spare the leader. See `transfer.download`."""
+        """Download a large blob to `path`, preferably from a follower. See `transfer.download`."""
         await self.wait_connected(self._settings.limits.call_timeout_ms / 1000)
         addresses = self._by_preference(leader_first=False)
         bytes_max = self._settings.limits.job_data_bytes_max
@@ -398,7 +398,7 @@ class MasterClient:
     async def upload_blob(self, blob: BlobId, file: BinaryIO, size: int) -> None:
         """Store a large blob on a commit quorum of the masters, through any one of them.
 
-        Raises Refused if all masters refuse it, and Unavailable limits.connect_timeout_ms after the first failure.
+        Raises Refused if all masters refuse the blob, or Unavailable if failures persist for limits.connect_timeout_ms.
         """
         timeout_s = self._settings.limits.connect_timeout_ms / 1000
         deadline = math.inf
@@ -424,11 +424,11 @@ class MasterClient:
             file.seek(0)
             await post(self.session, address, BlobRequest("put", blob, size), file)
             status = 202
-        while status == 202:  # The loop ends, because a transfer that stalls fails.
+        while status == 202:  # No deadline is needed, because a stalled transfer raises an error.
             status = await post(self.session, address, BlobRequest("replicate", blob))
 
     def _by_preference(self, *, leader_first: bool) -> list[str]:
-        """Return the connected masters in random order, except for the leader. Unresponsive ones come last."""
+        """Return the connected masters in random order, with the leader first or last and silent masters at the end."""
         return sorted(
             self._rng.sample(self.connected, len(self.connected)),
             key=lambda address: (

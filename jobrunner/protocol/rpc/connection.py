@@ -41,7 +41,7 @@ from jobrunner.support.system.clock import Clock, SystemClock
 
 logger = logging.getLogger(__name__)
 
-_AT_ONCE_BYTES = 16_384  # Less than the high-water mark of any transport.
+_DIRECT_WRITE_BYTES = 16_384  # Limit for writes that bypass the writer task. Below any high-water mark.
 _FLUSH_S = 0.2  # How long `close` waits for the queue to drain. A healthy peer needs a millisecond.
 # The kernel drops the connection after this many session.ttl_ms periods without a TCP acknowledgement.
 _UNACKNOWLEDGED_TTLS = 3
@@ -347,7 +347,7 @@ class Connection:
         """
         if self._wake is None or self._wake.done():
             return  # The writer is busy and will pick up the rest.
-        if self._wrote_this_turn or self._channel.queue_bytes > _AT_ONCE_BYTES or not self._is_idle():
+        if self._wrote_this_turn or self._channel.queue_bytes > _DIRECT_WRITE_BYTES or not self._is_idle():
             self._wake.set_result(None)
         elif frame := self._channel.next_frame():
             self._wrote_this_turn = True
@@ -440,7 +440,7 @@ class Connection:
         self.closed.set()
         logger.debug("connection to %s ended: %s", self.peer, reason)
         sent = self._channel.close()
-        # A call that the channel no longer tracks had its response in a frame that will not be processed.
+        # A call that the channel no longer tracks was sent: its response arrived but will not be processed.
         for call in list(self._futures):
             self._resolve(call, self._lost(sent.get(call, True), f"is gone ({reason})"))
         if self._timer is not None:

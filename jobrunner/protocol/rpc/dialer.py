@@ -150,7 +150,7 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
     host, port = split_address(address)
     try:
         reader, writer = await open_stream(host, port, session.context)
-    except (OSError, ValueError, OverflowError) as error:  # The last two are for an impossible name or port.
+    except (OSError, ValueError, OverflowError) as error:  # An invalid name or port raises the latter two.
         text = f"{address} cannot be reached: {_reason(error)}"
         raise Unavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
     wire = Wire(reader, writer)
@@ -180,7 +180,7 @@ def _is_remote(writer: asyncio.StreamWriter) -> bool:
 
 @contextlib.contextmanager
 def _closed_on_error(wire: Wire, address: str, *, hint: str = "") -> Iterator[None]:
-    """Close the connection if the body raises, and raise a failure of the connection as Unavailable."""
+    """Close the connection if the block raises, and convert connection errors to Unavailable."""
     try:
         yield
     except BaseException as error:
@@ -244,7 +244,7 @@ def _reason(error: Exception) -> str:
 
 
 def jittered(pause_s: float) -> float:
-    """Shorten a pause by up to half, so that peers that failed together do not return together."""
+    """Randomly shorten a pause by up to half, so that peers that failed together do not retry together."""
     return pause_s * random.SystemRandom().uniform(0.5, 1.0)
 
 

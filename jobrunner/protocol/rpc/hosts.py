@@ -15,8 +15,8 @@ from ssl import SSLContext
 
 from jobrunner.protocol.rpc.address import ip_of
 
-_KEPT_S = 10.0  # How long a lookup is cached, so that a result that came too late for one attempt serves the next.
-_NEXT_ADDRESS_S = 0.25  # As in RFC 8305.
+_KEPT_S = 10.0  # How long a DNS result is cached, so that a retry can use a result that arrived after the timeout.
+_NEXT_ADDRESS_S = 0.25  # Delay before trying the next address, as in RFC 8305.
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -49,7 +49,7 @@ _lock = threading.Lock()
 def _reset_after_fork() -> None:
     global _lock
     _lock = threading.Lock()
-    _lookups.clear()  # Their threads do not exist in the child.
+    _lookups.clear()  # The lookups' threads do not exist in the child.
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)
@@ -68,7 +68,7 @@ def _lookup_of(host: str) -> _Lookup:
 async def open_stream(host: str, port: int, context: SSLContext | None) -> Stream:
     """Connect to the first address of `host` that answers. There is no timeout.
 
-    Raises OSError, or ValueError or OverflowError for an impossible name or port.
+    Raises OSError, or ValueError or OverflowError for an invalid name or port.
     """
     if ip_of(host):
         return await asyncio.open_connection(host, port, ssl=context)

@@ -42,7 +42,7 @@ class HttpHost(Protocol):
 
 
 def open_to(role: AccessRole, handler: HttpHandler) -> HttpHandler:
-    """Let personal tokens with this role reach a handler."""
+    """Allow personal tokens with this role to call a handler."""
     handler.__dict__["role"] = role
     return handler
 

@@ -27,7 +27,7 @@ _WARN_S = 60.0
 _PENDING_SHARE = 8  # One eighth of all file descriptors.
 _PENDING_MAX = 4_096
 _CLIENTS_SHARE = 2  # Half of all file descriptors.
-_ANY_LIMIT = 65_536  # Used if the system has no limit.
+_FALLBACK_LIMIT = 65_536  # Used if the system has no limit.
 _NO_DESCRIPTOR = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
@@ -47,7 +47,7 @@ def raise_descriptor_limit() -> None:
 def descriptor_limit() -> int:
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
-        return _ANY_LIMIT
+        return _FALLBACK_LIMIT
     return soft
 
 
@@ -63,14 +63,14 @@ class _PendingConnection(msgspec.Struct, frozen=True):
 
 
 class ProtocolSniffer(asyncio.Protocol):
-    """The protocol of a new connection, until its first bytes show which protocol it needs."""
+    """A temporary protocol that buffers a new connection's first bytes, from which the real protocol is chosen."""
 
     transport: asyncio.Transport
 
     def __init__(self) -> None:
         self.data = b""
         self.owner: asyncio.Protocol = self  # The connection's current protocol.
-        self.is_settled = asyncio.Event()  # Set once there is data, or there will be none.
+        self.is_settled = asyncio.Event()  # Set once data has arrived or the connection has closed.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -135,7 +135,7 @@ class Listener:
 
     async def stop(self) -> None:
         """Close the connections that are still being served. Call `stop_accepting` first."""
-        await asyncio.sleep(0)  # A task that is cancelled before it starts would not close its socket.
+        await asyncio.sleep(0)  # Let new tasks start: if cancelled earlier, they would not close their sockets.
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -217,10 +217,10 @@ class Listener:
             return
         for sniffer in [sniffer for sniffer, pending in self._pending.items() if pending.socket.fileno() < 0]:
             self._drop(sniffer)  # Closed without authenticating.
-        neighbours = [sniffer for sniffer, pending in self._pending.items() if pending.host == host]
-        if len(neighbours) >= limit // 2:
+        from_same_host = [sniffer for sniffer, pending in self._pending.items() if pending.host == host]
+        if len(from_same_host) >= limit // 2:
             self.warn(f"{host} opens connections without the cluster's token: the oldest are closed")
-            self._drop(neighbours[0])
+            self._drop(from_same_host[0])
         elif len(self._pending) >= limit:
             self.warn("many hosts open connections without the cluster's token: the oldest are closed")
             self._drop(next(iter(self._pending)))

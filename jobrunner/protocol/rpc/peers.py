@@ -73,7 +73,7 @@ class PeerLinks:
             reached_at=address,
             decode=_refuse,
             settings=settings,
-            timeout_s=settings.probe_timeout_s,  # The kernel accepts connections for a suspended process.
+            timeout_s=settings.probe_timeout_s,  # A suspended peer accepts connections but never responds.
         )
         self._on_unreachable = on_unreachable
         self._on_lost = on_lost

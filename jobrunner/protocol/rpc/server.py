@@ -1,9 +1,10 @@
 """The server for a process's single port: RPC, values that other processes fetch, streams, and HTTP.
 
-The first byte of a connection tells frames (`wire.py`) from HTTP (`http.py`). Frames require a token, and a
-web page cannot send them. `listener.py` closes connections that do not authenticate in time.
+The first byte of a connection distinguishes frames (`wire.py`) from HTTP (`http.py`). Frames require a token, and a web
+page cannot send them. `listener.py` closes connections that do not authenticate in time.
 
-A personal token opens only `submit_streams` and a client's connection, whose handler must check each request's role.
+A personal token gives access only to `submit_streams` and to client connections. On these connections, the handler must
+check the token's role for each request.
 
 Unauthenticated requests are not logged, so a port scan cannot fill the disk.
 """
@@ -56,10 +57,10 @@ logger = logging.getLogger(__name__)
 ReadValue = Callable[[str], Awaitable[bytes | None]]
 RouteLoader = Callable[[], Iterable["web.RouteDef"]]
 
-_WORKER_FRAMES_PER_TURN = 32  # Thousands of workers may send at once, and other masters must not wait for them.
+_WORKER_FRAMES_PER_TURN = 32  # Keeps a burst from thousands of workers from delaying other masters' messages.
 _LOOPBACK = frozenset(("localhost", "127.0.0.1", "::1"))
 _REFUSED_MAX = 100
-_RECHECK_S = 1.0  # A connection outlasts its personal token by at most this long.
+_RECHECK_S = 1.0  # Interval between checks that a connection's personal token is still valid.
 _HEX = frozenset("0123456789abcdef")
 
 
@@ -88,7 +89,7 @@ class RpcServer:
         self._refused: set[tuple[str, str]] = set()  # (identity, reason) pairs, to log each rejection once.
         self.address = ""
         # The owner must set the next six attributes before the first request.
-        self.values: dict[str, ReadValue] = {}  # By path, for `fetch` and HTTP. A name follows a path that ends in "/".
+        self.values: dict[str, ReadValue] = {}  # By path, for `fetch` and HTTP. A path that ends in "/" is a prefix.
         self.streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # By path. Each takes over a connection.
         self.submit_streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # Streams open to the role `submit`.
         self.generation: Callable[[str], Awaitable[int]] | None = None  # See `tokens.py`. It may raise Unavailable.
@@ -139,7 +140,7 @@ class RpcServer:
             await runner.cleanup()
 
     def lacks_certificate(self, transport: asyncio.BaseTransport | None) -> bool:
-        """Return whether this server uses TLS, and the caller has shown no certificate of the cluster."""
+        """Return whether this server uses TLS, and the caller has presented no cluster certificate."""
         return bool(self._settings.cluster.tls_ca) and not (transport and transport.get_extra_info("peercert"))
 
     async def identify(self, token: str, transport: asyncio.BaseTransport | None) -> Grant | None:
@@ -204,8 +205,9 @@ class RpcServer:
             return make_runner(self, self.load_routes(), self.values)
 
         try:
-            runner = await asyncio.to_thread(load)  # Blocking the loop for that long could trigger an election.
-        except Exception:  # Such as a lack of file descriptors. The next request tries again.
+            # Importing on the event loop could block it and trigger an election.
+            runner = await asyncio.to_thread(load)
+        except Exception:  # For example, file descriptors ran out. The next request tries again.
             self._http = None
             raise
         await runner.setup()
@@ -261,7 +263,7 @@ class RpcServer:
         streams = self.streams if grant is None else self.submit_streams
         peer = None
         try:
-            if not self.is_own_address(opening.address):  # Otherwise only the caller's HTTP requests would fail, later.
+            if not self.is_own_address(opening.address):  # Fail early: HTTP requests to this host name would fail too.
                 wire.answer(HTTPStatus.FORBIDDEN)
             elif opening.path in streams:
                 wire.answer(HTTPStatus.OK)
@@ -355,7 +357,8 @@ class RpcServer:
             return f"a {hello.role} needs its directory's uuid (32 hex digits), not {hello.identity!r}"
         if hello.expects and hello.expects != own.identity:
             return f"this is {own.identity or 'an anonymous server'}, but the caller expects {hello.expects}"
-        # The protocols share their replication messages, so a master would follow a leader elected under other rules.
+        # Raft and Paxos share their replication messages, so without this check a master could follow a leader that was
+        # elected under different rules.
         consensus = self._settings.cluster.consensus, self._settings.cluster.commit_quorum
         callers = hello.consensus
         if hello.role in ("master", "bulk") and callers != consensus:
@@ -428,7 +431,7 @@ class LazyHandler(Generic[Host]):
         return await handler.handle(request)
 
     async def _make(self) -> WebHandler:
-        # Import in a thread: blocking the loop for that long would trigger an election.
+        # Import in a thread, because a slow import on the event loop could trigger an election.
         make_handler = await asyncio.to_thread(self._load)
         return make_handler(self._host)
 

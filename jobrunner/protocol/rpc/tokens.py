@@ -52,7 +52,7 @@ class Grant(msgspec.Struct, frozen=True):
             raise Denied(f"the tokens of {self.user} were revoked")
 
     def require(self, role: AccessRole | None) -> None:
-        """Raise Denied unless this grant includes `role`. None stands for the cluster token."""
+        """Raise Denied unless this grant includes `role`. A `role` of None requires the cluster token."""
         if role is None:
             raise Denied(f"this needs the cluster token, not the personal token of {self.user}")
         if self.role < role:

@@ -1,9 +1,10 @@
 """Transfer of large blobs between files. `master/service/large_blobs.py` describes the protocol.
 
-Data moves in chunks, and all hashing and disk I/O runs in threads, so neither memory nor heartbeats depend on a blob's
-size. A file gets its final name only after its hash is verified. A transfer has no deadline, but fails if it stalls.
+Data moves in chunks, and all hashing and disk I/O runs in threads, so a large blob neither uses much memory nor delays
+heartbeats. A file gets its final name only after its hash is verified. A transfer has no deadline, but fails if it
+stalls.
 
-Masters may be far apart, so they ask each other for compressed chunks: each is a frame with an LZ4 block.
+Links between masters may be slow, so masters exchange compressed chunks. Each chunk is a frame with an LZ4 block.
 """
 
 import asyncio
@@ -32,7 +33,7 @@ PATH = "/large-blobs"  # The path of the masters' stream for these transfers.
 STALL_S = 30.0  # Timeout for one chunk.
 
 _CHUNK_BYTES = 1 << 19
-_SYNC_BYTES = 16 << 20  # Syncing a master's log can wait for other files' dirty pages, so keep those few.
+_SYNC_BYTES = 16 << 20  # Sync after this many bytes, because many dirty pages can delay the sync of the master's log.
 _REASON_BYTES_MAX = 4_096
 
 ReadChunk = Callable[[int], Awaitable[bytes]]  # Returns the next chunk of a body, given the chunk's size.
@@ -55,7 +56,7 @@ class BlobRequest(msgspec.Struct, frozen=True):
 
 @contextlib.contextmanager
 def _temporary(path: str) -> Iterator[str]:
-    """Yield a name to write, and rename that file to `path` unless the body raises."""
+    """Yield a temporary path, and rename that file to `path` unless the block raises."""
     temporary = f"{path}.{uuid.uuid4().hex}{TEMPORARY}"
     try:
         yield temporary
@@ -66,7 +67,7 @@ def _temporary(path: str) -> Iterator[str]:
 
 
 async def receive(read: ReadChunk, size: int, blob: Hash, path: str, *, is_durable: bool) -> None:
-    """Write a body of `size` bytes to `path`. Raises Unavailable if it is cut short, CorruptData or OSError."""
+    """Write a body of `size` bytes to `path`. Raises Unavailable if it is truncated, CorruptData or OSError."""
     digest = hashlib.sha256()
 
     def write(chunk: bytes, end: int) -> None:
@@ -91,7 +92,7 @@ def _read_chunk(file: BinaryIO, *, compresses: bool) -> bytes:
     """Read the next chunk of a file. Return b"" at its end."""
     chunk = file.read(_CHUNK_BYTES)
     if chunk and compresses:
-        import lz4.block  # Few processes need it.
+        import lz4.block  # Lazy: few processes need it.
 
         chunk = lz4.block.compress(chunk, store_size=False)
     return chunk
@@ -121,8 +122,8 @@ async def _send_chunks(wire: Wire, file: BinaryIO, *, compresses: bool) -> None:
 async def send_value(wire: Wire, status: int, value: bytes) -> None:
     """Respond with a value from memory. Raises OSError if the connection fails or the transfer stalls.
 
-    One large write would be copied and encrypted at once. It would also return early, and the close that follows gives
-    a TLS connection only 30 s to send the rest.
+    The value is sent in chunks. A single large write would be copied and encrypted all at once. It would also return
+    before the data is sent, and closing a TLS connection allows only 30 s to send the rest.
     """
     wire.send(msgspec.msgpack.encode(OpeningResponse(status, len(value))))
     for start in range(0, len(value), _CHUNK_BYTES):
@@ -151,8 +152,8 @@ async def download(
 ) -> None:
     """Store a blob at `path`, from the first of these masters that has an intact copy.
 
-    Only masters make durable copies, and those are transferred compressed.
-    Raises Unavailable if a master that may have a copy is unreachable or busy, else Refused, CorruptData or OSError.
+    With `is_durable`, which only masters use, the blob is transferred compressed and synced to disk. Raises Unavailable
+    if a master that may have a copy is unreachable or busy, else Refused, CorruptData or OSError.
     """
     failure: Exception = Unavailable("no master is connected")
     request = BlobRequest("get compressed" if is_durable else "get", blob)
@@ -167,7 +168,7 @@ async def download(
                     read = partial(_read_compressed, wire)
                 return await receive(read, answer.size, blob.hash, path, is_durable=is_durable)
         except (Unavailable, Refused, CorruptData) as error:
-            if number == 0 or not isinstance(failure, Unavailable):  # A retry may succeed, so that error is kept.
+            if number == 0 or not isinstance(failure, Unavailable):  # Prefer Unavailable, which callers retry.
                 failure = error
     raise failure
 

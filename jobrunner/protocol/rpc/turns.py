@@ -1,4 +1,4 @@
-"""Limits on the work in one turn of the event loop, so that consensus messages never wait for long."""
+"""Limits on the work in one turn (iteration) of the event loop, so that consensus messages never wait for long."""
 
 import asyncio
 import math
@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
-_BURST_ITEMS = 100  # This many items are due at once. The rest are spread over the interval.
+_BURST_ITEMS = 100  # Items visited at the start of a round. The rest are spread over the interval.
 
 
 class RoundRobin(Generic[T]):

@@ -45,7 +45,7 @@ class Wire:
             self.write(body)
 
     def write(self, data: bytes) -> None:
-        """Write bytes that the peer gets with `read`. Raises OSError if the connection is closed."""
+        """Write unframed bytes, which the peer receives with `read`. Raises OSError if the connection is closed."""
         if self.transport.is_closing():
             raise ConnectionResetError("the connection is closed")
         self.transport.write(data)
