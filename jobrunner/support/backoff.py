@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-_DOUBLINGS_MAX = 64  # More could overflow a float.
+_DOUBLINGS_MAX = 64  # A larger exponent could overflow a float.
 
 
 class Backoff(NamedTuple):

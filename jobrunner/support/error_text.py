@@ -1,4 +1,4 @@
-"""Parts of the error messages about keys and values that a user gave."""
+"""Helpers that format user-supplied keys and values for error messages."""
 
 import difflib
 from collections.abc import Iterable, Sequence
@@ -11,7 +11,7 @@ AMBIGUOUS_FLOAT = 'the type "float" has 32 bits in Arrow but 64 in Python; write
 
 
 def first_few(items: Sequence[object], count: int, separator: str = ", ") -> str:
-    """Return a text such as "a, b and 3 more", which names up to `count` items."""
+    """Join up to `count` items into a string such as "a, b and 3 more"."""
     shown = separator.join(map(str, items[:count]))
     if len(items) <= count:
         return shown

@@ -186,7 +186,7 @@ class LogTooNew(JobrunnerError):
 
 INTERRUPTED = 130  # Exit status after Ctrl-C.
 
-_BY_NAME = {name: kind for name, kind in vars().items() if isinstance(kind, type) and issubclass(kind, JobrunnerError)}
+_BY_NAME = {name: cls for name, cls in vars().items() if isinstance(cls, type) and issubclass(cls, JobrunnerError)}
 for _name in _BY_NAME.keys() & sys.modules["jobrunner"].__all__:
     _BY_NAME[_name].__module__ = "jobrunner"  # Tracebacks then show the name that users import.
 

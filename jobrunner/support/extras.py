@@ -1,6 +1,7 @@
-"""Optional dependencies, and the error that says how to install a missing one.
+"""Optional dependencies, and the error that explains how to install them.
 
-The name jobrunner on PyPI belongs to an unrelated project. Commands therefore name the libraries of an extra.
+The name jobrunner on PyPI belongs to an unrelated project. The suggested pip commands therefore list an extra's
+libraries instead of `jobrunner[extra]`.
 """
 
 import re

@@ -24,7 +24,7 @@ HASH = re.compile(r"[0-9a-f]{64}")
 Natural = Annotated[int, msgspec.Meta(ge=0)]  # Validated on decoding, because masters use it as an index.
 
 _DIGITS = "0123456789abcdefghjkmnpqrstvwxyz"
-# Regular expressions, as text, because other expressions and a JSON schema embed them.
+# These patterns are not compiled, because other patterns and a JSON schema embed them.
 JOB_ID_PATTERN = "j-[0-7][0-9a-hjkmnp-tv-z]{25}"
 STAGE_PATTERN = r"[\w-][\w.-]*"  # Safe as the name of a directory.
 GIVEN_JOB_ID_PATTERN = (  # The forms that a user may write: upper or lower case, or a UUID.

@@ -1,4 +1,4 @@
-"""The boundary between a user's code and jobrunner, at which errors lose the details that concern only jobrunner."""
+"""Decorators for the public API that remove jobrunner's internal details from the errors that users see."""
 
 import functools
 import inspect
@@ -13,7 +13,7 @@ Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 Class = TypeVar("Class", bound=type)
 
-# Our names for the keywords that users know from pandas, Polars and Spark.
+# Maps keyword arguments of pandas, Polars and Spark to their jobrunner equivalents.
 _KEYWORDS = {
     "ascending": "descending",
     "by": "key",
@@ -75,7 +75,7 @@ def public_methods(cls: Class) -> Class:
 
 
 def _hide_internals(error: JobrunnerError) -> None:
-    """Drop the frames and causes that are only ours. A traceback that passes through a user's function stays whole."""
+    """Remove internal traceback frames and redundant causes. A traceback that includes user code is kept whole."""
     if isinstance(error, SpecError) and type(error).__module__.startswith("jobrunner."):
         error.__class__ = SpecError  # Its subclasses are not public.
     if _is_internal(error):

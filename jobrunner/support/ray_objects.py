@@ -10,7 +10,7 @@ _REMEDIES = {
 
 def refuse_ray_object(value: object) -> None:
     """Raise SpecError for an ObjectRef or the handle of an actor."""
-    kind = type(value)
-    if kind.__name__ in _REMEDIES and kind.__module__.partition(".")[0] == "ray":
-        remedy = _REMEDIES[kind.__name__]
-        raise SpecError(f"the job holds a Ray {kind.__name__}, but its tasks are not connected to Ray: {remedy}")
+    value_type = type(value)
+    if value_type.__name__ in _REMEDIES and value_type.__module__.partition(".")[0] == "ray":
+        remedy = _REMEDIES[value_type.__name__]
+        raise SpecError(f"the job holds a Ray {value_type.__name__}, but its tasks are not connected to Ray: {remedy}")

@@ -1,4 +1,4 @@
-"""How messages spell an option: as a keyword argument for Python callers, and as a flag on the command line."""
+"""Formatting of option names in messages: as keyword arguments in Python, and as flags on the command line."""
 
 import shlex
 from collections.abc import Iterator, Mapping
@@ -10,7 +10,7 @@ _flags: ContextVar[Mapping[str, str]] = ContextVar("flags")
 
 @contextmanager
 def spelled_as_flags(flags: Mapping[str, str]) -> Iterator[None]:
-    """Within the block, spell these keywords as their flags. `flags` are those of the running command."""
+    """Make `option` return flags within the block. `flags` maps keywords to the running command's flags."""
     token = _flags.set(flags)
     try:
         yield

@@ -25,17 +25,17 @@ class BigIntegerEncoder:
         try:
             return self._encoder.encode(value)
         except OverflowError:
-            return self._encoder.encode(self._with_text(value))
+            return self._encoder.encode(self._stringify_big_integers(value))
 
     def encode_into(self, value: object, buffer: bytearray, offset: int) -> None:
         """Replace the content of `buffer` from `offset` on with the encoding of `value`."""
         try:
             self._encoder.encode_into(value, buffer, offset)
         except OverflowError:
-            self._encoder.encode_into(self._with_text(value), buffer, offset)
+            self._encoder.encode_into(self._stringify_big_integers(value), buffer, offset)
 
-    def _with_text(self, value: object) -> object:
-        """Return `value` with big integers replaced by strings. Only containers that hold one are copied."""
+    def _stringify_big_integers(self, value: object) -> object:
+        """Return `value` with big integers replaced by strings. Containers without big integers are not copied."""
         try:
             self._encoder.encode(value)
         except OverflowError:
@@ -45,16 +45,16 @@ class BigIntegerEncoder:
         if isinstance(value, int):
             return str(value)
         if isinstance(value, list | tuple):
-            return [self._with_text(item) for item in value]
+            return [self._stringify_big_integers(item) for item in value]
         if isinstance(value, dict):
-            return {key: self._with_text(item) for key, item in value.items()}
+            return {key: self._stringify_big_integers(item) for key, item in value.items()}
         if isinstance(value, msgspec.Struct):
             value = copy(value)
             for name in value.__struct_fields__:
-                msgspec.structs.force_setattr(value, name, self._with_text(getattr(value, name)))
+                msgspec.structs.force_setattr(value, name, self._stringify_big_integers(getattr(value, name)))
             return value
         assert self._hook is not None, type(value)
-        return self._with_text(self._hook(value))
+        return self._stringify_big_integers(self._hook(value))
 
 
 encode = BigIntegerEncoder().encode

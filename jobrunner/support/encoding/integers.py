@@ -21,7 +21,7 @@ def little_endian(numbers: "array[int]") -> bytes:
 
 
 def from_little_endian(typecode: str, data: bytes | bytearray | memoryview) -> "array[int]":
-    """Return the array of these bytes. Raises ValueError if they end within a number."""
+    """Decode an array from little-endian bytes. Raises ValueError if the last item is incomplete."""
     numbers: array[int] = array(typecode)
     numbers.frombytes(data)
     if sys.byteorder == "big":

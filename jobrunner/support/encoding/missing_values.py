@@ -1,12 +1,12 @@
-"""The missing values of pandas and numpy, which count as None. They are recognized without importing either."""
+"""Detection of pandas and numpy missing values, which are treated as None. Neither library is imported."""
 
 _PANDAS_TYPES = frozenset({"NaTType", "NAType"})
 _NUMPY_TYPES = frozenset({"datetime64", "timedelta64"})
 
 
-def may_be_missing(kind: type) -> bool:
+def may_be_missing(value_type: type) -> bool:
     """Return whether `is_missing` is true for some value of a type."""
-    return kind.__name__ in _PANDAS_TYPES or kind.__name__ in _NUMPY_TYPES
+    return value_type.__name__ in _PANDAS_TYPES or value_type.__name__ in _NUMPY_TYPES
 
 
 def is_missing(value: object) -> bool:

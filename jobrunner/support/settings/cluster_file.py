@@ -19,7 +19,7 @@ _INTRO = "# Resolved settings of this cluster; its daemons read them at start. S
 def dump_toml(settings: Settings) -> str:
     """Format all values as TOML, so that a cluster keeps them when a new version changes the defaults.
 
-    The values must be valid, because readers of the unedited text trust them.
+    The values must be valid, because they are not validated again unless the file is edited.
     """
     tables = {name: table for name, table in msgspec.to_builtins(settings).items() if table}
     body = f"{_INTRO}\n\n{tomli_w.dumps(tables)}"
@@ -38,7 +38,7 @@ def unedited_settings(text: str) -> Settings | None:
 
 
 def _checksum_line(body: str) -> str:
-    # Another version may allow other values.
+    # Include the version, so that a different version, whose rules may differ, validates the file again.
     checksum = zlib.crc32(f"{jobrunner.__version__}\n{body}".encode())
     return (
         f"# Checksum {checksum:08x}. You may edit the settings below; they are then validated whenever they are read."

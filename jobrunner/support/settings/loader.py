@@ -1,7 +1,7 @@
 """Loading of settings from flags, the environment, a file and defaults, in that order of precedence.
 
-Importing the validator would slow down a tiny job and enlarge every daemon. So it runs only if a user has given or
-edited a setting, and for a daemon it runs in a child process.
+Importing the validator would slow down small jobs and add to every daemon's memory. It therefore runs only if a user
+has given or edited a setting, and for a daemon it runs in a child process.
 """
 
 import os
@@ -97,7 +97,8 @@ def override_worker(settings: Settings, options: Mapping[str, int | None], envir
 
 
 def _validate_in_child(sources: list[SettingsSource]) -> Settings:
-    search_path = os.pathsep.join(entry for entry in sys.path if entry)  # Ray adds its runtime environment to it.
+    # Includes the paths of Ray's runtime environment.
+    search_path = os.pathsep.join(entry for entry in sys.path if entry)
     try:
         child = subprocess.run(
             [sys.executable, "-P", "-m", "jobrunner.support.settings.validator"],

@@ -1,6 +1,6 @@
 """The sources of settings: flags, environment variables and files. Their values have not been validated yet.
 
-A list of sources is in order of precedence, so the first source that gives a key wins.
+A list of sources is in order of precedence, so the first source that sets a key wins.
 """
 
 import tomllib
@@ -21,7 +21,7 @@ class SettingsSource(msgspec.Struct, frozen=True):
 
 
 def single_value(name: str, path: Sequence[str], value: object) -> SettingsSource:
-    """Return a source that gives only the key at `path`, such as ["queues", "etl", "share"]."""
+    """Return a source that sets only the key at `path`, such as ["queues", "etl", "share"]."""
     *sections, key = path
     tables = {key: value}
     for section in reversed(sections):
@@ -60,7 +60,7 @@ def from_toml(text: str, name: str) -> SettingsSource:
 
 
 def merge(sources: Sequence[SettingsSource]) -> dict[str, object]:
-    """Return the tables of all sources together."""
+    """Merge the tables of all sources. Earlier sources take precedence."""
     merged: dict[str, object] = {}
     for source in reversed(sources):
         merged = _overridden(merged, source.tables)
@@ -79,7 +79,7 @@ def _overridden(table: dict[str, object], changes: dict[str, object]) -> dict[st
 
 
 def origin_of(path: Sequence[str], sources: Sequence[SettingsSource]) -> str:
-    """Return the name of the source that gives the key at `path`, or else the nearest table around it."""
+    """Return the name of the source that sets the key at `path`, or else its closest enclosing table."""
     return max(sources, key=lambda source: _depth_given(path, source.tables)).name
 
 

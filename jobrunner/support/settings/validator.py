@@ -1,7 +1,7 @@
 """The only validator of settings. It checks sources against `models`, and rephrases pydantic's errors.
 
-As a program, it validates for a process that must not import pydantic. It then reads the pickled sources from standard
-input, and writes the pickled values or error message to standard output.
+When run as a script, it validates on behalf of a process that must not import pydantic. It reads the pickled sources
+from standard input, and writes the pickled values or error message to standard output.
 """
 
 import pickle
@@ -28,7 +28,7 @@ _UNITS = {  # Keyed by a pattern that matches the name of the setting.
 
 
 def validate(sources: Sequence[SettingsSource]) -> dict[str, object]:
-    """Return the values of all settings, with defaults for those that no source gives.
+    """Return the values of all settings, using defaults for keys that no source sets.
 
     Raises SpecError with one line that lists each invalid key, its source, its value and the allowed values.
     """
@@ -41,21 +41,21 @@ def validate(sources: Sequence[SettingsSource]) -> dict[str, object]:
 
 def allowed_values(name: str, field: FieldInfo) -> str:
     """Describe the values of a setting, such as `an integer, at least 5 (ms)`."""
-    kind = field.annotation
-    if kind is str:
+    annotation = field.annotation
+    if annotation is str:
         return "text"
-    if kind is bool:
+    if annotation is bool:
         return "true or false"
-    if get_origin(kind) is Literal:
-        return "one of " + ", ".join(get_args(kind))
-    if get_origin(kind) is tuple:
-        element, _ = get_args(kind)
+    if get_origin(annotation) is Literal:
+        return "one of " + ", ".join(get_args(annotation))
+    if get_origin(annotation) is tuple:
+        element, _ = get_args(annotation)
         return "a list of " + ", ".join(get_args(element))
-    if get_origin(kind) is dict:
+    if get_origin(annotation) is dict:
         return f"tables [{name}.NAME]"
-    if kind is int:
+    if annotation is int:
         return f"an integer{_bounds(field)}{_unit(name)}"
-    if kind is float:
+    if annotation is float:
         return f"a number{_bounds(field)}{_unit(name)}"
     return f"a table [{name}]"
 
@@ -78,7 +78,7 @@ def _unit(name: str) -> str:
 
 
 def _describe(detail: ErrorDetails, sources: Sequence[SettingsSource]) -> str:
-    path = [part for part in detail["loc"] if isinstance(part, str)]  # Without the index of a list's element.
+    path = [part for part in detail["loc"] if isinstance(part, str)]  # Drop list indexes.
     key = ".".join(path)
     where = f"{key} ({origin_of(path, sources)})"
     if detail["type"] == "value_error":  # From a model's own validator.
@@ -93,17 +93,17 @@ def _describe(detail: ErrorDetails, sources: Sequence[SettingsSource]) -> str:
 
 
 def _fields_at(tables: Sequence[str]) -> dict[str, FieldInfo]:
-    """Return the fields of a table such as [raft] or [queues.etl]. [queues] has none: users choose its keys."""
+    """Return the fields of a table such as [raft] or [queues.etl], or {} for [queues], whose keys users choose."""
     if not tables:
         return Settings.model_fields
     section, *names = tables
-    kind = Settings.model_fields[section].annotation
-    if get_origin(kind) is dict:
+    annotation = Settings.model_fields[section].annotation
+    if get_origin(annotation) is dict:
         if not names:
             return {}
-        _, kind = get_args(kind)
-    assert isinstance(kind, type) and issubclass(kind, Section)
-    return kind.model_fields
+        _, annotation = get_args(annotation)
+    assert isinstance(annotation, type) and issubclass(annotation, Section)
+    return annotation.model_fields
 
 
 def _main() -> None:

@@ -50,8 +50,8 @@ _WIDEST = dict.fromkeys(_SMALL_INTEGERS, "int") | dict.fromkeys(("float16", "flo
 def merge_types(types: Iterable[ColumnType]) -> ColumnType | None:
     """Return the narrowest type that holds the values of all types, or None. The order does not matter."""
     merged: ColumnType | None = "null"
-    for kind in types:
-        merged = _merge(merged, kind)
+    for column_type in types:
+        merged = _merge(merged, column_type)
     return merged
 
 
@@ -69,7 +69,7 @@ def is_schema(text: str) -> bool:
         return False
     try:
         types = json.loads(text)
-        encode_schema(types).encode()  # JSON can contain lone surrogates.
+        encode_schema(types).encode()  # Rejects lone surrogates, which JSON allows.
     except ValueError:
         return False
     if is_row_schema(text):
@@ -77,20 +77,21 @@ def is_schema(text: str) -> bool:
     return isinstance(types, list) and all(map(_is_type, types))
 
 
-def _is_type(kind: object) -> bool:
-    if isinstance(kind, list):
-        return kind[:1] in (["list"], ["tuple"]) and all(map(_is_type, kind[1:]))
-    if isinstance(kind, dict):
-        return all(map(_is_type, kind.values()))
-    if not isinstance(kind, str):
+def _is_type(column_type: object) -> bool:
+    if isinstance(column_type, list):
+        return column_type[:1] in (["list"], ["tuple"]) and all(map(_is_type, column_type[1:]))
+    if isinstance(column_type, dict):
+        return all(map(_is_type, column_type.values()))
+    if not isinstance(column_type, str):
         return False
-    return not kind.startswith("decimal ") or bool(_DECIMAL.fullmatch(kind))
+    return not column_type.startswith("decimal ") or bool(_DECIMAL.fullmatch(column_type))
 
 
 def merge_schemas(left: str, right: str) -> str | None:
     """Merge two JSON-encoded table schemas. Return None if they are incompatible.
 
-    A schema of rows wins over a schema of pairs. The tasks that reported pairs are rerun, and fail if they write any.
+    A row schema takes precedence over a pair schema. Tasks that reported a pair schema are rerun, and fail if they
+    actually write pairs.
     """
     if left == right or not left or not right:
         return left or right
@@ -142,20 +143,20 @@ def merge_row_types(left: ColumnType, right: ColumnType) -> ColumnType | None:
     return None
 
 
-def widest_type(kind: str) -> str:
-    """Return the type of the Python values of a sized type. Arrow infers precisions and units from each batch."""
-    if match := _ARROW_DECIMAL.match(kind):
+def widest_type(column_type: str) -> str:
+    """Widen a sized type to that of its Python values, since Arrow may infer a different size for each batch."""
+    if match := _ARROW_DECIMAL.match(column_type):
         return f"decimal {max(SCALE, int(match[1]))}"
-    if match := _ARROW_TIMESTAMP.match(kind):
+    if match := _ARROW_TIMESTAMP.match(column_type):
         zone = match[1]  # The unit does not matter, because the writer rejects nanoseconds.
         if zone:
             return f"datetime {zone}"
         return "datetime"
-    return _WIDEST.get(kind, kind)
+    return _WIDEST.get(column_type, column_type)
 
 
 def _merge_names(left: dict[str, ColumnType], right: dict[str, ColumnType]) -> list[str]:
-    """Insert each new name before the known name that follows it, or else at the end."""
+    """Merge field names. A name only in `right` goes before the next name that both share, or else at the end."""
     before: dict[str, list[str]] = {}
     new: list[str] = []
     for name in right:
@@ -187,12 +188,12 @@ def describe_conflict(left: ColumnType, right: ColumnType, path: str = "") -> st
     return f"field {path!r} has values of type {shown_type(left)} and of type {shown_type(right)}"
 
 
-def shown_type(kind: ColumnType) -> str:
-    if isinstance(kind, str):
-        if kind.startswith("arrow "):
-            return kind.removeprefix("arrow ").rpartition(" ")[0]
-        return kind
-    if isinstance(kind, dict):
+def shown_type(column_type: ColumnType) -> str:
+    if isinstance(column_type, str):
+        if column_type.startswith("arrow "):
+            return column_type.removeprefix("arrow ").rpartition(" ")[0]
+        return column_type
+    if isinstance(column_type, dict):
         return "dict"
     return "list"
 
@@ -202,10 +203,10 @@ def encode_schema(types: list[ColumnType] | dict[str, ColumnType]) -> str:
     return json.dumps(types, ensure_ascii=False, separators=(",", ":"))
 
 
-def decimal_scale(kind: ColumnType) -> int | None:
+def decimal_scale(column_type: ColumnType) -> int | None:
     """Return the scale S of "decimal S", or None for any other type."""
-    if isinstance(kind, str) and kind.startswith("decimal "):
-        return int(kind.removeprefix("decimal "))
+    if isinstance(column_type, str) and column_type.startswith("decimal "):
+        return int(column_type.removeprefix("decimal "))
     return None
 
 
@@ -229,17 +230,17 @@ def _merge(left: ColumnType | None, right: ColumnType | None) -> ColumnType | No
 
 
 def _merge_scalars(left: str, right: str) -> str | None:
-    kinds = {left, right}
-    if kinds <= set(_INTEGERS):
+    both_types = {left, right}
+    if both_types <= set(_INTEGERS):
         return "bigint"
-    if "float" in kinds and kinds & set(_INTEGERS):
+    if "float" in both_types and both_types & set(_INTEGERS):
         return "float"  # The writer rejects ints that a float cannot represent.
     scales = [scale for scale in map(decimal_scale, (left, right)) if scale is not None]
-    if len(scales) == 1 and kinds & set(_INTEGERS):
+    if len(scales) == 1 and both_types & set(_INTEGERS):
         return f"decimal {scales[0]}"
     if len(scales) == 2:
         return _merge_scales(*scales)
-    if all(kind.startswith("datetime ") for kind in kinds):
+    if all(column_type.startswith("datetime ") for column_type in both_types):
         return "datetime UTC"
     return None
 

@@ -18,7 +18,7 @@ class ErrorPolicy(msgspec.Struct, frozen=True):
     on_error: BadRecordPolicy = "fail"
     retries: int = 0
     name: str = ""
-    timeout_s: float = 0.0  # 0: none.
+    timeout_s: float = 0.0  # 0 means no timeout.
 
 
 def error_policy(on_error: BadRecordPolicy, retries: int, timeout: float | None = None) -> ErrorPolicy | None:
@@ -36,7 +36,7 @@ def error_policy(on_error: BadRecordPolicy, retries: int, timeout: float | None 
 
 
 def refuse_policy(policy: ErrorPolicy | None, reason: str) -> None:
-    """Raise SpecError unless the arguments have their defaults."""
+    """Raise SpecError if `on_error`, `retries` or `timeout` is set. `reason` completes the message."""
     if policy is None:
         return
     if policy.on_error != "fail":

@@ -15,11 +15,11 @@ UNREADABLE = "input.unreadable_records"  # The bad records that cannot be parsed
 KEPT = "input.bad_records_kept"
 FILTERED = "join.filtered_rows"
 TO_WRITE = "output.rows_to_write"  # Set only for `min_rows`.
-# Only a merge sets these, for the report.
+# Only a merge sets the following counters, which the run report reads.
 INSERTED = "output.inserted"
 UPDATED = "output.updated"
 DELETED = "output.deleted"
-MERGED = "output.merged"  # Counts the keys of the new rows. It identifies a merge even if the other three are absent.
+MERGED = "output.merged"  # The number of keys in the new rows. It marks a merge even if no row was changed.
 
 
 def count_file(by_file: dict[str, int], file: str, count: int, *, files_max: int = TASK_FILES_MAX) -> None:
@@ -41,7 +41,7 @@ def too_many_bad_records(counters: Mapping[str, int], by_file: Mapping[str, int]
 
 
 def describe_calls(function: str, counts: CallCounts) -> str:
-    """Return a text such as `parse failed for 3 of 100 records (3%), as with ValueError: no date`."""
+    """Return a message such as `parse failed for 3 of 100 records (3%), as with ValueError: no date`."""
     percent = 100 * counts.failed / max(1, counts.records)
     text = f"{function} failed for {counts.failed} of {counts.records} records ({percent:.4g}%)"
     if counts.reason:

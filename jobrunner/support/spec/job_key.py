@@ -14,7 +14,7 @@ class JobKey(msgspec.Struct, frozen=True):
     code: str
 
     def is_repeat_of(self, other: "JobKey | None") -> bool:
-        """Return whether both describe the same job. Its code may have changed."""
+        """Return whether both keys have the same text, inputs and parameters. The code may differ."""
         if other is None:
             return False
         return (self.text, self.inputs, self.params) == (other.text, other.inputs, other.params)

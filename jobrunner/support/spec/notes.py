@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping, MutableMapping
 
 import msgspec
 
-TEXT_CHARS_MAX = 200  # Limits a warning about an import, and the reason for a rerun or a failed call.
+TEXT_CHARS_MAX = 200  # Length limit for import warnings, and for the reasons of reruns and failed calls.
 FUNCTIONS_MAX = 32  # An attempt reports the time of at most this many user functions.
 FUNCTION_CHARS_MAX = 100
 INSTALL_PHASE = "install"
-_COUNT_MAX = 1 << 62  # Whatever workers report, a sum must fit in a snapshot.
+_COUNT_MAX = 1 << 62  # Sums are clamped to this, so that they always fit in a snapshot.
 
 
 class FunctionLabel(msgspec.Struct, frozen=True, array_like=True):
@@ -30,7 +30,7 @@ class FunctionLabel(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FunctionTime(msgspec.Struct, frozen=True, array_like=True):
-    """The time in one of the user's functions. See engine/functions/timing.py."""
+    """The time spent in one user function. See engine/functions/timing.py."""
 
     label: FunctionLabel
     us: int
@@ -49,7 +49,7 @@ class CallCounts(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True)
     are_kept: bool = False
 
     def _exceed(self, max_error_rate: float | None) -> bool:
-        """Return whether these calls fail a job: all of them have failed, or a larger share than the rate."""
+        """Return whether the job must fail, because all calls failed or the error rate exceeds `max_error_rate`."""
         if self.failed <= 0:
             return False
         if self.failed >= self.records:
@@ -91,7 +91,7 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     dismissed: tuple[str, ...] = ()  # The provisional errors and warnings that this attempt has shown not to apply.
     bad_records: dict[str, int] = {}  # By file, for the first few files. The totals are counters.
     undecodable_lines: dict[str, int] = {}
-    calls: dict[str, CallCounts] = {}  # By function: a Job's map, and those of a dataset that have an ErrorPolicy.
+    calls: dict[str, CallCounts] = {}  # By function: a Job's map, and dataset functions with an ErrorPolicy.
     is_reused: bool = False  # The output is a copy of finished work.
     rerun_reason: str = ""  # Why the attempt could not use the finished work that it was meant to copy.
 

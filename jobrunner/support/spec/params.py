@@ -31,7 +31,7 @@ _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "
 # The parameters that tasks in this process have asked for, whether they were set or not. Finished work depends on all
 # of them, because a process that is reused can remember a value from an earlier task.
 asked: set[str] = set()
-ALL = "*"  # This marker and the next two are entries of `asked` that cannot be the name of a parameter.
+ALL = "*"  # ALL, TASK_NUMBER and TASK_COUNT are special entries of `asked`. None is a valid parameter name.
 TASK_NUMBER = "#"
 TASK_COUNT = "##"
 _ASKED_MAX = 2_000
@@ -41,7 +41,7 @@ read_outside: dict[str, str] = {}
 
 
 def refuse_read_outside(given: Iterable[str]) -> None:
-    """Raise SpecError if a run sets a parameter whose default the program may have kept."""
+    """Raise SpecError if a run sets a parameter whose default was already read outside a task."""
     for name in given:
         if name in read_outside:
             raise SpecError(
@@ -53,7 +53,7 @@ def refuse_read_outside(given: Iterable[str]) -> None:
 
 @cache
 def _watch_forks() -> None:
-    os.register_at_fork(before=lambda: asked.add(ALL))  # A child's reads cannot be tracked.
+    os.register_at_fork(before=lambda: asked.add(ALL))  # Assume that a forked child reads every parameter.
 
 
 class TaskParams:
@@ -81,11 +81,11 @@ class TaskParams:
         if default is MISSING or default is None or isinstance(default, str):
             return self._given[name]
         text = str(self._given[name])
-        kind = type(default)
-        if kind is int or kind is float or not _is_collection(default):
-            return _scalar(name, text, kind)
+        value_type = type(default)
+        if value_type is int or value_type is float or not _is_collection(default):
+            return _parse_scalar(name, text, value_type)
         known_default, value = self._values.get(name, (None, None))  # Parsing once per record would be too slow.
-        if type(known_default) is not kind or not _has_same_types(known_default, default):
+        if type(known_default) is not value_type or not _has_same_types(known_default, default):
             value = _collection(name, text, default)
             self._values[name] = default, value
         return value
@@ -142,65 +142,65 @@ def _invalid(name: str, text: str, expected: str) -> SpecError:
     return SpecError(f"param {name!r} is {text!r:.200}, not {expected}", key=f"params.{name}")
 
 
-def _scalar(name: str, text: str, kind: Any) -> Any:
-    if kind.__name__ in ("bool", "bool_"):  # Python's and numpy's bool() treat any non-empty string as true.
+def _parse_scalar(name: str, text: str, value_type: Any) -> Any:
+    if value_type.__name__ in ("bool", "bool_"):  # Python's and numpy's bool() treat any non-empty string as true.
         if text.lower() not in _BOOLS:
             raise _invalid(name, text, "true or false")
         return _BOOLS[text.lower()]
     try:
-        if issubclass(kind, (date, time)):
-            return kind.fromisoformat(text)
-        return kind(text)
+        if issubclass(value_type, (date, time)):
+            return value_type.fromisoformat(text)
+        return value_type(text)
     except (TypeError, ValueError, ArithmeticError) as error:
-        raise _invalid(name, text, f"a {kind.__name__}") from error
+        raise _invalid(name, text, f"a {value_type.__name__}") from error
 
 
 def _collection(name: str, text: str, default: Any) -> Any:
     """Convert a string to a collection of the same type as `default`."""
-    kind: Any = type(default)
+    value_type: Any = type(default)
     if isinstance(default, Mapping):
         return _literal(name, text, (dict,), 'a dict in JSON, such as {"a": 1}')
-    if kind not in (list, tuple, set, frozenset):
-        raise _invalid(name, text, f"a {kind.__name__}: make the default a list, tuple, set or dict")
+    if value_type not in (list, tuple, set, frozenset):
+        raise _invalid(name, text, f"a {value_type.__name__}: make the default a list, tuple, set or dict")
     expected = 'a list in JSON, such as ["a", "b"]'
     if _LITERAL.fullmatch(text.strip()):
         items = _literal(name, text, (list, tuple, set), expected)
     else:
         if text.strip():
-            texts = [item.strip() for item in text.split(",")]
+            strings = [item.strip() for item in text.split(",")]
         else:
-            texts = []
-        kinds = _item_kinds(default, len(texts))
-        if kinds is None:
+            strings = []
+        types = _item_types(default, len(strings))
+        if types is None:
             raise _invalid(name, text, f"{expected}, which a default with nested or mixed items needs")
-        items = [_scalar(name, *item) for item in zip(texts, kinds, strict=True)]
+        items = [_parse_scalar(name, *item) for item in zip(strings, types, strict=True)]
     try:
-        return kind(items)
+        return value_type(items)
     except TypeError as error:  # A set cannot hold lists.
-        raise _invalid(name, text, f"a {kind.__name__}: {error}") from error
+        raise _invalid(name, text, f"a {value_type.__name__}: {error}") from error
 
 
-def _item_kinds(default: Any, count: int) -> list[type] | None:
+def _item_types(default: Any, count: int) -> list[type] | None:
     """Return the types of `count` items, or None if they cannot be inferred from the default."""
     if count and any(map(_is_collection, default)):
         return None
-    kinds = set(map(type, default)) or {str}
-    if len(kinds) == 1:
-        return list(kinds) * count
-    if kinds == {int, float}:
+    types = set(map(type, default)) or {str}
+    if len(types) == 1:
+        return list(types) * count
+    if types == {int, float}:
         return [float] * count
     if type(default) is tuple and len(default) == count:
         return list(map(type, default))
     return None
 
 
-def _literal(name: str, text: str, kinds: tuple[type, ...], expected: str) -> Any:
+def _literal(name: str, text: str, types: tuple[type, ...], expected: str) -> Any:
     """Parse JSON, or a Python literal: `Job.run(params=...)` sends str() of each value."""
     for parse in (json.loads, literal_eval):
         try:
             value = parse(text.strip())
         except (ValueError, SyntaxError, TypeError):
             continue
-        if isinstance(value, kinds):
+        if isinstance(value, types):
             return value
     raise _invalid(name, text, expected)

@@ -57,7 +57,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False, tag=0):
     link: str = ""  # The symlinked path under which the file was listed, if readers need it.
     # For a part of a jobrunner output: the names of its partition columns, and of their Arrow types.
     partition_types: tuple[tuple[str, str], ...] = ()
-    # If a dataset's filter rules out some row groups: the byte ranges [start, end) in which the others start, in order.
+    # If a dataset's filter skips some row groups: the sorted byte ranges [start, end) in which the kept groups start.
     spans: tuple[tuple[int, int], ...] = ()
     cut: TextRanges | RecordShares | SplitStarts | None = None  # None: the file is divided by bytes.
 
@@ -82,7 +82,7 @@ class OpaqueSplit(PlanValue, frozen=True, omit_defaults=True, gc=False, tag=1):
     url: str  # The name of the split.
     data: bytes
     source: int = 0
-    data_bytes: int = 0  # The size of the records that it stands for, or 0 if that is unknown.
+    data_bytes: int = 0  # The size of the split's records, or 0 if unknown.
     is_stored: bool = False  # `data` only refers to the split's data. See `data.storage.blobs.read_stored`.
     is_pinned: bool = True  # `data` determines the records, so a later run may reuse the split's task.
 
@@ -95,7 +95,7 @@ def files_among(inputs: Iterable[PlannedInput]) -> list[InputFile]:
 
 
 def is_external(planned: PlannedInput) -> TypeGuard[InputFile]:
-    """Return True for a file that workers need access to, unlike an opaque split or a file that ships with the job."""
+    """Return whether workers must access this input as a file. False for opaque splits and shipped files."""
     return isinstance(planned, InputFile) and not planned.url.startswith("<")
 
 
@@ -137,11 +137,11 @@ class InputPlan(InputSection, frozen=True):
     on_error: BadRecordPolicy = "fail"  # These three fields are the arguments of Job, for its map functions.
     retries: int = 0
     timeout_s: float = 0.0
-    max_error_rate: float | None = None  # The option of the run.
+    max_error_rate: float | None = None  # The run option of the same name.
 
     @property
     def count_max(self) -> int:
-        """The number of bad records above which the job fails, or 0 if a rate replaces that limit."""
+        """The maximum number of bad records, or 0 if `max_error_rate` replaces that limit."""
         if self.max_error_rate is None:
             return self.bad_records_max
         return 0
@@ -175,7 +175,7 @@ class OutputTarget(PlanValue, frozen=True):
     can_withdraw: bool = True
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
     format: PlannedFormat = None  # If set, it replaces the job's output format, adding details of the existing output.
-    merge_files: bytes = b""  # For a merge, the encoded `TableFiles` of the table, even if that does not exist.
+    merge_files: bytes = b""  # For a merge, the table's encoded `TableFiles`, even if the table does not exist yet.
     table_version: int | None = None  # A version of the table from before the submission.
 
 
@@ -192,8 +192,9 @@ class NewFiles(PlanValue, frozen=True):
 
     blocks: tuple[bytes, ...]  # Compressed.
     count: int
-    base: int | None  # The state of the table's record of loaded files against which these files are new.
-    tables: dict[str, tuple[TablePosition | None, TablePosition]] = {}  # By id, before and after the job.
+    base: int | None  # The newest segment of the table's `LoadedFiles` when these files were selected.
+    # By table id: position before and after the job.
+    tables: dict[str, tuple[TablePosition | None, TablePosition]] = {}
 
 
 class OutputPlan(PlanValue, frozen=True):

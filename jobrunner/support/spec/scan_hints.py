@@ -1,4 +1,4 @@
-"""What the operators of a dataset's task tell the reader of its source, before they ask for the first batch."""
+"""Hints that a dataset's operators pass to the source's reader before they request the first batch."""
 
 from typing import TYPE_CHECKING
 

@@ -65,13 +65,13 @@ def rfc3339(unix_ms: int) -> str:
 
 
 def parse_rfc3339(text: str) -> int:
-    """Return the Unix milliseconds of a result of `rfc3339`."""
+    """Parse a timestamp written by `rfc3339` into Unix milliseconds."""
     return round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
 def update_median(median: float, latest: float) -> float:
     """Update an approximate running median with one more duration.
 
-    A single sample changes it by at most 20%, since that attempt may just have waited for a CPU.
+    A single sample changes the median by at most 20%, so that outliers have little effect.
     """
     return min(max(latest, median / _MEDIAN_STEP), median * _MEDIAN_STEP)

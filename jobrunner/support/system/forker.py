@@ -1,4 +1,4 @@
-"""A process that forks children for its parent, which may since have started threads and so cannot fork safely."""
+"""A helper process that forks children on behalf of its parent, which cannot fork safely once it has threads."""
 
 import contextlib
 import os
@@ -14,7 +14,7 @@ from jobrunner.support.system import portability
 
 
 class Forker:
-    """A fork server with this process's current state. Its children run `main`, and end when this process does.
+    """A fork server cloned from this process. Its children run `main`, and are killed when this process exits.
 
     The children do not inherit the `private` sockets.
     """
@@ -25,7 +25,7 @@ class Forker:
         child_end.close()
 
     def start(self) -> tuple[int, Connection]:
-        """Return the pid of a new child, and the other end of its connection."""
+        """Fork a child. Return its pid and a connection to it."""
         parent_end, child_end = Pipe()
         with child_end:
             self._control.send(None)

@@ -14,10 +14,10 @@ _OLDEST = 2  # The generation of a full collection.
 
 
 class SurvivorFreezer:
-    """A callback for `gc.callbacks`. After a slow full collection, later ones skip the objects that survived it.
+    """A `gc.callbacks` hook that freezes the survivors of a slow full collection, so later collections skip them.
 
-    Reference counting still frees those objects. Only their cycles stay, so they are collected again once the process
-    has grown by `growth_max` memory blocks, of about 100 bytes each.
+    Reference counting still frees frozen objects, but frozen cycles leak. All objects are therefore unfrozen once the
+    process has grown by `growth_max` memory blocks, of about 100 bytes each.
     """
 
     def __init__(self, *, slow_s: float = 0.015, growth_max: int = 3_000_000, interval_s: float = 0.5) -> None:
@@ -26,13 +26,14 @@ class SurvivorFreezer:
         self._interval_s = interval_s
         self._due_s = time.process_time() + interval_s
         self._began_s = 0.0
-        self._blocks: int | None = None  # The size of the process at the first freeze. None: nothing is frozen.
+        self._blocks: int | None = None  # Allocated blocks at the first freeze, or None if nothing is frozen.
 
     def collect_if_due(self) -> None:
         """Run a full collection if the process has used `interval_s` of CPU time since this method last ran one.
 
-        Python collects only once more objects have been allocated than freed. That is rare while each new attempt
-        replaces an old attempt, so its eventual collection would have to visit all attempts at once.
+        Python starts a collection only when allocations outnumber deallocations. In a steady state, where new attempts
+        replace old attempts, that is rare, and the eventual collection would have to scan all attempts in one long
+        pause.
         """
         if time.process_time() >= self._due_s:
             gc.collect()

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 def gc_paused(*, freezes: bool = True) -> Iterator[None]:
     """Disable garbage collection. With `freezes`, exempt all existing objects from it afterwards.
 
-    Nearly all objects created by imports survive, so traversing them would waste time and copy the pages of a fork.
-    Never freeze in the user's process, whose cycles would then stay until it exits.
+    Nearly all objects created by imports survive, so scanning them wastes time and, after a fork, triggers
+    copy-on-write. Never freeze in the user's process, where frozen cycles would leak until exit.
     """
     was_enabled = gc.isenabled()
     gc.disable()
@@ -33,8 +33,9 @@ def skip_last_collection() -> None:
 
 
 def _freeze() -> None:
-    # At exit, Python clears the modules that are still alive, which flushes the files that a script has left open.
-    # Otherwise that is left to a collection, which skips frozen objects. Keep `__main__` alive with a frozen cycle.
+    # Files that a script leaves open must still be flushed at exit, although the final collection skips frozen objects.
+    # Python also flushes them when it clears the modules that are still alive, so keep `__main__` alive with a frozen
+    # cycle.
     cycle: list[object] = [sys.modules.get("__main__")]
     cycle.append(cycle)
     gc.freeze()

@@ -15,7 +15,7 @@ StrPath = str | os.PathLike[str]
 
 
 def other_writers(path: StrPath) -> str:
-    """Describe who else can write to a file or directory, whatever the directories above it allow."""
+    """Describe who else can write to a file or directory, ignoring the permissions of its ancestors."""
     try:
         status = os.stat(path)
     except (FileNotFoundError, NotADirectoryError):
@@ -51,7 +51,7 @@ def other_owner(path: StrPath) -> str:
 
 
 def _other_owner(path: StrPath, status: os.stat_result) -> str:
-    if status.st_uid in (os.geteuid(), 0, os.stat("/").st_uid):  # In a user namespace, root has another number.
+    if status.st_uid in (os.geteuid(), 0, os.stat("/").st_uid):  # In a user namespace, root's uid may not be 0.
         return ""
     return f"{path} belongs to another user (uid {status.st_uid})"
 

@@ -80,15 +80,15 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
     """Run `main` in a child and return its pid. `main` must not return, and must be picklable except for sockets.
 
     The caller must close its copies of those sockets. The sockets in `close` are closed in the child. The child is a
-    fork if `may_fork` and `can_fork` allow it, and otherwise a fresh interpreter. A fresh interpreter gets the hash
-    seed of tasks, except that it inherits a fixed seed from this process if it substitutes for a fork.
+    fork if `may_fork` and `can_fork` allow it, and otherwise a fresh interpreter. A fresh interpreter uses HASH_SEED,
+    unless `may_fork` is set and this process has a fixed seed, which it then inherits as a fork would.
     """
     sys.stdout.flush()
     sys.stderr.flush()
     if not (may_fork and can_fork()):
         inherits_seed = may_fork and os.environ.get(SEED_VARIABLE, "").isdecimal()
         environment = os.environ if inherits_seed else environment_with_hash_seed()
-        # Ctrl-C would make a starting interpreter print a fatal error. `main` must unblock the signal.
+        # Block SIGINT, which would make a starting interpreter print a fatal error. `main` must unblock it.
         return os.posix_spawn(sys.executable, _python_command(main), environment, setsigmask=[signal.SIGINT])
     _libc()
     with gc_paused(freezes=False):
@@ -103,7 +103,7 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
 
 
 def restart_process(main: Callable[[], None]) -> None:
-    """Replace this process with a fresh interpreter that has its sys.path, and runs `main` as in `start_process`."""
+    """Exec a fresh interpreter with the same sys.path, and run `main` in it as `start_process` does."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Unlike a handler, SIG_IGN survives exec.
     os.execve(sys.executable, _python_command(main), environment_with_hash_seed())
 
@@ -295,7 +295,7 @@ def inherited_attributes() -> list[str]:
         with contextlib.suppress(OSError):
             status = Path("/proc/self/status").read_text(errors="replace").splitlines()
             return attributes + [line for line in status if line.startswith(("Umask:", "Cpus_allowed:"))]
-    umask = os.umask(0o077)  # The portable way to read it briefly affects other threads.
+    umask = os.umask(0o077)  # POSIX can read the umask only by setting it, which briefly affects other threads.
     os.umask(umask)
     return [*attributes, oct(umask)]
 
@@ -494,7 +494,7 @@ def cpu_count() -> int:
 def is_zen_4() -> bool:
     """Return whether the CPU is AMD's Zen 4, the only one of its family with AVX-512. False in the fallback."""
     with contextlib.suppress(OSError), open(_CPUS, errors="replace") as file:
-        lines = takewhile(str.strip, file)  # The first CPU.
+        lines = takewhile(str.strip, file)  # Read only the first CPU's entry.
         fields = {name.strip(): value.split() for name, _, value in (line.partition(":") for line in lines)}
         is_family = (fields.get("vendor_id"), fields.get("cpu family")) == (["AuthenticAMD"], ["25"])
         return is_family and "avx512f" in fields.get("flags", ())
@@ -546,7 +546,7 @@ def _limits(group: Path, *names: str) -> list[int]:
 def uptime() -> float:
     """Return seconds from a monotonic clock that includes time spent suspended.
 
-    On macOS, CLOCK_MONOTONIC does, but `time.monotonic` does not.
+    On macOS, CLOCK_MONOTONIC includes that time, but `time.monotonic` does not.
     """
     return time.clock_gettime(time.CLOCK_BOOTTIME if LINUX else time.CLOCK_MONOTONIC)
 

@@ -1,11 +1,11 @@
-"""Signal handlers that apply to one block."""
+"""Temporary signal handlers, and signal names."""
 
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-# The signals with which an operator or an out-of-memory killer ends a process, as opposed to those of a crash.
+# Signals that indicate a kill by an operator or the out-of-memory killer, rather than a crash.
 EXTERNAL_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM})
 
 
