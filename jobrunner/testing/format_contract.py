@@ -32,7 +32,7 @@ from jobrunner.engine.shipping.bundle import pickle_code
 from jobrunner.support.spec.plan_values import InputFile, OutputPlan, TextRanges
 
 _OFFSETS_MAX = 2_048  # In a file up to this size, every offset is tried.
-_BOUNDARIES_MAX = 2  # A file can end cleanly before or after a separator, such as a sync marker.
+_BOUNDARIES_MAX = 2  # Truncation may go unnoticed at two offsets per record: before and after a separator.
 
 
 def check_input_format(
@@ -44,9 +44,9 @@ def check_input_format(
 ) -> None:
     """Check an input format against a small sample.
 
-    The format must survive pickling, and produce the same records on every read, as many rows for a `@batch` function,
-    and the same records wherever the split boundaries fall. A truncated file must raise an exception, unless it ends
-    between two records. Every offset is tried in a file of up to 2 KiB, and evenly spaced ones in a larger file.
+    The format must survive pickling, and produce the same records on every read, wherever the split boundaries fall. A
+    `@batch` function must receive one row per record. A truncated file must raise an exception, unless it ends between
+    two records. Every offset is tried in a file of up to 2 KiB, and evenly spaced offsets in a larger file.
 
     Args:
         format: The format to check, or the name of a built-in format.
@@ -66,12 +66,12 @@ def check_input_format(
     _require(bool(records), f"{url} has no records, so it cannot test the format")
     if expected is not None:
         _require_same(records, list(expected), "the records are not the expected ones")
-    for _ in range(2):  # A task that reads several small files uses one object for all of them.
+    for _ in range(2):  # Read twice, because a task reuses one format object for several small files.
         _require_same(_read(format, url, copy=lambda _: reused), records, "a second read gives other records")
     try:
         rows = sum(map(len, _read(format, url, batches=True)))
         _require(rows == len(records), f"a @batch function receives {rows} rows for {len(records)} records")
-    except BatchConversionError:  # Such a job is rejected with a clear message.
+    except BatchConversionError:  # The records cannot be batched, which is allowed: a job gets a clear error.
         pass
     if not isinstance(format, FileInputFormat):
         return
@@ -97,7 +97,7 @@ def _check_splits(format: FileInputFormat, url: str, records: list[object], *, t
     for offset in _offsets(file_bytes):
         actual = _read(format, url, [offset], text_bytes=text_bytes)
         _require_same(actual, records, f"a split boundary at byte {offset} changes the records")
-    for size in (7, 64):  # Ranges in which no record starts, and ranges that have two boundaries.
+    for size in (7, 64):  # Covers splits in which no record starts, and splits with a boundary at both ends.
         boundaries = range(0, file_bytes, max(size, file_bytes // _OFFSETS_MAX))
         actual = _read(format, url, boundaries, text_bytes=text_bytes)
         _require_same(actual, records, "small splits change the records")
@@ -267,10 +267,10 @@ def _write_columns(writer: PartWriter, pairs: list[tuple[object, object]]) -> No
 
 
 def _is_plain(column: Sequence[Any]) -> bool:
-    kinds = set(map(type, column))
-    if kinds == {int}:
+    types = set(map(type, column))
+    if types == {int}:
         return all(abs(value) < 1 << 63 for value in column)
-    return kinds in ({str}, {bytes}, {float})
+    return types in ({str}, {bytes}, {float})
 
 
 def _read(
@@ -301,7 +301,7 @@ def _read(
 
 
 def _check_truncation(data: bytes, read: Callable[[bytes], list[object]]) -> None:
-    """Check that each prefix raises, or has a prefix of the records and ends between two of them."""
+    """Check that reading each truncation of `data` raises, unless it ends cleanly between two records."""
     records = read(data)
     clean_ends = Counter[int]()
     for size in _offsets(len(data)):

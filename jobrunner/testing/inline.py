@@ -114,7 +114,7 @@ def run_inline(
 def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
     snapshot = snapshot_of(request.graph)
     with held_directory() as home:
-        # Planning advances the random generators, but workers would start from their earlier states.
+        # Planning advances the random generators. Restore them, since real workers would start from the earlier state.
         with random_state_kept(), generators_borrowed(snapshot.generators.values()):
             built = plan_in_process(request, _SETTINGS, slots=1, target=OutputTarget(canonical_url(f"{home}/output")))
         committer = committer_for(built.plan)
@@ -143,7 +143,7 @@ def _with_records(job: JobGraph, records: Iterable[Any], mappers: int) -> JobGra
 
 
 class _RecordList(InputFormat):
-    """An input that stands in for `format`. Unlike `Items`, it has exactly `mappers` splits, and pickles no record."""
+    """An in-memory stand-in for `format`. Unlike `Items`, it has exactly `mappers` splits and pickles no records."""
 
     def __init__(self, format: InputFormat, records: Sequence[Any] = (), mappers: int = 0) -> None:
         self._format = format
@@ -151,7 +151,7 @@ class _RecordList(InputFormat):
         self._mappers = mappers
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _RecordList, (self._format,)  # A real run would have to ship the format.
+        return _RecordList, (self._format,)  # Pickle the format, as a real run would, but not the records.
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
         return [InputSplit(_URL, b"%d" % number) for number in range(self._mappers)]

@@ -185,7 +185,7 @@ class LocalCluster:
     def _send(self, daemon: Daemon, number: signal.Signals) -> int:
         if daemon.alive:
             _kill(daemon.pid, number)
-        if number == signal.SIGKILL:  # Otherwise `start_missing` could still see the process as alive.
+        if number == signal.SIGKILL:  # Wait for the exit, so that `start_missing` sees the process as dead.
             wait_until(lambda: not daemon.alive, what=f"the exit of pid {daemon.pid}")
         return daemon.pid
 
