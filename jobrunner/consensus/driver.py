@@ -446,7 +446,8 @@ class Driver:
     def _is_due(self, sender: MemberId, message: ConsensusMessage, commit: int) -> bool:
         """Return whether a message may have created work for a cycle.
 
-        The most frequent message does not: the last follower's acknowledgement of entries that are already committed.
+        The most frequent message creates none: the last follower's acknowledgement of entries that are already
+        committed.
         """
         engine = self._engine
         role = self._engine.role

@@ -7,9 +7,9 @@ therefore never vote under its old UUID, regardless of the command line.
                                                 ├─ one knows of a group ──► JOIN: as a learner, under a new UUID
                                                 └─ too few responded ─────► WAIT
 
-BOOTSTRAP is safe: any decision that involved the lost directory followed an election by at least a majority, all of
-which would have to be new, meaning that a majority lost its disks. Since masters do not start simultaneously, a
-master that has bootstrapped remembers the new directories it saw at the time, and those may still bootstrap later.
+BOOTSTRAP is safe unless a majority has lost its disks. Any earlier decision followed an election by at least a
+majority, so some responder would know of the group. Since masters do not start simultaneously, a master that has
+bootstrapped remembers the new directories it saw at the time, and those may still bootstrap later.
 
 A stale copy of a directory, such as a restored disk image, has lost part of its state. A directory may vote only if no
 other master remembers a later acknowledgement from it.

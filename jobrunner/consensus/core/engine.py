@@ -144,8 +144,8 @@ class Engine(MemberState, ABC):
     def peer_disconnected(self, member: MemberId) -> None:
         """Handle a closed connection to `member`. If it was the leader, its process has probably died.
 
-        Voters that are still connected to the leader do not help to replace it, so a single broken connection does not
-        depose a leader.
+        Voters that are still connected to the leader refuse to elect a replacement, so a single broken connection does
+        not depose a leader.
         """
         role = self.role
         if isinstance(role, Leader):
@@ -250,7 +250,7 @@ class Engine(MemberState, ABC):
             self._reply_to_stale(sender, message)
             return
         if message.term > self.term:
-            # A leader first records the acknowledgements of the old term.
+            # Step down before entering the new term, so that a leader records its acknowledgements under the old term.
             self.become_follower(sender if isinstance(message, LeaderMessage) else None)
             self.enter_term(message.term)
         match message:

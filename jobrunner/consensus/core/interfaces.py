@@ -11,7 +11,7 @@ from jobrunner.support.system.clock import DurationCounts
 
 
 class StateMachine(Protocol):
-    """The replicated state machine. An exception returned by `apply` goes to the proposer; a raised one is fatal."""
+    """The replicated state machine. If `apply` returns an exception, the proposer gets it. Raising is fatal."""
 
     def apply(self, index: int, epoch: int, data: bytes) -> object:
         """Apply a committed proposal. Every member applies the same proposals in the same order.
@@ -23,7 +23,7 @@ class StateMachine(Protocol):
     def snapshot(self) -> bytes | bytearray:
         """Serialize the state as of the last applied entry. Later state changes must not affect the result.
 
-        The next call may overwrite it. That call comes only after the result has been saved.
+        The next call may reuse the returned buffer, because the driver saves each snapshot before it requests another.
         """
         ...
 
@@ -103,7 +103,7 @@ class ConsensusUsage(msgspec.Struct, frozen=True):
 
 
 class GroupRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The choices that all members of a group must share for its whole life. The host interprets `protocol`."""
+    """Settings that all members must share and that never change. The host process interprets `protocol`."""
 
     protocol: str = "raft"
     commit_quorum: int = 0  # As in ConsensusSettings.
@@ -122,10 +122,10 @@ class ConsensusSettings(msgspec.Struct, frozen=True):
     sync_hang_ms: int = 5_000
     # Take a snapshot after applying this many bytes of entries.
     snapshot_bytes: int = 4_194_304
-    snapshot_entries: int = 100_000  # Also take one after this many entries.
+    snapshot_entries: int = 100_000  # Also take a snapshot after this many entries.
     snapshot_chunk_bytes: int = 262_144
     # Entries retained after a snapshot, so that a slow follower can catch up from the log.
     trailing_entries: int = 10_000
     # Voters that must store an entry, or 0 for a majority. Safety requires that all members always use the same value.
     commit_quorum: int = 0
-    preferred_leaders: tuple[int, ...] = ()  # Master ids, the best first.
+    preferred_leaders: tuple[int, ...] = ()  # Master ids, most preferred first.

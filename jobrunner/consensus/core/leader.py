@@ -1,8 +1,8 @@
 """Leader rules: heartbeats, quorum checks, reads, leadership transfer, membership changes and replication.
 
-A leader needs only commit quorums, which consist of the voters in the latest configuration. That may exclude the
-leader. Learners receive the same messages as voters. So does a removed member for a short time, so that it learns of
-its removal.
+Once elected, a leader needs only a commit quorum of the voters in the latest configuration, which may not include the
+leader itself. Learners receive the same messages as voters. So does a removed member for a short time, so that it
+learns of its removal.
 
 To replicate to a member, the leader first probes for the last matching entry. It then pipelines appends, up to a limit
 on in-flight messages and bytes. If the next entry has been compacted, it sends a snapshot. See `progress.py`.
@@ -49,7 +49,7 @@ def track_all_members(me: MemberState, role: Leader) -> None:
 
 
 def quorum_timeout_ms(me: MemberState) -> int:
-    """Return the leader's quorum timeout, by which time its followers usually look for a new leader."""
+    """Return how long a leader may go without a quorum. By then, its followers usually seek a new leader."""
     return me.settings.election_ms * 3 // 2
 
 
@@ -68,7 +68,7 @@ def resign(me: MemberState, role: Leader) -> None:
 
 def tick(me: MemberState, role: Leader) -> None:
     if role.transfer is not None and me.now_ms >= role.transfer.deadline_ms:
-        # Proposals are refused during a transfer, so a target that has stalled must not keep it open.
+        # Abort a stalled transfer, because proposals are refused while it is in progress.
         role.transfer = None
     if me.now_ms >= role.heartbeat_due_ms:
         if me.now_ms >= role.quorum_due_ms and not has_active_quorum(me, role):
@@ -149,7 +149,7 @@ def finish_transfer(me: MemberState, role: Leader) -> None:
     # A target that lacks entries would depose this leader with its higher term, and might then lose the election.
     if role.transfer is None or role.transfer.sent or role.progress[role.transfer.target].match < last:
         return
-    # A leader that steps down with uncommitted proposals can only tell their clients that the outcome is unknown.
+    # Wait for pending proposals to commit. After stepping down, this leader could not report their outcome.
     if me.applied_index == me.commit_index == last:
         role.transfer.sent = True
         me.send(role.transfer.target, TimeoutNow(me.term))

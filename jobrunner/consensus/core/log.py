@@ -162,7 +162,7 @@ class Log:
         self.durable_index = self._saving_last = self.last_index
 
     def index_before_last(self, index: int, *, entries_max: int, bytes_max: int) -> int:
-        """Return the index just before the longest run that ends at `index` and fits both limits."""
+        """Return the index just before the longest sequence of entries that ends at `index` and fits both limits."""
         first = max(index - entries_max, self.first_index - 1)
         while index > first and self._sizes[index - self.first_index] <= bytes_max:
             bytes_max -= self._sizes[index - self.first_index]

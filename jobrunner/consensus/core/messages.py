@@ -14,7 +14,7 @@ from jobrunner.support.ids import MemberId
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
 
-ENTRY_OVERHEAD_BYTES = 32  # Added to the size of each entry, so that empty entries count too.
+ENTRY_OVERHEAD_BYTES = 32  # Added to the size of each entry, so that size limits also bound empty entries.
 
 
 class EntryKind(IntEnum):
@@ -112,7 +112,7 @@ class Heartbeat(ConsensusMessage, frozen=True, tag=7):
 
 
 class HeartbeatReply(ConsensusMessage, frozen=True, tag=8):
-    """The response to a heartbeat, or to any message from a stale leader, which the higher term makes step down."""
+    """The response to a heartbeat. Also sent to a stale leader, which steps down on seeing the higher term."""
 
     round: Count = 0
 

@@ -35,9 +35,9 @@ def quorums_of(voters: int, commit_quorum: int = 0) -> Quorums:
 def quorums_during_change(before: int, after: int, commit_quorum: int = 0) -> Quorums:
     """Return the quorums among the `after` voters while a change from `before` voters may still be rolled back.
 
-    Members that lack the change use the old quorums, so these must intersect them too. Majorities of groups that differ
-    by one voter always do. Flexible quorums need one more voter: to commit while a voter is added, and to elect while
-    one is removed.
+    Members that have not received the change use the old quorums, so the returned quorums must also intersect the old
+    quorums. Majorities of groups that differ by one voter always intersect. Flexible quorums need one more voter: in
+    the commit quorum while a voter is added, and in the election quorum while a voter is removed.
     """
     old = quorums_of(before, commit_quorum)
     new = quorums_of(after, commit_quorum)
@@ -48,8 +48,9 @@ def quorums_during_change(before: int, after: int, commit_quorum: int = 0) -> Qu
 def voters_needed_for_change(before: int, after: int, commit_quorum: int, *, removes_responsive: bool) -> int:
     """Return how many of the `after` voters must respond for a change from `before` voters to be accepted.
 
-    They must be able to commit it. Only the removal of a responsive member could cost the group its election quorum.
-    The other changes do not need one, so a leader that has lost it can still replace or remove lost members.
+    The responsive voters must form a commit quorum. They must also form an election quorum if a responsive member is
+    removed, since only that change can destroy an election quorum. A leader whose group already lacks an election
+    quorum can therefore still replace or remove lost members.
     """
     quorums = quorums_during_change(before, after, commit_quorum)
     if removes_responsive:

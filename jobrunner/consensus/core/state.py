@@ -110,8 +110,8 @@ class MemberState:
     def has_live_leader(self) -> bool:
         """Return whether this member knows of a live leader.
 
-        A follower does if it heard from the leader within the minimum election timeout; a member that asks for an
-        election is then probably the only one that lost contact. A leader is live until its quorum check fails.
+        A follower considers the leader live if it heard from it within the minimum election timeout; a member that asks
+        for an election is then probably the only one that lost contact. A leader is live until its quorum check fails.
         """
         role = self.role
         if isinstance(role, Follower):

@@ -1,6 +1,6 @@
 """Copying the end of a more up-to-date log from a member that is not the leader, one message at a time.
 
-The requester names an entry of its log. The *donor* replies with its entries after the last one that both logs may
+The requester names an entry of its log. The *donor* replies with its entries after the last entry that both logs may
 share, or with a snapshot chunk if it has compacted them. A copy starts after an entry that both logs have, and removes
 only entries that conflict with the donor's. The log therefore remains a prefix of the log written by the leader of its
 last term, even if copying is interrupted. The commit index never passes the copied entries.

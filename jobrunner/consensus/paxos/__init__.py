@@ -14,10 +14,10 @@
     AcceptSync, Accept, Accepted   Append, AppendReply
 
 In the paper, a follower stores a new leader's whole adopted log and the new accepted round in one atomic write. A log
-that bore the new round without all those entries would win the next prepare phase, and lose decided entries. The log
+marked with the new round without all those entries would win the next prepare phase, and lose decided entries. The log
 may be too large for one write, so here an adopted entry keeps the ballot that first proposed it, and the leader appends
-a no-op of its own ballot. Storing that entry, which follows all adopted ones, is the atomic step.
+a no-op of its own ballot. Storing that entry, which follows all adopted entries, is the atomic step.
 
-Source: Ng, Haridi and Carbone, Omni-Paxos: Breaking the Barriers of Partial Connectivity, EuroSys 2023. Its stop signs
-are replaced by the single-member changes of `consensus/core/membership.py`.
+Source: Ng, Haridi and Carbone, Omni-Paxos: Breaking the Barriers of Partial Connectivity, EuroSys 2023. Its
+reconfiguration entries ("stop signs") are replaced by the single-member changes of `consensus/core/membership.py`.
 """

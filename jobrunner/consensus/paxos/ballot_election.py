@@ -23,7 +23,7 @@ from jobrunner.consensus.paxos.messages import BallotReply, BallotRequest
 from jobrunner.consensus.paxos.state import Elector, PaxosState, Proposer
 from jobrunner.support.ids import MemberId
 
-BALLOTS_PER_ROUND = MEMBERS_MAX + 1  # One for each rank, so that simultaneous candidates do not split the promises.
+BALLOTS_PER_ROUND = MEMBERS_MAX + 1  # One ballot per rank, so that simultaneous candidates never tie.
 EXPIRY_HEARTBEATS = 4  # A peer that is silent for this long counts as disconnected.
 HEAD_START_HEARTBEATS = 2  # Time for better-ranked members to find out whether they are quorum-connected.
 HANDOVER_TIMEOUTS = 10  # Election timeouts between a leader's offers to a preferred leader.
@@ -103,7 +103,7 @@ def _check_leader(me: PaxosState, role: Elector) -> None:
         role.connected_ms = me.now_ms
     better = ranked[: ranked.index(me.member)]
     if any(member in me.replies and me.replies[member][1].quorum_connected for member in better):
-        wait_ms = me.settings.election_ms  # Not forever: members with different preferences would wait for each other.
+        wait_ms = me.settings.election_ms  # Bounded, or members with different preferences would deadlock.
     elif any(member != role.lost_leader for member in better):
         wait_ms = HEAD_START_HEARTBEATS * me.settings.heartbeat_ms
     else:
@@ -171,7 +171,7 @@ def _check_handover(me: PaxosState) -> None:
 def offer_handover(me: PaxosState, role: Leader) -> None:
     """Ask the preferred leaders that are up to date to take over, unless this member is a preferred leader.
 
-    Unlike a transfer, an offer does not block proposals, because it fails for as long as the target lacks a quorum.
+    Unlike a transfer, an offer does not block proposals, because it may keep failing while the target lacks a quorum.
     """
     settings = me.settings
     this_member = me.members.get(me.member)

@@ -32,7 +32,7 @@ class PaxosEngine(PaxosState, Engine):
             ballot_election.offer_handover(self, self.role)
 
     def on_leader_known(self) -> None:
-        if isinstance(self.role, Leader):  # The previous leader may be a preferred one that is shutting down.
+        if isinstance(self.role, Leader):  # Do not hand back at once to a preferred leader that is shutting down.
             ballot_election.postpone_handover(self)
 
     def on_deadline(self) -> None:
@@ -74,7 +74,7 @@ class PaxosEngine(PaxosState, Engine):
         role = self.role
         match message:
             case BallotRequest() | Prepare() if self._is_removed(sender) and message.end <= self.log_end:
-                pass  # Only a more up-to-date log than the local one could make the sender a member.
+                pass  # Ignore a non-member, unless its log is newer and so may contain its addition.
             case BallotRequest():
                 ballot_election.on_request(self, sender)
             case BallotReply():

@@ -11,7 +11,7 @@ class LogReport(ConsensusMessage, frozen=True):
 
     @property
     def end(self) -> tuple[int, int]:
-        """A sort key: the greater log is the more up-to-date one."""
+        """A sort key that is greater for a more up-to-date log."""
         return self.last_term, self.last_index
 
 

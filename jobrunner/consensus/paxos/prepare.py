@@ -140,7 +140,8 @@ def advance(me: PaxosState, role: Proposer) -> None:
     if me.installing:
         return
     for promise in role.promises.values():
-        if me.log.matches(promise.last_index, promise.last_term):  # A committed change needs a smaller quorum.
+        if me.log.matches(promise.last_index, promise.last_term):
+            # Learning that a membership change is committed can reduce the election quorum.
             me.commit_index = max(me.commit_index, promise.decided)
     if has_quorum(me, role):
         me.incoming = None
@@ -157,7 +158,7 @@ def advance(me: PaxosState, role: Proposer) -> None:
 
 
 def has_quorum(me: PaxosState, role: Proposer) -> bool:
-    """Return whether an election quorum has promised logs that the local log covers."""
+    """Return whether an election quorum has promised, counting only members whose logs are not ahead of this log."""
     if me.member not in me.voters or not me.has_durable_own_vote:
         return False
     covered = sum(member in me.voters and promise.end <= me.log_end for member, promise in role.promises.items())

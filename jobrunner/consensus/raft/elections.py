@@ -84,7 +84,7 @@ def request_pre_vote(me: RaftState, member: MemberId) -> None:
 
 
 def on_leader_gone(me: RaftState, member: MemberId) -> None:
-    """Schedule an early election if `member` is the leader. A random delay keeps followers from campaigning at once."""
+    """Schedule an early election if `member` is the leader, with a random delay to avoid split votes."""
     role = me.role
     if isinstance(role, Follower) and role.leader == member and not role.disconnected:
         role.disconnected = True
@@ -118,7 +118,7 @@ def enter_higher_term(me: RaftState, sender: MemberId, message: ElectionMessage)
         case PreVoteRequest() | PreVoteReply(granted=True) | PreVoteReply(missing=Append() | SnapshotChunk()):
             return True  # A pre-vote refers to a term that has not started.
     was_pre_candidate = isinstance(me.role, PreCandidate)
-    me.become_follower(None)  # A leader first records the acknowledgements of the old term.
+    me.become_follower(None)  # Step down first, so that a leader records acknowledgements under the old term.
     me.enter_term(message.term)
     if was_pre_candidate and isinstance(message, PreVoteReply):
         me.role = Follower(me.soon_ms())  # Rejected only for a stale term, so retry soon.
@@ -178,7 +178,7 @@ def count_pre_votes(me: RaftState, role: PreCandidate) -> None:
             start_election(me)
         case VoteResult.LOST:
             me.role = Follower(role.deadline_ms)
-        case VoteResult.PENDING if role.donor is not None:  # Others saw an older log, or no request yet.
+        case VoteResult.PENDING if role.donor is not None:  # Ask again, since the log has changed.
             for member in me.voters:
                 if member not in role.votes:
                     request_pre_vote(me, member)

@@ -47,9 +47,9 @@ class RaftEngine(RaftState, Engine):
         assert isinstance(message, ElectionMessage), message
         if elections.is_outsider(self, sender, message):
             return
-        if isinstance(message, PreVoteRequest):  # Even if it is rejected: the leader may fail a moment later.
+        if isinstance(message, PreVoteRequest):  # Record even a rejected request: the leader may fail soon.
             catch_up.record_donor(self, sender, message)
-        if message.term < self.term:  # The reply tells a stale candidate of the current term.
+        if message.term < self.term:  # Reply, so that a stale candidate learns the current term.
             if isinstance(message, PreVoteRequest):
                 self.send(sender, PreVoteReply(self.term, False))
             elif isinstance(message, VoteRequest):

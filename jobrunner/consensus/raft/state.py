@@ -12,7 +12,7 @@ from jobrunner.support.ids import MemberId
 class PreCandidate(Contender):
     """A member that collects pre-votes and copies missing entries. A learner in this role only copies."""
 
-    votes: dict[MemberId, bool]  # By voter. The first reply counts.
+    votes: dict[MemberId, bool]  # By voter. Later replies from the same voter are ignored.
     donor: MemberId | None = None  # The member whose log is being copied (see `catch_up.py`).
     donor_end: tuple[int, int] = (0, 0)  # (last term, last index) of the donor's log.
 

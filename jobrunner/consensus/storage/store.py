@@ -530,13 +530,13 @@ class LogSummary(msgspec.Struct, frozen=True):
     last_term: int
     last_index: int
     commit: int
-    voters: frozenset[MemberId]  # According to its log. Empty if the member never received one.
+    voters: frozenset[MemberId]  # According to its log. Empty if the member never received a configuration.
     took_part: bool  # False if unchanged since initialization, in which case the member may run on another machine.
     election_quorum: int  # Among `voters`.
 
     @property
     def order(self) -> tuple[int, int]:
-        """Sort key. The highest log contains every committed entry that any of these members holds."""
+        """Sort key. Among several members' logs, the greatest contains every committed entry that any of them has."""
         return self.last_term, self.last_index
 
 
