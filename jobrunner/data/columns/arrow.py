@@ -38,7 +38,7 @@ _BINARY = pa.binary()
 _SHORT_TEXT_CHARS = 48
 _COMMON_DAYS = 36_525  # The `date` objects for this many days from 1970 are created once and shared.
 _SHARED_DATES_ROWS_MIN = 512  # Building the shared dates does not pay off for shorter columns.
-_EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # The default context rounds to 28 digits.
+EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # The default context rounds to 28 digits.
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _FIRST_DAY, _END_DAY = np.datetime64("0001-01-01"), np.datetime64("10000-01-01")  # The range of Python's dates.
 _TYPES = {np.dtype(kind): pa.from_numpy_dtype(kind) for kind in (np.int32, np.int64, np.uint64, np.float64)}
@@ -207,7 +207,7 @@ def _unscaled(value: Decimal, kind: pa.DataType) -> int:
     if not value:
         return 0
     if value.is_finite() and value.adjusted() < kind.precision - kind.scale:
-        scaled = value.scaleb(kind.scale, _EXACT)
+        scaled = value.scaleb(kind.scale, EXACT)
         number = int(scaled)
         if number == scaled:
             return number
@@ -316,7 +316,7 @@ def _decimals(column: pa.Array) -> list[Any]:
     else:
         encoded = number_column(low).dictionary_encode()
         unit = Decimal(f"1E{-column.type.scale}")
-        values = list(map(_EXACT.multiply, _numbers(encoded.dictionary), repeat(unit)))
+        values = list(map(EXACT.multiply, _numbers(encoded.dictionary), repeat(unit)))
     if len(values) == len(column):
         return values
     return cast("list[Any]", _objects(values).take(numbers_of(encoded.indices)).tolist())

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, decimal_column, from_numpy
+from jobrunner.data.columns.arrow import EXACT, NUMPY, NoPythonValue, decimal_column, from_numpy
 from jobrunner.data.columns.types import DIGITS_MAX, WIDE_DIGITS_MAX, ColumnTypeError
 from jobrunner.support.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
 
@@ -151,7 +151,7 @@ def _decimal_type(values: Sequence[Decimal]) -> str:
         return f"decimal {SCALE}"
     except pa.ArrowException:
         finite = [value for value in values if value.is_finite()]
-    places = max((-int(value.normalize().as_tuple().exponent) for value in finite), default=0)
+    places = max((-int(value.normalize(EXACT).as_tuple().exponent) for value in finite), default=0)
     whole_digits = max((value.adjusted() + 1 for value in finite if value), default=0)
     if places > SCALE:
         scale = min(places, DIGITS_MAX)

@@ -94,7 +94,7 @@ class _ColumnObserver:
         else:
             merged = merge_types(kinds)
         if merged is None:
-            if self._blank or not {*kinds} <= {"bool", "int", "float", "str"}:
+            if self._blank or not all(kind in ("bool", "int", "float", "str") for kind in kinds):
                 return MIXED
             return JSON
         if self._blank and self._has_none and merged in ("str", "bytes"):

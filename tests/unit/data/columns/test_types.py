@@ -16,6 +16,7 @@ from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.rows import column_of, row_type
 from jobrunner.data.columns.types import NoCommonType, wider_type
 from jobrunner.data.formats.values.batches import batches_of
+from jobrunner.data.formats.values.types import PairTypes
 from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.support.spec.column_types import merge_row_types
 
@@ -88,3 +89,17 @@ def test_every_layout_of_lists_converts_to_every_other(is_stored):
             converted = conform(column, target(pa.int64()), is_stored=is_stored)
             converted.validate(full=True)
             assert converted.to_pylist() == column.to_pylist()
+
+
+def test_decimal_keeps_more_digits_than_the_default_context_has() -> None:
+    value = Decimal("0." + "1" * 30)
+    assert column_of([value]).to_pylist() == [value]
+
+
+def test_tuples_and_text_in_separate_chunks_are_mixed() -> None:
+    apart = PairTypes(blank=False)
+    apart.add(["a"], [(1, 2)])
+    apart.add(["a"], ["x"])
+    together = PairTypes(blank=False)
+    together.add(["a", "a"], [(1, 2), "x"])
+    assert apart.encoded() == together.encoded()
