@@ -21,16 +21,16 @@ CANONICAL_TYPES = frozenset({NoneType, bool, int, float, Decimal, str, bytes, da
 
 
 def canonical(key: object) -> object:
-    """Normalize a key: missing values of pandas and NumPy become None, and datetimes are converted by `pinned`."""
+    """Normalize a key: missing values of pandas and NumPy become None, and ambiguous datetimes get fixed offsets."""
     if isinstance(key, tuple):
         return _with_items(canonical, key)
     if is_missing(key):
         return None
-    return pinned(key)
+    return with_fixed_offsets(key)
 
 
 class _PinnedOffset(tzinfo):
-    """A fixed UTC offset that keeps the original datetime, for `unpinned`."""
+    """A fixed UTC offset that keeps the original datetime, for `with_original_zones`."""
 
     def __init__(self, original: datetime) -> None:
         self.original = original
@@ -48,14 +48,14 @@ class _PinnedOffset(tzinfo):
         return None
 
 
-def pinned(value: object) -> object:
-    """Give ambiguous datetimes, also in tuples, a fixed offset so that they compare as instants. See `unpinned`.
+def with_fixed_offsets(value: object) -> object:
+    """Give ambiguous datetimes, also in tuples, a fixed offset so that they compare as instants.
 
     When clocks are set back, Python treats both occurrences of a local time as equal to each other, and as unequal to
-    every time in another zone.
+    every time in another zone. `with_original_zones` reverses the conversion.
     """
     if isinstance(value, tuple):
-        return _with_items(pinned, value)
+        return _with_items(with_fixed_offsets, value)
     if not isinstance(value, datetime) or value.tzinfo is None or type(value.tzinfo) is timezone:
         return value
     plain = datetime.combine(value, value.timetz())
@@ -64,11 +64,11 @@ def pinned(value: object) -> object:
     return plain.replace(tzinfo=_PinnedOffset(value), fold=0)
 
 
-def unpinned(value: Any) -> Any:
+def with_original_zones(value: Any) -> Any:
     if type(value) is datetime and type(value.tzinfo) is _PinnedOffset:
         return value.tzinfo.original
     if isinstance(value, tuple):
-        return _with_items(unpinned, value)
+        return _with_items(with_original_zones, value)
     return value
 
 
@@ -118,7 +118,7 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
 # --- the equality of distinct() --------------------------------------------------------------------------------------
 
 
-def frozen(value: Any) -> object:
+def as_shuffle_key(value: Any) -> object:
     """Convert any value to a valid shuffle key. Two keys are equal if and only if their values are.
 
     A value of an unknown type is returned as is, for the shuffle to accept or reject.
@@ -126,11 +126,11 @@ def frozen(value: Any) -> object:
     if type(value) in CANONICAL_TYPES:
         return value
     if isinstance(value, tuple):
-        return ("tuple", *map(frozen, value))
+        return ("tuple", *map(as_shuffle_key, value))
     if isinstance(value, list):
-        return ("list", *map(frozen, value))
+        return ("list", *map(as_shuffle_key, value))
     if isinstance(value, set | frozenset):
-        return ("set", *sorted(map(frozen, value), key=sort_encoder(False)))
+        return ("set", *sorted(map(as_shuffle_key, value), key=sort_encoder(False)))
     if hasattr(type(value), "__pydantic_fields__"):  # Also compare the fields that a model excludes from serialization.
         return _frozen_row(f"class {type(value).__qualname__}", dict(value))
     row = as_row(value)
@@ -139,13 +139,13 @@ def frozen(value: Any) -> object:
             return _frozen_row("dict", row)
         return _frozen_row(f"class {type(value).__qualname__}", row)
     if isinstance(value, Enum) and not isinstance(value, int | float | str | bytes):
-        return f"enum {type(value).__qualname__}", frozen(value.value)
+        return f"enum {type(value).__qualname__}", as_shuffle_key(value.value)
     if isinstance(value, timedelta) and hasattr(value, "nanoseconds") and value.nanoseconds:  # A pandas Timedelta.
         return "timedelta", value.days, value.seconds, value.microseconds, value.nanoseconds
     if isinstance(value, PurePath):
         return "path", str(value)
     if getattr(value, "ndim", 0):
-        return ("array", frozen(value.tolist()))
+        return ("array", as_shuffle_key(value.tolist()))
     return canonical(value)
 
 
@@ -155,7 +155,7 @@ def _frozen_row(tag: str, row: Mapping[object, object]) -> tuple[object, ...]:
     Fields that are None are omitted, like missing fields. Where two keys first have different names, the
     row with the earlier name has a value and the other has None. Names are therefore encoded in descending order.
     """
-    fields = zip(map(_descending_name, row), map(frozen, row.values()), strict=True)
+    fields = zip(map(_descending_name, row), map(as_shuffle_key, row.values()), strict=True)
     parts: list[object] = [tag]
     for name, value in sorted(fields, key=itemgetter(0), reverse=True):
         if value is not None:
@@ -165,4 +165,4 @@ def _frozen_row(tag: str, row: Mapping[object, object]) -> tuple[object, ...]:
 
 @lru_cache(maxsize=1024)
 def _descending_name(name: object) -> bytes:
-    return sort_encoder(True)(frozen(name))
+    return sort_encoder(True)(as_shuffle_key(name))

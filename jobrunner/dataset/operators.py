@@ -203,7 +203,7 @@ def _finish(closings: list[Iterator[object]], steps: tuple[FieldStep, ...]) -> I
 
 def records_in(batches: Iterable["pa.RecordBatch"]) -> Iterator[object]:
     """Return the rows of batches as dicts, and report progress as they are consumed."""
-    return watched((batch, dict_rows(batch)) for batch in small_batches(batches))
+    return tracked_records((batch, dict_rows(batch)) for batch in small_batches(batches))
 
 
 def small_batches(batches: Iterable["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
@@ -218,7 +218,7 @@ def dict_rows(batch: "pa.RecordBatch") -> list[dict[str, object]]:
         raise Fatal(f"{error}; drop() or cast() that column before a function receives the rows") from None
 
 
-def watched(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iterator[object]:
+def tracked_records(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iterator[object]:
     """Iterate over the records of (batch, records) pairs, advancing the task's cursor for error reports."""
 
     def parts() -> Iterator[Iterable[object]]:
@@ -294,7 +294,7 @@ class CarriedRows(Operator, frozen=True):
     takes = "batches"
 
     def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator[object]:
-        return watched((batch, self._rows(batch)) for batch in small_batches(items))
+        return tracked_records((batch, self._rows(batch)) for batch in small_batches(items))
 
     def _rows(self, batch: "pa.RecordBatch") -> list[dict[str, object]]:
         rows = dict_rows(batch)
@@ -355,17 +355,17 @@ class Apply(Operator, frozen=True):
     def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[object]:
         raise NotImplementedError
 
-    def several(self, result: object) -> Iterable[object]:
+    def items_in(self, result: object) -> Iterable[object]:
         """Return the output items for a result that may contain many, such as the result of setup() or close()."""
         return records_of(result, self.method)
 
     def awaited(self, record: object, result: object) -> Iterable[object]:
         """Return the items for the result of a concurrent call."""
-        return self.several(result)
+        return self.items_in(result)
 
     def _results_of(self, method: Callable[[], object] | None) -> Iterator[object]:
         if method is not None:
-            yield from self.several(method())
+            yield from self.items_in(method())
 
     def _apply_guarded(
         self, call: Callable[..., Any], items: Iterator[object], policy: ErrorPolicy, limits: CallLimits
@@ -398,7 +398,7 @@ class Apply(Operator, frozen=True):
 
         def yielded(item: object) -> Iterable[object]:
             if takes_batches:
-                return self.several(item)
+                return self.items_in(item)
             return (copy(item),)
 
         called = function
@@ -470,10 +470,10 @@ class FlatMap(Apply, frozen=True):
             try:
                 result = call(record)
                 if type(result) is not list and type(result) is not GeneratorType:
-                    result = self.several(result)
+                    result = self.items_in(result)
                 returned = yield from result
                 if returned is not None and not isinstance(returned, bool):
-                    yield from self.several(returned)
+                    yield from self.items_in(returned)
             except Exception as error:
                 blame(error, record)
                 raise
@@ -507,7 +507,7 @@ class MapBatches(Apply, frozen=True):
         return (in_format(batch, self.batch_format) for batch in batches)
 
     def _converted(self, records: Iterator[object]) -> Iterator["pa.RecordBatch"]:
-        for rows in own_rows(records, self.batch_size, starts_small=self.starts_small):
+        for rows in copied_chunks(records, self.batch_size, starts_small=self.starts_small):
             try:
                 batches = list(value_batches.batches_of(rows))
             except value_batches.BatchConversionError as error:
@@ -517,21 +517,21 @@ class MapBatches(Apply, frozen=True):
 
     def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator["pa.RecordBatch"]:
         for batch in items:
-            yield from self.several(call(batch))
+            yield from self.items_in(call(batch))
             task().progress()
 
-    def several(self, result: object) -> Iterable["pa.RecordBatch"]:
+    def items_in(self, result: object) -> Iterable["pa.RecordBatch"]:
         from jobrunner.dataset.tables.frames import batches_in
 
         if isinstance(result, GeneratorType | chain):  # `TimedCalls` wraps a generator in a chain.
-            return chain.from_iterable(map(self.several, result))
+            return chain.from_iterable(map(self.items_in, result))
         if result is None:
             return ()
         _refuse_unawaited(result, self.method)
         return batches_in(result, self.result_schema)
 
 
-def own_rows(
+def copied_chunks(
     records: Iterator[object], size: int | None = None, *, starts_small: bool = False
 ) -> Iterator[list[object]]:
     """Yield lists of copies of the records, with rows as dicts. The lists are shorter if the records are large.

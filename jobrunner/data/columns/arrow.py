@@ -50,16 +50,16 @@ def number_column(values: np.ndarray) -> pa.Array:
     return pa.Array.from_buffers(_TYPES[values.dtype], len(values), [None, pa.py_buffer(values)])
 
 
-def array_of(values: np.ndarray, kind: pa.DataType, valid: Mask | None = None) -> pa.Array:
+def array_of(values: np.ndarray, data_type: pa.DataType, valid: Mask | None = None) -> pa.Array:
     """Wrap a numpy array as an Arrow array. Except for booleans, it must already have the type's memory layout."""
-    if pa.types.is_boolean(kind):
+    if pa.types.is_boolean(data_type):
         data = np.packbits(values, bitorder="little")
     else:
         data = np.ascontiguousarray(values).reshape(-1)
     bitmap = None
     if valid is not None and not valid.all():
         bitmap = pa.py_buffer(np.packbits(valid, bitorder="little"))
-    return pa.Array.from_buffers(kind, len(values), [bitmap, pa.py_buffer(data)])
+    return pa.Array.from_buffers(data_type, len(values), [bitmap, pa.py_buffer(data)])
 
 
 def stored(array: pa.Array, dtype: npt.DTypeLike) -> np.ndarray:
@@ -172,17 +172,17 @@ def _text_ends(texts: Sequence[str], joined: str) -> Integers:
     return np.cumsum(np.fromiter(map(len, parts), np.int64, len(texts)))
 
 
-def decimal_column(values: Sequence[Decimal], kind: pa.DataType) -> pa.Array:
+def decimal_column(values: Sequence[Decimal], data_type: pa.DataType) -> pa.Array:
     """Convert decimals to a column of a decimal type. Raises ArrowInvalid unless each value fits exactly."""
     strings = list(map(Decimal.to_eng_string, values))  # Faster than `str`.
     if "E" in "".join(strings):  # A zero with many places has an exponent too.
         strings = [string if value else "0" for string, value in zip(strings, values, strict=True)]
     texts = text_column(strings)
-    if pa.types.is_decimal128(kind) and _can_parse(texts, kind.scale):
+    if pa.types.is_decimal128(data_type) and _can_parse(texts, data_type.scale):
         with suppress(pa.ArrowInvalid):  # `_unscaled` below raises an error that names the value.
-            return texts.cast(kind)
-    numbers = [_unscaled(value, kind).to_bytes(kind.byte_width, "little", signed=True) for value in values]
-    return pa.Array.from_buffers(kind, len(values), [None, pa.py_buffer(b"".join(numbers))])
+            return texts.cast(data_type)
+    numbers = [_unscaled(value, data_type).to_bytes(data_type.byte_width, "little", signed=True) for value in values]
+    return pa.Array.from_buffers(data_type, len(values), [None, pa.py_buffer(b"".join(numbers))])
 
 
 def _can_parse(texts: pa.Array, scale: int) -> bool:
@@ -202,16 +202,16 @@ def _can_parse(texts: pa.Array, scale: int) -> bool:
     return bool(np.diff(marks)[is_whole_part].max(initial=0) + scale <= DIGITS_MAX)
 
 
-def _unscaled(value: Decimal, kind: pa.DataType) -> int:
+def _unscaled(value: Decimal, data_type: pa.DataType) -> int:
     """Return the unscaled integer that represents a value in a decimal type. Raises ArrowInvalid."""
     if not value:
         return 0
-    if value.is_finite() and value.adjusted() < kind.precision - kind.scale:
-        scaled = value.scaleb(kind.scale, EXACT)
+    if value.is_finite() and value.adjusted() < data_type.precision - data_type.scale:
+        scaled = value.scaleb(data_type.scale, EXACT)
         number = int(scaled)
         if number == scaled:
             return number
-    raise pa.ArrowInvalid(f"{value!r:.100} does not fit the type {kind}")
+    raise pa.ArrowInvalid(f"{value!r:.100} does not fit the type {data_type}")
 
 
 class NoPythonValue(ValueError):
@@ -277,17 +277,17 @@ class Float32List(list[float]):
     """A vector that passes through a sort or a join as a Python list, and is then written as float32 again."""
 
 
-def with_typed_lists(value: Any, kind: pa.DataType, is_wanted: Callable[[pa.DataType], bool]) -> Any:
+def with_typed_lists(value: Any, data_type: pa.DataType, is_wanted: Callable[[pa.DataType], bool]) -> Any:
     """Convert the lists in a Python value to tensors or `Float32List`s, where their Arrow type passes `is_wanted`."""
-    if value is None or not contains_type(kind, is_wanted):
+    if value is None or not contains_type(data_type, is_wanted):
         return value
-    if is_float32_vector(kind):
+    if is_float32_vector(data_type):
         return Float32List(value)
-    if is_tensor(kind):
-        return _tensors(kind.wrap_array(pa.array([value], kind.storage_type)))[0]
-    if pa.types.is_struct(kind):
-        return {field.name: with_typed_lists(value[field.name], field.type, is_wanted) for field in kind}
-    return [with_typed_lists(item, kind.value_type, is_wanted) for item in value] if is_list(kind) else value
+    if is_tensor(data_type):
+        return _tensors(data_type.wrap_array(pa.array([value], data_type.storage_type)))[0]
+    if pa.types.is_struct(data_type):
+        return {field.name: with_typed_lists(value[field.name], field.type, is_wanted) for field in data_type}
+    return [with_typed_lists(item, data_type.value_type, is_wanted) for item in value] if is_list(data_type) else value
 
 
 def _tensors(column: pa.Array) -> list[Any]:
@@ -399,19 +399,21 @@ def _with_surrogates(scalar: pa.Scalar) -> object:
     return scalar.as_py()
 
 
-def in_microseconds(kind: pa.DataType) -> pa.DataType:
+def in_microseconds(data_type: pa.DataType) -> pa.DataType:
     """Return the type with nanosecond units replaced by microseconds, recursively."""
-    if pa.types.is_timestamp(kind) and kind.unit == "ns":
-        return pa.timestamp("us", kind.tz)
-    if kind == pa.time64("ns"):
+    if pa.types.is_timestamp(data_type) and data_type.unit == "ns":
+        return pa.timestamp("us", data_type.tz)
+    if data_type == pa.time64("ns"):
         return pa.time64("us")
-    if kind == pa.duration("ns"):
+    if data_type == pa.duration("ns"):
         return pa.duration("us")
-    if kind.num_fields and not (pa.types.is_list_view(kind) or pa.types.is_large_list_view(kind)):
-        return map_children(kind, in_microseconds)
-    if pa.types.is_dictionary(kind) and not str(kind.value_type).endswith("_view"):  # Arrow cannot decode views.
-        return in_microseconds(kind.value_type)
-    return kind
+    if data_type.num_fields and not (pa.types.is_list_view(data_type) or pa.types.is_large_list_view(data_type)):
+        return map_children(data_type, in_microseconds)
+    if pa.types.is_dictionary(data_type) and not str(data_type.value_type).endswith(
+        "_view"
+    ):  # Arrow cannot decode views.
+        return in_microseconds(data_type.value_type)
+    return data_type
 
 
 def as_array(column: pa.ChunkedArray) -> pa.Array:
@@ -434,12 +436,12 @@ def numbers_of(column: pa.Array | pa.ChunkedArray) -> np.ndarray:
 
 
 @cache
-def numpy_type(kind: pa.DataType) -> np.dtype:
+def numpy_type(data_type: pa.DataType) -> np.dtype:
     """Return the numpy dtype for a numeric Arrow type. Before pyarrow 26, `to_pandas_dtype` imports pandas."""
-    if pa.types.is_floating(kind):
-        return np.dtype(f"float{kind.bit_width}")
-    assert pa.types.is_integer(kind), kind
-    return np.dtype(str(kind))
+    if pa.types.is_floating(data_type):
+        return np.dtype(f"float{data_type.bit_width}")
+    assert pa.types.is_integer(data_type), data_type
+    return np.dtype(str(data_type))
 
 
 def cast_bytes(column: pa.Array, kind: pa.DataType) -> pa.Array:
@@ -452,19 +454,19 @@ def cast_bytes(column: pa.Array, kind: pa.DataType) -> pa.Array:
         return pa.array(column.to_pylist(), kind)
 
 
-def binary_column(values: Sequence[bytes], kind: pa.DataType = _BINARY) -> pa.Array:
+def binary_column(values: Sequence[bytes], data_type: pa.DataType = _BINARY) -> pa.Array:
     """Convert byte strings to a pa.binary() or pa.large_binary() column."""
     ends = offsets_of(np.fromiter(map(len, values), np.int64, len(values)))
-    if kind == _BINARY:
+    if data_type == _BINARY:
         if ends[-1] > _BYTES_MAX:
             raise pa.ArrowCapacityError(f"{ends[-1]} bytes in one column")
         ends = ends.astype(np.int32)
-    return pa.Array.from_buffers(kind, len(values), [None, pa.py_buffer(ends), pa.py_buffer(b"".join(values))])
+    return pa.Array.from_buffers(data_type, len(values), [None, pa.py_buffer(ends), pa.py_buffer(b"".join(values))])
 
 
-def binary_scalar(value: bytes, kind: pa.DataType = _BINARY) -> pa.Scalar:
+def binary_scalar(value: bytes, data_type: pa.DataType = _BINARY) -> pa.Scalar:
     """Convert bytes to an Arrow scalar for use in compute functions."""
-    return binary_column([value], kind)[0]
+    return binary_column([value], data_type)[0]
 
 
 @lru_cache(maxsize=64)

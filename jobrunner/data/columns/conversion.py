@@ -154,10 +154,10 @@ def _uuid_bytes(texts: pa.Array, path: str) -> pa.Array:
     return array_of(np.frombuffer(data, "V16"), pa.binary(16), validity(texts))
 
 
-def _allows_nulls(kind: pa.DataType) -> bool:
-    if pa.types.is_run_end_encoded(kind):
-        return _allows_nulls(kind.value_type)
-    fields = [kind.item_field] if pa.types.is_map(kind) else children(kind)
+def _allows_nulls(data_type: pa.DataType) -> bool:
+    if pa.types.is_run_end_encoded(data_type):
+        return _allows_nulls(data_type.value_type)
+    fields = [data_type.item_field] if pa.types.is_map(data_type) else children(data_type)
     return all(field.nullable and _allows_nulls(field.type) for field in fields)
 
 
@@ -295,10 +295,10 @@ def _example(column: pa.Array) -> str:
     return f" such as {shown!r:.100}"
 
 
-def _are_one_family(kind: pa.DataType, other: pa.DataType) -> bool:
-    if family(kind) in (Family.LIST, Family.STRUCT, Family.OTHER):
-        return bool(kind == other)
-    return family(kind) is family(other)
+def _are_one_family(data_type: pa.DataType, other: pa.DataType) -> bool:
+    if family(data_type) in (Family.LIST, Family.STRUCT, Family.OTHER):
+        return bool(data_type == other)
+    return family(data_type) is family(other)
 
 
 def _wrong_family(column: pa.Array, target: pa.DataType, path: str) -> ColumnTypeError:

@@ -84,9 +84,9 @@ def scalar_arrow_type(kind: str) -> pa.DataType:
     return _ARROW.get(kind) or pa.timestamp("us", kind.removeprefix("datetime "))
 
 
-def type_of_arrow(kind: pa.DataType) -> ColumnType | None:
+def type_of_arrow(data_type: pa.DataType) -> ColumnType | None:
     """Return the column type of a scalar Arrow type, or None if it has no direct equivalent."""
-    return _TYPES.get(kind)
+    return _TYPES.get(data_type)
 
 
 def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:

@@ -174,34 +174,34 @@ def capture_table(table: pa.Table | pa.RecordBatch) -> Iterable[pa.StructArray]:
 # --- types -----------------------------------------------------------------------------------------------------------
 
 
-def row_type(kind: pa.DataType) -> ColumnType:
+def row_type(data_type: pa.DataType) -> ColumnType:
     """Return the column type of an Arrow type, ignoring its physical layout, such as dictionary encoding."""
-    if pa.types.is_struct(kind):
-        return {field.name: row_type(field.type) for field in kind}
-    if pa.types.is_list(kind) or pa.types.is_large_list(kind):
-        return ["list", row_type(kind.value_type)]
-    if pa.types.is_dictionary(kind):
-        return row_type(kind.value_type)
-    if family(kind) is Family.TEXT:
+    if pa.types.is_struct(data_type):
+        return {field.name: row_type(field.type) for field in data_type}
+    if pa.types.is_list(data_type) or pa.types.is_large_list(data_type):
+        return ["list", row_type(data_type.value_type)]
+    if pa.types.is_dictionary(data_type):
+        return row_type(data_type.value_type)
+    if family(data_type) is Family.TEXT:
         return "str"
-    if family(kind) is Family.BYTES and not pa.types.is_fixed_size_binary(kind):
+    if family(data_type) is Family.BYTES and not pa.types.is_fixed_size_binary(data_type):
         return "bytes"
-    if pa.types.is_timestamp(kind) and kind.unit == "us" and kind.tz:
-        return f"datetime {kind.tz}"
-    if pa.types.is_decimal128(kind) and kind.precision == DIGITS_MAX and kind.scale:
-        return f"decimal {kind.scale}"
-    if not isinstance(kind, pa.BaseExtensionType):
-        known = _SIZED_NAMES.get(kind) or inference.type_of_arrow(kind)
+    if pa.types.is_timestamp(data_type) and data_type.unit == "us" and data_type.tz:
+        return f"datetime {data_type.tz}"
+    if pa.types.is_decimal128(data_type) and data_type.precision == DIGITS_MAX and data_type.scale:
+        return f"decimal {data_type.scale}"
+    if not isinstance(data_type, pa.BaseExtensionType):
+        known = _SIZED_NAMES.get(data_type) or inference.type_of_arrow(data_type)
         if known:
             return known
-    kind = _without_metadata(kind)
-    serialized = encode_arrow_schema(pa.schema([("", kind)]))
-    return f"{_OPAQUE}{kind} {serialized}"
+    data_type = _without_metadata(data_type)
+    serialized = encode_arrow_schema(pa.schema([("", data_type)]))
+    return f"{_OPAQUE}{data_type} {serialized}"
 
 
-def scalar_type(kind: pa.DataType) -> ColumnType:
+def scalar_type(data_type: pa.DataType) -> ColumnType:
     """Return the column type of the Python values of a scalar Arrow type, or "null" if it depends on the values."""
-    column_type = row_type(kind)
+    column_type = row_type(data_type)
     if not isinstance(column_type, str):
         return "null"
     column_type = widest_type(column_type)
@@ -220,14 +220,14 @@ def without_metadata(schema: pa.Schema) -> pa.Schema:
     return pa.schema(list(_without_metadata(pa.struct(list(schema)))))
 
 
-def _without_metadata(kind: pa.DataType) -> pa.DataType:
+def _without_metadata(data_type: pa.DataType) -> pa.DataType:
     """Return an equal type without field ids and other details that equality ignores, but serialization does not."""
-    kind = map_children(kind, _without_metadata)
-    if is_list(kind):
-        return with_fields(kind, [kind.value_field.with_name("item")])
-    if pa.types.is_map(kind):
-        return with_fields(kind, [kind.key_field.with_name("key"), kind.item_field.with_name("value")])
-    return kind
+    data_type = map_children(data_type, _without_metadata)
+    if is_list(data_type):
+        return with_fields(data_type, [data_type.value_field.with_name("item")])
+    if pa.types.is_map(data_type):
+        return with_fields(data_type, [data_type.key_field.with_name("key"), data_type.item_field.with_name("value")])
+    return data_type
 
 
 def arrow_type(kind: ColumnType) -> pa.DataType:
@@ -318,11 +318,11 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
     return conform(column, target, path)
 
 
-def is_struct_with_union(kind: pa.DataType) -> bool:
+def is_struct_with_union(data_type: pa.DataType) -> bool:
     """Return True for a struct that contains a union. It must not be null, because a union has no validity bitmap."""
-    if not pa.types.is_struct(kind):
+    if not pa.types.is_struct(data_type):
         return False
-    return any(pa.types.is_union(field.type) or is_struct_with_union(field.type) for field in kind)
+    return any(pa.types.is_union(field.type) or is_struct_with_union(field.type) for field in data_type)
 
 
 def _value_type(target: pa.DataType | None) -> pa.DataType | None:
@@ -537,8 +537,8 @@ def _offsets(values: Sequence[Sized]) -> pa.Array:
     return number_column(ends).cast(pa.int32())
 
 
-def _numbers(numbers: np.ndarray, kind: pa.DataType | None = None) -> pa.Array:
-    return array_of(numbers, kind or pa.from_numpy_dtype(numbers.dtype))
+def _numbers(numbers: np.ndarray, data_type: pa.DataType | None = None) -> pa.Array:
+    return array_of(numbers, data_type or pa.from_numpy_dtype(numbers.dtype))
 
 
 def _integers(values: Sequence[int]) -> pa.Array | None:
@@ -561,8 +561,8 @@ def _datetimes(values: Sequence[datetime], kind: ColumnType) -> pa.Array:
     return _microseconds(map(sub, values, repeat(epoch)), inference.scalar_arrow_type(kind))
 
 
-def _microseconds(durations: Iterable[timedelta], kind: pa.DataType) -> pa.Array:
-    return _numbers(np.fromiter(map(floordiv, durations, repeat(_MICROSECOND)), np.int64), kind)
+def _microseconds(durations: Iterable[timedelta], data_type: pa.DataType) -> pa.Array:
+    return _numbers(np.fromiter(map(floordiv, durations, repeat(_MICROSECOND)), np.int64), data_type)
 
 
 _BUILDERS: dict[type, Callable[[Sequence[Any]], pa.Array | None]] = {

@@ -86,42 +86,42 @@ _TESTS = {
 _FAMILY_BY_ID: dict[int, Family] = {}
 
 
-def family(kind: pa.DataType) -> Family:
-    if pa.types.is_timestamp(kind):
-        if kind.tz:
+def family(data_type: pa.DataType) -> Family:
+    if pa.types.is_timestamp(data_type):
+        if data_type.tz:
             return Family.INSTANT
         return Family.DATETIME
-    if kind.id not in _FAMILY_BY_ID:
-        matches = (candidate for candidate, tests in _TESTS.items() if any(test(kind) for test in tests))
-        _FAMILY_BY_ID[kind.id] = next(matches, Family.OTHER)
-    return _FAMILY_BY_ID[kind.id]
+    if data_type.id not in _FAMILY_BY_ID:
+        matches = (candidate for candidate, tests in _TESTS.items() if any(test(data_type) for test in tests))
+        _FAMILY_BY_ID[data_type.id] = next(matches, Family.OTHER)
+    return _FAMILY_BY_ID[data_type.id]
 
 
-def is_list(kind: pa.DataType) -> bool:
-    return family(kind) is Family.LIST
+def is_list(data_type: pa.DataType) -> bool:
+    return family(data_type) is Family.LIST
 
 
-def is_nested(kind: pa.DataType) -> bool:
-    return bool(is_list(kind) or pa.types.is_struct(kind) or pa.types.is_map(kind))
+def is_nested(data_type: pa.DataType) -> bool:
+    return bool(is_list(data_type) or pa.types.is_struct(data_type) or pa.types.is_map(data_type))
 
 
-def is_tensor(kind: pa.DataType) -> bool:
-    return isinstance(kind, pa.FixedShapeTensorType)
+def is_tensor(data_type: pa.DataType) -> bool:
+    return isinstance(data_type, pa.FixedShapeTensorType)
 
 
-def is_float32_vector(kind: pa.DataType) -> bool:
-    return is_list(kind) and bool(kind.value_type == pa.float32())
+def is_float32_vector(data_type: pa.DataType) -> bool:
+    return is_list(data_type) and bool(data_type.value_type == pa.float32())
 
 
-def is_ordered_categorical(kind: pa.DataType) -> bool:
-    return bool(pa.types.is_dictionary(kind) and kind.ordered)
+def is_ordered_categorical(data_type: pa.DataType) -> bool:
+    return bool(pa.types.is_dictionary(data_type) and data_type.ordered)
 
 
-def value_type(kind: pa.DataType) -> pa.DataType:
+def value_type(data_type: pa.DataType) -> pa.DataType:
     """Return the value type of a dictionary type. Return any other type unchanged."""
-    if pa.types.is_dictionary(kind):
-        return kind.value_type
-    return kind
+    if pa.types.is_dictionary(data_type):
+        return data_type.value_type
+    return data_type
 
 
 def decimal_with(precision: int, scale: int) -> pa.DataType | None:
@@ -136,42 +136,44 @@ def decimal_with(precision: int, scale: int) -> pa.DataType | None:
 # --- layouts ---------------------------------------------------------------------------------------------------------
 
 
-def children(kind: pa.DataType) -> list[pa.Field]:
+def children(data_type: pa.DataType) -> list[pa.Field]:
     """Return the fields of a struct, the element of a list, or the key and value of a map."""
-    if pa.types.is_map(kind):
-        return [kind.key_field, kind.item_field]
-    return [kind.field(number) for number in range(kind.num_fields)]
+    if pa.types.is_map(data_type):
+        return [data_type.key_field, data_type.item_field]
+    return [data_type.field(number) for number in range(data_type.num_fields)]
 
 
-def with_fields(kind: pa.DataType, fields: Sequence[pa.Field]) -> pa.DataType:
+def with_fields(data_type: pa.DataType, fields: Sequence[pa.Field]) -> pa.DataType:
     """Replace the `children` of a struct, list or map type. List views become lists; other types are unchanged."""
-    if pa.types.is_struct(kind):
+    if pa.types.is_struct(data_type):
         return pa.struct(fields)
-    if pa.types.is_map(kind):
-        return pa.map_(fields[0].with_nullable(False), fields[1], kind.keys_sorted)
-    if pa.types.is_fixed_size_list(kind):
-        return pa.list_(fields[0], kind.list_size)
-    if pa.types.is_large_list(kind) or pa.types.is_large_list_view(kind):
+    if pa.types.is_map(data_type):
+        return pa.map_(fields[0].with_nullable(False), fields[1], data_type.keys_sorted)
+    if pa.types.is_fixed_size_list(data_type):
+        return pa.list_(fields[0], data_type.list_size)
+    if pa.types.is_large_list(data_type) or pa.types.is_large_list_view(data_type):
         return pa.large_list(fields[0])
-    if is_list(kind):
+    if is_list(data_type):
         return pa.list_(fields[0])
-    return kind
+    return data_type
 
 
-def map_children(kind: pa.DataType, change: Callable[[pa.DataType], pa.DataType]) -> pa.DataType:
+def map_children(data_type: pa.DataType, change: Callable[[pa.DataType], pa.DataType]) -> pa.DataType:
     """Change the types directly inside a type, and drop the metadata of their fields."""
-    return with_fields(kind, [pa.field(field.name, change(field.type), field.nullable) for field in children(kind)])
+    return with_fields(
+        data_type, [pa.field(field.name, change(field.type), field.nullable) for field in children(data_type)]
+    )
 
 
-def contains_type(kind: pa.DataType, test: Callable[[pa.DataType], bool]) -> bool:
+def contains_type(data_type: pa.DataType, test: Callable[[pa.DataType], bool]) -> bool:
     """Return whether `test` is true for a type or for any type nested in it."""
-    return test(kind) or any(contains_type(field.type, test) for field in children(kind))
+    return test(data_type) or any(contains_type(field.type, test) for field in children(data_type))
 
 
-def without_dictionaries(kind: pa.DataType) -> pa.DataType:
+def without_dictionaries(data_type: pa.DataType) -> pa.DataType:
     """Return a type in which each dictionary is replaced by the type of its values."""
-    kind = value_type(kind)
-    return with_fields(kind, [field.with_type(without_dictionaries(field.type)) for field in children(kind)])
+    data_type = value_type(data_type)
+    return with_fields(data_type, [field.with_type(without_dictionaries(field.type)) for field in children(data_type)])
 
 
 def plain_schema(schema: pa.Schema) -> pa.Schema:
@@ -179,25 +181,25 @@ def plain_schema(schema: pa.Schema) -> pa.Schema:
     return pa.schema([pa.field(field.name, plain_type(field.type)) for field in schema])
 
 
-def plain_type(kind: pa.DataType) -> pa.DataType:
+def plain_type(data_type: pa.DataType) -> pa.DataType:
     """Return a type with the same values that pyarrow can take, filter and concatenate."""
-    if isinstance(kind, pa.BaseExtensionType):
-        storage = plain_type(kind.storage_type)
-        if storage == kind.storage_type:
-            return kind
+    if isinstance(data_type, pa.BaseExtensionType):
+        storage = plain_type(data_type.storage_type)
+        if storage == data_type.storage_type:
+            return data_type
         return storage
-    if pa.types.is_run_end_encoded(kind):
-        return plain_type(kind.value_type)
-    if pa.types.is_dictionary(kind):
-        if isinstance(kind.value_type, pa.BaseExtensionType):  # Arrow's IPC format cannot describe it.
-            return plain_type(kind.value_type)
-        index = kind.index_type
+    if pa.types.is_run_end_encoded(data_type):
+        return plain_type(data_type.value_type)
+    if pa.types.is_dictionary(data_type):
+        if isinstance(data_type.value_type, pa.BaseExtensionType):  # Arrow's IPC format cannot describe it.
+            return plain_type(data_type.value_type)
+        index = data_type.index_type
         if index.bit_width < 32:  # A narrow index could overflow when the dictionaries of batches are combined.
             index = pa.int32()
-        return pa.dictionary(index, plain_type(kind.value_type), kind.ordered)
-    if kind.num_fields:
-        return map_children(kind, plain_type)
-    return _WITHOUT_VIEWS.get(kind, kind)
+        return pa.dictionary(index, plain_type(data_type.value_type), data_type.ordered)
+    if data_type.num_fields:
+        return map_children(data_type, plain_type)
+    return _WITHOUT_VIEWS.get(data_type, data_type)
 
 
 # --- the common type -------------------------------------------------------------------------------------------------
@@ -261,10 +263,10 @@ def _wider_number(both: Sequence[pa.DataType], *, is_computed: bool) -> pa.DataT
     return decimal
 
 
-def _whole_digits(kind: pa.DataType) -> int:
-    if pa.types.is_decimal(kind):
-        return int(kind.precision - kind.scale)
-    return len(str(np.iinfo(str(kind)).max))
+def _whole_digits(data_type: pa.DataType) -> int:
+    if pa.types.is_decimal(data_type):
+        return int(data_type.precision - data_type.scale)
+    return len(str(np.iinfo(str(data_type)).max))
 
 
 def _wider_time(left: pa.DataType, right: pa.DataType, *, is_computed: bool) -> pa.DataType:

@@ -707,17 +707,17 @@ class _FileReader(_FormatReader):
 
 
 @lru_cache(maxsize=64)
-def _parsed_text(text: str | None, kind: pa.DataType) -> pa.Array:
-    return value_texts.parse_texts(arrow.text_column([text]), kind)
+def _parsed_text(text: str | None, data_type: pa.DataType) -> pa.Array:
+    return value_texts.parse_texts(arrow.text_column([text]), data_type)
 
 
-def path_value(format: FileInputFormat, file: InputFile, name: str, kind: pa.DataType) -> pa.Array:
+def path_value(format: FileInputFormat, file: InputFile, name: str, data_type: pa.DataType) -> pa.Array:
     """Return the value of a file's partition column as an array of length one. Raises BadInput."""
     text = format._path_texts(file)[name]
     try:
-        return _parsed_text(text, kind)
+        return _parsed_text(text, data_type)
     except value_texts.TextParseError as error:
-        reason = f"column {name} in its path: {text!r} is not a valid {kind}"
+        reason = f"column {name} in its path: {text!r} is not a valid {data_type}"
         raise BadInput(f"{file.url}: {reason}", url=file.url, offset=0) from error
 
 

@@ -22,11 +22,11 @@ from jobrunner.dataset.expressions.exact_numbers import (
     aligned,
     as_array,
     decimal_words,
+    exact_array,
     exact_of,
-    fitted,
     floats_of,
-    measured,
     scale_of,
+    scaled_integers,
 )
 from jobrunner.dataset.expressions.times import DAY_NS, common_unit, tick_ns, ticks_of
 
@@ -77,8 +77,8 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
 
 def _typed(numbers: ScaledIntegers, families: set[Family], scale_max: int = DIGITS_MAX) -> DeferredArray:
     if Family.DECIMAL in families:
-        return fitted(numbers, pa.decimal128(DIGITS_MAX, min(numbers.scale, scale_max, DIGITS_MAX)))
-    return fitted(numbers, pa.int64())
+        return exact_array(numbers, pa.decimal128(DIGITS_MAX, min(numbers.scale, scale_max, DIGITS_MAX)))
+    return exact_array(numbers, pa.int64())
 
 
 def _valid_in_both(left: ScaledIntegers, right: ScaledIntegers) -> Mask | None:
@@ -103,7 +103,7 @@ def _calculate_exactly(symbol: str, left: ScaledIntegers, right: ScaledIntegers)
     if symbol == "//":
         return ScaledIntegers(left.units // _nonzero_divisors(right.units, valid), 0, left.bound, valid)
     if symbol == "%":
-        return measured(left.units % _nonzero_divisors(right.units, valid), left.scale, valid)
+        return scaled_integers(left.units % _nonzero_divisors(right.units, valid), left.scale, valid)
     bound = left.bound + right.bound
     return ScaledIntegers(_OPERATORS[symbol](left.units_up_to(bound), right.units), left.scale, bound, valid)
 
@@ -133,7 +133,7 @@ def _calculate_wide(symbol: str, left: Operand, right: Operand) -> pa.Array:
         bound = _wide_bound(operand)
         if bound is None:
             numbers = exact_of(operand)
-            operands.append(as_array(fitted(numbers, _decimal_type(numbers.bound, numbers.scale))))
+            operands.append(as_array(exact_array(numbers, _decimal_type(numbers.bound, numbers.scale))))
         else:
             operands.append(as_array(operand).view(_decimal_type(bound, operand.type.scale)))
     result = pc.call_function(_ARROW[symbol], broadcast(*operands))
@@ -188,7 +188,7 @@ def decimal_power(base: Operand, exponent: int) -> Operand:
     if exponent > _EXPONENT_MAX:
         raise Mismatch(f"the exponent of a decimal must be at most {_EXPONENT_MAX}; cast() the base to a float")
     bases = exact_of(base)
-    exponents = measured(np.array([exponent][: len(bases)], np.int64), 0, None)
+    exponents = scaled_integers(np.array([exponent][: len(bases)], np.int64), 0, None)
     powers = _exact_power(bases, exponents, bases.scale * exponent)
     return _typed(powers, {Family.DECIMAL}, max(_PRODUCT_SCALE_MAX, bases.scale))
 
@@ -224,16 +224,16 @@ def _calculate_times(symbol: str, left: Operand, right: Operand) -> Operand:
     if symbol in ("+", "-") and left_family in MOMENTS and right_family is Family.DURATION:
         return _shift(symbol, left, right, unit)
     if symbol == "-" and (families <= WALL_CLOCK or families == {Family.INSTANT}):
-        return fitted(_calculate_exactly("-", ticks_of(left, unit), ticks_of(right, unit)), pa.duration(unit))
+        return exact_array(_calculate_exactly("-", ticks_of(left, unit), ticks_of(right, unit)), pa.duration(unit))
     if families == {Family.DURATION} and symbol not in ("*", "**"):
         if symbol == "/":
             return _quotient(ticks_of(left, unit), ticks_of(right, unit))
         result = _calculate_exactly(symbol, ticks_of(left, unit), ticks_of(right, unit))
         if symbol == "//":
-            return fitted(result, pa.int64())
-        return fitted(result, pa.duration(unit))
+            return exact_array(result, pa.int64())
+        return exact_array(result, pa.duration(unit))
     if left_family is Family.DURATION and right_family in EXACT and symbol in ("*", "/", "//"):
-        return fitted(_scale_duration(symbol, ticks_of(left, unit), exact_of(right)), pa.duration(unit))
+        return exact_array(_scale_duration(symbol, ticks_of(left, unit), exact_of(right)), pa.duration(unit))
     if symbol == "-" and families <= MOMENTS:
         raise Mismatch("only one operand has a time zone; cast() one to the type of the other")
     if families & (MOMENTS | {Family.DURATION}):
@@ -246,9 +246,9 @@ def _calculate_times(symbol: str, left: Operand, right: Operand) -> Operand:
 def _shift(symbol: str, moments: Operand, durations: Operand, unit: str) -> DeferredArray:
     ticks = _calculate_exactly(symbol, ticks_of(moments, unit), ticks_of(durations, unit))
     if family(moments.type) is not Family.DATE:
-        return fitted(ticks, pa.timestamp(unit, moments.type.tz))
+        return exact_array(ticks, pa.timestamp(unit, moments.type.tz))
     reason = 'a date moves only by whole days; .cast("timestamp[us]") it first'
-    return fitted(ticks.divided(DAY_NS // tick_ns(pa.duration(unit)), reason), pa.date32())
+    return exact_array(ticks.divided(DAY_NS // tick_ns(pa.duration(unit)), reason), pa.date32())
 
 
 def _scale_duration(symbol: str, ticks: ScaledIntegers, factors: ScaledIntegers) -> ScaledIntegers:
@@ -262,7 +262,7 @@ def _scale_duration(symbol: str, ticks: ScaledIntegers, factors: ScaledIntegers)
     bound = 2 * max(ticks.bound, factors.bound, 1)
     divisors = _nonzero_divisors(factors.units_up_to(bound), valid)
     dividends = np.where(divisors < 0, -ticks.units, ticks.units)
-    return measured(_divide_half_even(dividends, np.abs(divisors)), 0, valid)
+    return scaled_integers(_divide_half_even(dividends, np.abs(divisors)), 0, valid)
 
 
 # --- one operand -----------------------------------------------------------------------------------------------------
@@ -288,7 +288,7 @@ def _change_sign(operand: Operand, change: Callable[[Numbers], Numbers]) -> Oper
     numbers = exact_of(operand)
     changed = ScaledIntegers(change(numbers.units), numbers.scale, numbers.bound, numbers.valid)
     if operand_family is Family.DURATION:
-        return fitted(changed, operand.type)
+        return exact_array(changed, operand.type)
     return _typed(changed, {operand_family})
 
 
@@ -319,7 +319,7 @@ def _round_exactly(numbers: ScaledIntegers, places: int) -> ScaledIntegers:
         return numbers
     divisor = 10 ** (numbers.scale - places)
     rounded = _divide_half_even(numbers.units_up_to(2 * divisor), divisor)
-    return measured(rounded, places, numbers.valid).at_scale(max(places, 0))
+    return scaled_integers(rounded, places, numbers.valid).at_scale(max(places, 0))
 
 
 def _round_floats(floats: Numbers, valid: Mask | None, places: int) -> Numbers:

@@ -35,11 +35,11 @@ from jobrunner.dataset.expressions.exact_numbers import (
     WORD_DIGITS,
     ScaledIntegers,
     as_array,
+    exact_array,
     exact_of,
-    fitted,
     floats_of,
-    measured,
     scale_of,
+    scaled_integers,
 )
 from jobrunner.dataset.expressions.parsing import parse_timestamps, to_date
 from jobrunner.dataset.expressions.text import all_match
@@ -128,12 +128,12 @@ def _convert_numbers(array: pa.Array, data_type: pa.DataType) -> pa.Array:
     if family(data_type) is Family.FLOAT:
         return _to_floats(array, data_type)
     if family(array.type) is Family.FLOAT:
-        return as_array(fitted(_from_floats(array, max(scale_of(data_type), 0)), data_type))
+        return as_array(exact_array(_from_floats(array, max(scale_of(data_type), 0)), data_type))
     if pa.types.is_decimal(data_type) and data_type.id == array.type.id:
         only_widens = data_type.scale == array.type.scale and data_type.precision >= array.type.precision
         if only_widens:
             return array.view(data_type)
-    return as_array(fitted(exact_of(array), data_type))
+    return as_array(exact_array(exact_of(array), data_type))
 
 
 def _to_floats(array: pa.Array, data_type: pa.DataType) -> pa.Array:
@@ -166,8 +166,8 @@ def _from_floats(array: pa.Array, scale: int) -> ScaledIntegers:
             units = np.rint(floats * factor)
             is_exact = (np.abs(units) < 10.0 ** _EXACT_DIGITS[64]) & (units / factor == floats)
         if is_exact.all():
-            return measured(units.astype(np.int64), scale, valid)
-    return measured(map_distinct(array, partial(_units_of_float, scale=scale), object), scale, valid)
+            return scaled_integers(units.astype(np.int64), scale, valid)
+    return scaled_integers(map_distinct(array, partial(_units_of_float, scale=scale), object), scale, valid)
 
 
 def _units_of_float(number: float, *, scale: int) -> int:
@@ -206,7 +206,7 @@ def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:
     target = family(data_type)
     valid = validity(strings)
     if target in EXACT:
-        return as_array(fitted(_parse_numbers(strings, max(scale_of(data_type), 0)), data_type))
+        return as_array(exact_array(_parse_numbers(strings, max(scale_of(data_type), 0)), data_type))
     if target is Family.FLOAT:
         floats = convert_rows(lambda part: part.cast(pa.float64()), strings)
         is_infinite = np.isinf(floats_of(floats)[0])
@@ -219,8 +219,8 @@ def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:
     if target in MOMENTS:
         return parse_timestamps(strings, data_type)
     if target is Family.TIME:
-        nanoseconds = measured(map_distinct(strings, _nanoseconds_of_day, np.int64), 0, valid)
-        return as_array(fitted(in_ticks(nanoseconds, source_ns=1, target_ns=tick_ns(data_type)), data_type))
+        nanoseconds = scaled_integers(map_distinct(strings, _nanoseconds_of_day, np.int64), 0, valid)
+        return as_array(exact_array(in_ticks(nanoseconds, source_ns=1, target_ns=tick_ns(data_type)), data_type))
     if target is Family.BYTES:
         strings = strings.cast(pa.large_binary())
     elif target is not Family.BOOL:
@@ -236,7 +236,7 @@ def _parse_numbers(strings: pa.Array, scale: int) -> ScaledIntegers:
     if 0 < scale <= WORD_DIGITS and all_match(strings, rf"-?\d{{1,{WORD_DIGITS}}}(\.\d{{1,{scale}}})?"):
         return exact_of(strings.cast(pa.decimal128(DIGITS_MAX, scale)))
     units: Numbers = map_distinct(strings, partial(_units_of_text, scale=scale), object)
-    return measured(units, scale, validity(strings))
+    return scaled_integers(units, scale, validity(strings))
 
 
 def _nanoseconds_of_day(text: str) -> int:
@@ -261,13 +261,13 @@ def _convert_times(array: pa.Array, data_type: pa.DataType) -> pa.Array:
         return cast(array, type=pa.date32()).cast(data_type)
     if len(families) == 1 or families <= MOMENTS:
         ticks = in_ticks(exact_of(array), source_ns=tick_ns(array.type), target_ns=tick_ns(data_type))
-        return as_array(fitted(ticks, data_type))
+        return as_array(exact_array(ticks, data_type))
     if source is Family.INTEGER or (source is Family.DATE and target is Family.INTEGER):
         ticks = exact_of(array)
         if target is Family.TIME:
             is_outside = (ticks.units < 0) | (ticks.units >= DAY_NS // tick_ns(data_type))
             fail_where(is_outside, ticks.valid, "the value is not a time of day")
-        return as_array(fitted(ticks, data_type))
+        return as_array(exact_array(ticks, data_type))
     if target in NUMBERS:
         raise Mismatch("name the unit by dividing a duration, as in (end - start) / timedelta(seconds=1)")
     raise Mismatch(f"{source.value} cannot be cast to {data_type}; use jr.apply()")

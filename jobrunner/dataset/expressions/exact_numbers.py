@@ -58,7 +58,7 @@ class ScaledIntegers(msgspec.Struct, frozen=True, eq=False):
             return self
         units = self.units_up_to(divisor)
         fail_where(units % divisor != 0, self.valid, reason)
-        return measured(units // divisor, self.scale, self.valid)
+        return scaled_integers(units // divisor, self.scale, self.valid)
 
     def at_scale(self, scale: int) -> "ScaledIntegers":
         """Return the same numbers with another scale. Raises NoResult if digits would be lost."""
@@ -83,7 +83,7 @@ class DeferredArray(msgspec.Struct, frozen=True, eq=False):
 Operand: TypeAlias = pa.Array | DeferredArray
 
 
-def measured(units: Numbers, scale: int, valid: Mask | None) -> ScaledIntegers:
+def scaled_integers(units: Numbers, scale: int, valid: Mask | None) -> ScaledIntegers:
     """Build ScaledIntegers from integers of any dtype. Null rows are zeroed, and the exact bound is computed."""
     if valid is not None:
         units = np.where(valid, units, units.dtype.type(0))
@@ -100,10 +100,10 @@ def exact_of(operand: Operand) -> ScaledIntegers:
     data_type = operand.type
     valid = validity(operand)
     if pa.types.is_boolean(data_type):
-        return measured(is_true(operand).view(np.int8), 0, valid)
+        return scaled_integers(is_true(operand).view(np.int8), 0, valid)
     if pa.types.is_decimal(data_type):
-        return measured(_decimal_units(operand, valid), data_type.scale, valid).at_scale(max(data_type.scale, 0))
-    return measured(stored(operand, _integer_dtype(data_type)), 0, valid)
+        return scaled_integers(_decimal_units(operand, valid), data_type.scale, valid).at_scale(max(data_type.scale, 0))
+    return scaled_integers(stored(operand, _integer_dtype(data_type)), 0, valid)
 
 
 def _integer_dtype(data_type: pa.DataType) -> str:
@@ -152,12 +152,12 @@ def unit_range(data_type: pa.DataType) -> tuple[int, int]:
     return -half, half - 1
 
 
-def fitted(numbers: ScaledIntegers, data_type: pa.DataType) -> DeferredArray:
+def exact_array(numbers: ScaledIntegers, data_type: pa.DataType) -> DeferredArray:
     """Convert numbers to an integer, decimal or temporal type. Raises NoResult if a value does not fit exactly."""
     numbers = numbers.at_scale(scale_of(data_type))
     least, greatest = unit_range(data_type)
     if numbers.bound > min(greatest, -least, INT64_MAX):
-        numbers = measured(numbers.units, numbers.scale, numbers.valid)
+        numbers = scaled_integers(numbers.units, numbers.scale, numbers.valid)
     if numbers.bound > min(greatest, -least):
         units = numbers.units
         reason = f"the result does not fit {data_type}"

@@ -15,7 +15,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import Mask, stored, validity
 from jobrunner.dataset.expressions.arrays import Numbers, map_distinct
 from jobrunner.dataset.expressions.errors import Mismatch
-from jobrunner.dataset.expressions.exact_numbers import ScaledIntegers, as_array, exact_of, fitted, measured
+from jobrunner.dataset.expressions.exact_numbers import ScaledIntegers, as_array, exact_array, exact_of, scaled_integers
 from jobrunner.dataset.expressions.text import all_match, as_text
 from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, days_of_months, in_ticks, tick_ns
 from jobrunner.dataset.expressions.zones import DAY_S, unique_offsets, zone_named
@@ -52,7 +52,7 @@ def to_date(array: pa.Array, *, format: str | None) -> pa.Array:
             days = map_distinct(strings, lambda text: _day_number(_strptime(text, tokens)), np.int64)
         else:
             days = seconds // DAY_S
-    return as_array(fitted(measured(days, 0, valid), pa.date32()))
+    return as_array(exact_array(scaled_integers(days, 0, valid), pa.date32()))
 
 
 def to_datetime(array: pa.Array, *, format: str | None, time_zone: str | None) -> pa.Array:
@@ -70,8 +70,8 @@ def parse_timestamps(strings: pa.Array, data_type: pa.TimestampType, format: str
         per_second = SECOND_NS // source_ns
         offsets = unique_offsets(ticks.units // per_second, is_local, zone_named(data_type.tz))
         shifts = np.where(is_local, offsets * per_second, 0)
-        ticks = measured(ticks.units_up_to(ticks.bound + DAY_NS) - shifts, 0, ticks.valid)
-    return as_array(fitted(in_ticks(ticks, source_ns=source_ns, target_ns=tick_ns(data_type)), data_type))
+        ticks = scaled_integers(ticks.units_up_to(ticks.bound + DAY_NS) - shifts, 0, ticks.valid)
+    return as_array(exact_array(in_ticks(ticks, source_ns=source_ns, target_ns=tick_ns(data_type)), data_type))
 
 
 def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tuple[ScaledIntegers, int, Mask]:
@@ -91,9 +91,9 @@ def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tu
         tokens = _tokens(format)
         seconds = _fixed_width_seconds(strings, tokens)
         if seconds is not None:
-            return measured(seconds, 0, valid), SECOND_NS, present
+            return scaled_integers(seconds, 0, valid), SECOND_NS, present
     flagged = map_distinct(strings, partial(_flagged_nanoseconds, tokens=tokens, allows_offsets=allows_offsets), object)
-    return measured(flagged >> 1, 0, valid), 1, (flagged & 1).astype(np.bool_)
+    return scaled_integers(flagged >> 1, 0, valid), 1, (flagged & 1).astype(np.bool_)
 
 
 def _flagged_nanoseconds(text: str, *, tokens: tuple[str, ...] | None, allows_offsets: bool) -> int:

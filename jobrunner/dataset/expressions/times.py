@@ -10,7 +10,14 @@ from jobrunner.data.columns.arrow import array_of
 from jobrunner.data.columns.types import MOMENTS, Family, family
 from jobrunner.dataset.expressions.arrays import Numbers
 from jobrunner.dataset.expressions.errors import Mismatch
-from jobrunner.dataset.expressions.exact_numbers import Operand, ScaledIntegers, as_array, exact_of, fitted, measured
+from jobrunner.dataset.expressions.exact_numbers import (
+    Operand,
+    ScaledIntegers,
+    as_array,
+    exact_array,
+    exact_of,
+    scaled_integers,
+)
 from jobrunner.dataset.expressions.zones import DAY_S, first_offsets, utc_offsets, zone_named
 
 SECOND_NS = 10**9
@@ -146,8 +153,8 @@ def clock_field(array: pa.Array, *, unit: str, count: int) -> pa.Array:
 def date(array: pa.Array) -> pa.Array:
     array = _as_dates_or_timestamps(array)
     ticks = _local_ticks(array)
-    days = measured(_days(ticks, array.type), 0, ticks.valid)
-    return as_array(fitted(days, pa.date32()))
+    days = scaled_integers(_days(ticks, array.type), 0, ticks.valid)
+    return as_array(exact_array(days, pa.date32()))
 
 
 def truncate(array: pa.Array, *, every: str) -> pa.Array:
@@ -175,12 +182,12 @@ def truncate(array: pa.Array, *, every: str) -> pa.Array:
             keeps_offset = utc_offsets(start_seconds - own_offsets, zone) == own_offsets
             offsets = np.where(keeps_offset, own_offsets, offsets)
         starts = _shifted(starts, -offsets, data_type)
-    return as_array(fitted(starts, data_type))
+    return as_array(exact_array(starts, data_type))
 
 
 def _month_starts(ticks: ScaledIntegers, data_type: pa.DataType, months: int) -> ScaledIntegers:
     days = _by_day(_days(ticks, data_type), lambda days: days_of_months(months_of_days(days) // months * months))
-    return measured(days, 0, ticks.valid).times(DAY_NS // tick_ns(data_type))
+    return scaled_integers(days, 0, ticks.valid).times(DAY_NS // tick_ns(data_type))
 
 
 def _period_starts(ticks: ScaledIntegers, data_type: pa.DataType, count: int, unit: str) -> ScaledIntegers:

@@ -238,7 +238,7 @@ class Stages:
         """Store the records of a node with several consumers. `with_splits` keeps the `task().split` of a source."""
         if not with_splits:
             # Merge branches first, because each union of the consumers would double their number.
-            return list(map(self.stored, self.few(branches)))
+            return list(map(self.stored, self.limit_fan_in(branches)))
         return list(map(self._stored_with_splits, branches))
 
     def ready_for(self, branch: Branch, resources: StepResources) -> Branch:
@@ -289,7 +289,7 @@ class Stages:
         broadcasts = tuple(dict.fromkeys((*branch.broadcasts, *stages)))
         return replace(branch, broadcasts=broadcasts), tuple(map(broadcasts.index, stages))
 
-    def few(self, branches: Sequence[Branch], *, tasks: int = 0) -> Sequence[Branch]:
+    def limit_fan_in(self, branches: Sequence[Branch], *, tasks: int = 0) -> Sequence[Branch]:
         """Merge branches until a single stage can read them all. See `gather` for `tasks`."""
         step = EDGES_MAX - 1
         while len(branches) > _BRANCHES_MAX:

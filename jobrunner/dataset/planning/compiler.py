@@ -118,7 +118,7 @@ def _in_parts(compiler: Compiler, parts: int | None, *, is_collected: bool) -> B
         (branch,) = branches
         if branch.has_task_per_reducer or (branch.has_one_task and parts == 1):
             return branches
-    return [compiler.stages.gather(compiler.stages.few(branches), tasks=int(parts == 1))]
+    return [compiler.stages.gather(compiler.stages.limit_fan_in(branches), tasks=int(parts == 1))]
 
 
 def _last_operator(sink: Sink, branch: Branch) -> Operator:
@@ -185,7 +185,7 @@ class Compiler:
             for branch in self._unordered(node):
                 operator = BatchFindings(name) if branch.gives_batches else RecordFindings(name)
                 findings.append(branch.then(operator, call))
-        gathered = self.stages.gather(self.stages.few(findings, tasks=1), tasks=1)
+        gathered = self.stages.gather(self.stages.limit_fan_in(findings, tasks=1), tasks=1)
         verdict = self.stages.stored(gathered.then(CheckVerdict(), root.call))
         return [self.stages.with_broadcasts(branch, verdict.parents)[0] for branch in branches]
 

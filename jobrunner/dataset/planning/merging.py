@@ -19,7 +19,7 @@ def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule, *, place
     """Return the branch with the rows to write: the winning new rows, and the unchanged rows of replaced files."""
     call = CallSite("merge", f"on={', '.join(rule.on)}", place)
     converted = []
-    for branch in stages.few(branches):
+    for branch in stages.limit_fan_in(branches):
         if branch.gives_batches:
             converted.append(branch.then(NewBatches(rule)))
         else:

@@ -168,7 +168,7 @@ class RecordPlanner:
             shuffle = replace(shuffle, partition=None, tasks=1)  # A single task needs no sampling to order its keys.
         before = self._numbered(before, node)
         parents = []
-        branches = self._stages.few(branches)
+        branches = self._stages.limit_fan_in(branches)
         for position, branch in enumerate(branches):
             branch = _reading(branch, *(key for key in asdict(before).values() if isinstance(key, nodes.Key)))
             last = before.for_branch(position)
@@ -193,7 +193,7 @@ class RecordPlanner:
         from jobrunner.dataset.tables.exchange import ByRandomKey
 
         seed = node.draw_seed()
-        few = self._stages.few(branches)
+        few = self._stages.limit_fan_in(branches)
         keyed = self._stages.numbered(few, lambda _, edges, at: ByRandomKey(edges, at, seed), node.call)
         parents = []
         for branch in keyed:
@@ -210,7 +210,7 @@ class RecordPlanner:
             operator_class = SampleRows if branch.gives_batches else SampleRecords
             return operator_class(edges=edges, branch=position, fraction=node.fraction, seed=node.seed)
 
-        return self._stages.numbered(self._stages.few(branches), sampling, node.call)
+        return self._stages.numbered(self._stages.limit_fan_in(branches), sampling, node.call)
 
     def _join(self, node: nodes.JoinNode, left: Branches, right: Branches, *, is_ordered: bool) -> Branches:
         spec = self._numbered(node.spec, node)
@@ -230,12 +230,12 @@ class RecordPlanner:
         return [joining.then(Join(spec, wanted), node.call)]
 
     def _close_side(self, branches: Branches, side: JoinSide, node: nodes.JoinNode) -> list[str]:
-        reading = [_reading(branch, side.key) for branch in self._stages.few(branches)]
+        reading = [_reading(branch, side.key) for branch in self._stages.limit_fan_in(branches)]
         return [self._stages.close(branch.then(replace(side, steps=branch.steps), node.call)) for branch in reading]
 
     def _broadcast_join(self, node: nodes.JoinNode, spec: nodes.JoinSpec, left: Branches, right: Branches) -> Branches:
         stages = self._stages
-        right_stages = [stages.stored_records(branch).parents[0] for branch in stages.few(right)]
+        right_stages = [stages.stored_records(branch).parents[0] for branch in stages.limit_fan_in(right)]
         summary_stages = []
         if spec.suffix and not spec.filters:  # A name clashes if any left row has it.
             left = stages.shared(left)
@@ -292,7 +292,7 @@ def first_records(stages: Stages, branches: Branches, node: nodes.LimitNode) -> 
     """Apply a limit to ordered branches, and return the result as a branch with one task."""
     if len(branches) > 1 or not branches[0].has_one_task:
         heads = [branch.head(node.offset + node.count, node.call) for branch in branches]
-        branches = [stages.gather(stages.few(heads), tasks=1)]
+        branches = [stages.gather(stages.limit_fan_in(heads), tasks=1)]
     return branches[0].head(node.count, node.call, offset=node.offset)
 
 

@@ -234,7 +234,7 @@ class TablePlanner:
         branch = table.branches[0]
         if len(table.branches) > 1 or not branch.has_one_task:
             if in_one_task:
-                branch = self._stages.gather(self._stages.few(table.branches), tasks=1)
+                branch = self._stages.gather(self._stages.limit_fan_in(table.branches), tasks=1)
             else:
                 branch = self._by_range(table, table.order, table.order_call, breaks_ties=True)
         return self.unordered(TypedBranches([branch.then(Sort(table.order), table.order_call)], table.types))
@@ -246,7 +246,7 @@ class TablePlanner:
         stages = self._stages
         branches = []
         sampled = []
-        for branch in stages.few(table.branches):
+        for branch in stages.limit_fan_in(table.branches):
             key_scan = _rescanned(branch, [key.name for key in keys])
             if key_scan is None:
                 branch = stages.stored(branch)
@@ -265,12 +265,12 @@ class TablePlanner:
         return Branch(parents=tuple(parents), shuffle=shuffle).then(LoadBatches())
 
     def _by_hash(self, table: TypedBranches, keys: Sequence[str], call: nodes.CallSite) -> tuple[str, ...]:
-        return self._stages.close_all(self._stages.few(table.branches), ByHash(tuple(keys)), call)
+        return self._stages.close_all(self._stages.limit_fan_in(table.branches), ByHash(tuple(keys)), call)
 
     def _with_positions(self, table: TypedBranches) -> TypedBranches:
         """Add row positions as the last sort key, so that the exact order can be restored after a shuffle."""
         name = self._hidden()
-        merged = self._stages.few(table.branches)
+        merged = self._stages.limit_fan_in(table.branches)
         branches = [branch.then(AddPositions(name, position)) for position, branch in enumerate(merged)]
         return replace(
             table, branches=branches, types=table.types | {name: pa.int64()}, order=(*table.order, SortKey(name))
@@ -303,7 +303,7 @@ class TablePlanner:
     def _random_order(self, node: nodes.ShuffleNode, table: TypedBranches) -> TypedBranches:
         name = self._hidden()
         seed = node.draw_seed()
-        merged = self._stages.few(table.branches)
+        merged = self._stages.limit_fan_in(table.branches)
         keyed = self._stages.numbered(merged, lambda _, edges, at: AddRandomKey(edges, at, seed, name), node.call)
         return TypedBranches(keyed, table.types | {name: pa.int64()}).ordered_by([SortKey(name)], node.call)
 
@@ -313,7 +313,9 @@ class TablePlanner:
             top = TopRows(table.order, count)
             candidates = table.then(top, table.order_call).branches
             if len(candidates) > 1 or not candidates[0].has_one_task:
-                candidates = [self._stages.gather(self._stages.few(candidates), tasks=1).then(top, table.order_call)]
+                candidates = [
+                    self._stages.gather(self._stages.limit_fan_in(candidates), tasks=1).then(top, table.order_call)
+                ]
             table = self.unordered(TypedBranches(candidates, table.types))
         table = self.in_order(table)
         return replace(table, branches=[first_records(self._stages, table.branches, node)])
@@ -326,7 +328,7 @@ class TablePlanner:
         if keys:
             branch = Branch(parents=self._by_hash(folded, keys, call), shuffle=ShuffleOptions())
         else:
-            parents = self._stages.close_all(self._stages.few(folded.branches), StoreBatches())
+            parents = self._stages.close_all(self._stages.limit_fan_in(folded.branches), StoreBatches())
             branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
         return TypedBranches([branch.then(merging, call)], types)
 
@@ -400,7 +402,7 @@ class TablePlanner:
         keys = self._project(replace(table, order=()), outputs)
         keys = self._widened(keys, dict(zip(outputs, node.types, strict=True)), node.call)
         keys = keys.then(RowsWhere(_all_not_null(list(outputs)))).then(CollectKeys(), _as_step(node.call, "keys"))
-        parents = self._stages.close_all(self._stages.few(keys.branches, tasks=1), StoreBatches())
+        parents = self._stages.close_all(self._stages.limit_fan_in(keys.branches, tasks=1), StoreBatches())
         gathered = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
         return self._stages.stored(gathered.then(BuildKeyFilter(), _as_step(node.call, "filter")))
 
@@ -477,9 +479,9 @@ class TablePlanner:
         stages = self._stages
         rows = held.table
         if rows.order and not node.spec.filters:  # The matches of a row are in the order of the broadcast side.
-            gathered = stages.gather(stages.few(rows.branches), tasks=1)
+            gathered = stages.gather(stages.limit_fan_in(rows.branches), tasks=1)
             rows = TypedBranches([gathered.then(Sort(rows.order), rows.order_call)], rows.types)
-        sources = [stages.stored(branch).parents[0] for branch in stages.few(rows.branches)]
+        sources = [stages.stored(branch).parents[0] for branch in stages.limit_fan_in(rows.branches)]
         left_types = streamed.types([key.name for key in streamed.table.order])
         right_types = held.types()
         matching = HashJoin(node.spec.how, streamed.keys, held.keys, pa.schema(left_types), pa.schema(right_types))

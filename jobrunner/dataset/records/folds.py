@@ -21,7 +21,7 @@ import msgspec
 
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import arrow, np
-from jobrunner.dataset.keys import frozen, pinned, unpinned
+from jobrunner.dataset.keys import as_shuffle_key, with_fixed_offsets, with_original_zones
 from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.context import task
 from jobrunner.support.errors import Fatal
@@ -56,7 +56,7 @@ class AggregateField(msgspec.Struct, frozen=True):
         elif not self.field and (row := as_row(value)) is not None:
             example = next(iter(row), "x")
             fix = f'; name a field, as in {self.kind}(field="{example}")'
-        shown = f"{value!r:.200} of type {type(value).__name__}, in the group {unpinned(key)!r:.200}"
+        shown = f"{value!r:.200} of type {type(value).__name__}, in the group {with_original_zones(key)!r:.200}"
         return Fatal(f"aggregate: {self.name}={self.kind}({self.field}) cannot take {shown}: {error}{fix}")
 
 
@@ -112,7 +112,7 @@ class _InstantOrder(reducers.BuiltinReducer, frozen=True):
 
     def _gather(self, values: list[object]) -> object:
         if any(issubclass(value_type, datetime | tuple) for value_type in set(map(type, values))):
-            values = list(map(pinned, values))
+            values = list(map(with_fixed_offsets, values))
         return self.inner._gather(values)
 
     def _merge(self, left: object, right: object) -> object:
@@ -120,8 +120,8 @@ class _InstantOrder(reducers.BuiltinReducer, frozen=True):
 
     def _finish(self, partial: Any) -> object:
         if isinstance(self.inner, reducers.TopK):
-            return list(map(unpinned, partial))
-        return unpinned(partial)
+            return list(map(with_original_zones, partial))
+        return with_original_zones(partial)
 
 
 # --- Quantile --------------------------------------------------------------------------------------------------------
@@ -214,7 +214,7 @@ class _DistinctSet(reducers.BuiltinReducer, frozen=True):
         from jobrunner.engine.functions.keys import UnsupportedKey, encode_keys
 
         try:
-            encoded = encode_keys(list(map(frozen, values)))
+            encoded = encode_keys(list(map(as_shuffle_key, values)))
         except UnsupportedKey as error:
             raise TypeError(str(error)) from error
         return list(dict.fromkeys(encoded.to_pylist()))

@@ -18,7 +18,7 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
 from jobrunner.dataset import operators
 from jobrunner.dataset.fields import blame
-from jobrunner.dataset.keys import CANONICAL_TYPES, canonical, frozen, sort_encoder, unpinned
+from jobrunner.dataset.keys import CANONICAL_TYPES, as_shuffle_key, canonical, sort_encoder, with_original_zones
 from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
 from jobrunner.dataset.records.joins import KeyTypes, Kind, mixed_keys
@@ -51,10 +51,10 @@ class ByKey(Keyed, frozen=True):
 
 
 class ByValue(Keyed, frozen=True):
-    """Emit (key, record) pairs. The keys are converted by `frozen`, so lists and dicts can be keys too."""
+    """Emit (key, record) pairs. The keys are converted by `as_shuffle_key`, so lists and dicts can be keys too."""
 
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
-        return ((frozen(key), record) for key, record in keyed_records(self.key, items))
+        return ((as_shuffle_key(key), record) for key, record in keyed_records(self.key, items))
 
 
 class FirstOfGroups(operators.Operator, frozen=True):
@@ -155,18 +155,18 @@ class MapGroups(operators.Apply, frozen=True):
 
         steps = Steps()
         for key, records in items:
-            key = unpinned(key)
+            key = with_original_zones(key)
             if self.is_sorted:
                 records = read_once(steps.of(as_input(_unpickled(iter(records)))))
                 records.key = key
             try:
-                yield from self.several(call(key, records))
+                yield from self.items_in(call(key, records))
             except Exception as error:
                 current = records.current() if isinstance(records, ValueIterator) else []
                 blame(error, ": ".join([f"in the group {key!r}", *map(repr, current)]))
                 raise
 
-    def several(self, result: object) -> Iterable[object]:
+    def items_in(self, result: object) -> Iterable[object]:
         if isinstance(result, tuple):
             raise Fatal(f"map_groups: the function returned the tuple {result!r:.200}: yield it, or return a list")
         if isinstance(result, GeneratorType | chain):  # `TimedCalls` wraps a generator in a chain.
@@ -390,7 +390,7 @@ class FinishAggregation(operators.Operator, frozen=True):
             return
         for key, values in items:
             if self.is_tuple:
-                row = (*unpinned(key), *reduce(key, values))
+                row = (*with_original_zones(key), *reduce(key, values))
             else:
-                row = (unpinned(key), *reduce(key, values))
+                row = (with_original_zones(key), *reduce(key, values))
             yield dict(zip(names, row, strict=True))

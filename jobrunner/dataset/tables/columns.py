@@ -29,7 +29,7 @@ from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator, result_type
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in
 from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.dataset.keys import frozen, sort_encoder
+from jobrunner.dataset.keys import as_shuffle_key, sort_encoder
 from jobrunner.dataset.origins import derived, point_at, task_cursor
 from jobrunner.dataset.plan import HIDDEN, Key, Projection
 from jobrunner.dataset.records.key_reader import keyed_records
@@ -266,8 +266,8 @@ class _FilterMask(operators.Filter, frozen=True):
     def awaited(self, record: object, result: object) -> Iterable[object]:
         return (self.is_true(result),)
 
-    def several(self, result: object) -> Iterable[object]:
-        for record in super().several(result):
+    def items_in(self, result: object) -> Iterable[object]:
+        for record in super().items_in(result):
             raise Fatal(f"filter: setup() or close() gave {record!r:.200}, but a filter adds no rows; use flat_map()")
         return ()
 
@@ -299,7 +299,7 @@ def _unchanged_rows(batches: Iterator[pa.RecordBatch]) -> Iterator[object]:
                 changed = next(row for row, original in zip(rows, originals, strict=True) if row != original)
                 raise blame(Fatal("filter: the function has changed a row of a table; do that with map()"), changed)
 
-    return operators.watched(checked_lists())
+    return operators.tracked_records(checked_lists())
 
 
 class EncodeKey(operators.OnBatches, frozen=True):
@@ -319,7 +319,7 @@ class EncodeKey(operators.OnBatches, frozen=True):
     def _encoded_keys(self, batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:
         pairs = keyed_records(self.key, operators.records_in(batches))
         if self.descending is None:
-            return (encode_key(frozen(key)) for key, _ in pairs)
+            return (encode_key(as_shuffle_key(key)) for key, _ in pairs)
         encode = sort_encoder(self.descending)
         return (encode(key) for key, _ in pairs)
 
@@ -351,7 +351,7 @@ class ToBatches(operators.Operator, frozen=True):
     gives = "batches"
 
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
-        for rows in operators.own_rows(items, starts_small=self.starts_small):
+        for rows in operators.copied_chunks(items, starts_small=self.starts_small):
             try:
                 yield batch_of_rows(rows, self.schema)
             except ColumnTypeError as error:

@@ -29,7 +29,7 @@ from jobrunner.data.columns.arrow import (
     validity,
 )
 from jobrunner.data.columns.types import is_list, value_type
-from jobrunner.dataset.keys import frozen
+from jobrunner.dataset.keys import as_shuffle_key
 from jobrunner.dataset.tables.batches import BYTE_STRINGS, concatenated, flattened, selected, take
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
@@ -121,7 +121,7 @@ def _nested_keys(column: pa.Array) -> list[object]:
         unread = iter(_nested_keys(items))
         keys = [tuple(islice(unread, length)) for length in lengths.tolist()]
     else:
-        return list(map(frozen, python_values(column)))
+        return list(map(as_shuffle_key, python_values(column)))
     return [key if is_valid else None for key, is_valid in zip(keys, python_values(column.is_valid()), strict=True)]
 
 

@@ -51,7 +51,7 @@ from jobrunner.data.formats.values.known_columns import KnownColumns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.dataset.operators import Operator, own_rows
+from jobrunner.dataset.operators import Operator, copied_chunks
 from jobrunner.dataset.plan import HIDDEN
 from jobrunner.dataset.tables.batches import (
     SpilledBatches,
@@ -135,7 +135,7 @@ class NewRecords(Operator, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
         known = _known_columns()
         reader = _sequence_reader(self.rule)
-        for records in own_rows(items):
+        for records in copied_chunks(items):
             with _type_errors_as_fatal():
                 rows = row_values.capture_rows(records)
                 for name in list(reader.unseen):

@@ -20,7 +20,7 @@ from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.values.known_columns import KnownColumns
 from jobrunner.data.formats.values.text_types import TextParseError, infer_type, parse_texts
 from jobrunner.dataset.expressions.arrays import is_true
-from jobrunner.dataset.operators import Operator, own_rows
+from jobrunner.dataset.operators import Operator, copied_chunks
 from jobrunner.dataset.origins import task_cursor
 from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.dataset.tables.columns import shown_row
@@ -55,7 +55,7 @@ class RecordScreen(Operator, frozen=True):
                 marks.append(cursor.mark())
                 yield record
 
-        for records in own_rows(marked()):
+        for records in copied_chunks(marked()):
             for part in self._parts(
                 check, partial(check.records, records), len(records), partial(_place, marks, records)
             ):

@@ -84,24 +84,24 @@ def _cells_at(data: Bytes, positions: Integers) -> Cells:
     return Cells(data, positions + 4, lengths)
 
 
-def decode(cells: Cells, kind: pa.DataType) -> pa.Array:
-    """Convert values to the Arrow type `kind`. Decimals must have been sent as text. Raises InexactValueError."""
-    if pa.types.is_list(kind):
-        return _lists(cells, kind)
-    if kind in (pa.string(), pa.binary()):
-        return _bytes(cells).view(kind)
-    if kind == pa.json_():
-        return pa.ExtensionArray.from_storage(kind, decode(cells, pa.string()))
-    if kind == pa.uuid():
-        return pa.ExtensionArray.from_storage(kind, _array(cells, cells.numbers("(2,)u8"), kind.storage_type))
-    if pa.types.is_decimal(kind):
-        return _decimals(decode(cells, pa.string()), kind)
-    if pa.types.is_boolean(kind):
-        return _array(cells, _bits(cells.integers("u1") != 0), kind)
-    if pa.types.is_temporal(kind):
-        return _array(cells, _ticks(cells, kind), kind)
-    native = numpy_type(kind)
-    return _array(cells, cells.numbers(native.newbyteorder(">")).astype(native), kind)
+def decode(cells: Cells, data_type: pa.DataType) -> pa.Array:
+    """Convert values to the Arrow type `data_type`. Decimals must have been sent as text. Raises InexactValueError."""
+    if pa.types.is_list(data_type):
+        return _lists(cells, data_type)
+    if data_type in (pa.string(), pa.binary()):
+        return _bytes(cells).view(data_type)
+    if data_type == pa.json_():
+        return pa.ExtensionArray.from_storage(data_type, decode(cells, pa.string()))
+    if data_type == pa.uuid():
+        return pa.ExtensionArray.from_storage(data_type, _array(cells, cells.numbers("(2,)u8"), data_type.storage_type))
+    if pa.types.is_decimal(data_type):
+        return _decimals(decode(cells, pa.string()), data_type)
+    if pa.types.is_boolean(data_type):
+        return _array(cells, _bits(cells.integers("u1") != 0), data_type)
+    if pa.types.is_temporal(data_type):
+        return _array(cells, _ticks(cells, data_type), data_type)
+    native = numpy_type(data_type)
+    return _array(cells, cells.numbers(native.newbyteorder(">")).astype(native), data_type)
 
 
 def _bits(mask: Mask) -> Bytes:
@@ -115,8 +115,8 @@ def _validity(cells: Cells) -> pa.Buffer | None:
     return pa.py_buffer(_bits(is_valid))
 
 
-def _array(cells: Cells, values: npt.NDArray[np.generic], kind: pa.DataType) -> pa.Array:
-    return pa.Array.from_buffers(kind, len(cells.starts), [_validity(cells), pa.py_buffer(values.tobytes())])
+def _array(cells: Cells, values: npt.NDArray[np.generic], data_type: pa.DataType) -> pa.Array:
+    return pa.Array.from_buffers(data_type, len(cells.starts), [_validity(cells), pa.py_buffer(values.tobytes())])
 
 
 def _bytes(cells: Cells) -> pa.Array:
@@ -132,15 +132,15 @@ def _bytes(cells: Cells) -> pa.Array:
     return pa.Array.from_buffers(pa.binary(), count, [_validity(cells), *values.buffers()[1:]])
 
 
-def _decimals(numbers: pa.Array, kind: pa.DataType) -> pa.Array:
+def _decimals(numbers: pa.Array, data_type: pa.DataType) -> pa.Array:
     try:
-        return text_types.parse_texts(numbers, kind)
+        return text_types.parse_texts(numbers, data_type)
     except text_types.TextParseError as error:
         fix = "column::numeric(precision, scale)"
         if error.text[-1].isalpha():
             fix = f"NULLIF(column, '{error.text}')"
         raise InexactValueError(
-            f"holds {error.text:.100}, which does not fit {kind}; read it with a query that has {fix}, "
+            f"holds {error.text:.100}, which does not fit {data_type}; read it with a query that has {fix}, "
             "column::float8 or column::text"
         ) from None
 
@@ -148,26 +148,26 @@ def _decimals(numbers: pa.Array, kind: pa.DataType) -> pa.Array:
 # --- times -----------------------------------------------------------------------------------------------------------
 
 
-def _ticks(cells: Cells, kind: pa.DataType) -> npt.NDArray[np.generic]:
+def _ticks(cells: Cells, data_type: pa.DataType) -> npt.NDArray[np.generic]:
     """Return what Arrow stores for dates, times, timestamps and intervals."""
-    if pa.types.is_date(kind):
+    if pa.types.is_date(data_type):
         days = cells.integers(">i4")
         if ((days == _INT32.min) | (days == _INT32.max)).any():
             raise InexactValueError(_INFINITY)
         return (days + _EPOCH_DAYS).astype(np.int32)
     microseconds = cells.integers(">i8")
-    if pa.types.is_timestamp(kind):
+    if pa.types.is_timestamp(data_type):
         epoch = _EPOCH_DAYS * _DAY_US
         if ((microseconds == _INT64.min) | (microseconds > _INT64.max - epoch)).any():
             raise InexactValueError(_INFINITY)
         return microseconds + epoch
-    if pa.types.is_time(kind):
+    if pa.types.is_time(data_type):
         if (microseconds == _DAY_US).any():
             raise InexactValueError("holds 24:00:00, which Arrow lacks; read it with a query that has column::interval")
         return microseconds
     days = cells.integers(">i4", 8)
     months = cells.integers(">i4", 12)
-    if pa.types.is_duration(kind):
+    if pa.types.is_duration(data_type):
         return _durations(months=months, days=days, microseconds=microseconds)
     if (np.abs(microseconds.astype(np.float64)) * 1_000 >= _INT64.max).any():
         raise InexactValueError(_LONG_INTERVAL)
@@ -189,8 +189,8 @@ def _durations(*, months: Integers, days: Integers, microseconds: Integers) -> I
 # --- arrays ----------------------------------------------------------------------------------------------------------
 
 
-def _lists(cells: Cells, kind: pa.DataType) -> pa.Array:
-    levels = [kind]
+def _lists(cells: Cells, data_type: pa.DataType) -> pa.Array:
+    levels = [data_type]
     while pa.types.is_list(levels[-1].value_type):
         levels.append(levels[-1].value_type)
     shapes = _shapes(cells, len(levels))

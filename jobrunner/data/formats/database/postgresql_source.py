@@ -189,26 +189,26 @@ class _PostgresqlSource(DatabaseSource):
             return None
         return f"{subject} {symbol} ({', '.join(map(str, constants))})"
 
-    def _constant(self, kind: pa.DataType, value: object) -> str | None:
+    def _constant(self, data_type: pa.DataType, value: object) -> str | None:
         """Return an SQL literal for a value, or None unless PostgreSQL can compare it exactly with this type."""
         if type(value) is str:
             is_storable = value.isascii() or self._connection.info.parameter_status("server_encoding") == "UTF8"
-            is_text = kind == pa.string() and value.isprintable() and is_storable
-            if is_text or (kind == pa.uuid() and _UUID.fullmatch(value)):
+            is_text = data_type == pa.string() and value.isprintable() and is_storable
+            if is_text or (data_type == pa.uuid() and _UUID.fullmatch(value)):
                 return text_constant(value)
         elif type(value) is bool:
-            if pa.types.is_boolean(kind):
+            if pa.types.is_boolean(data_type):
                 return str(value)
-        elif pa.types.is_integer(kind) or pa.types.is_decimal(kind):
+        elif pa.types.is_integer(data_type) or pa.types.is_decimal(data_type):
             if type(value) is int or type(value) is Decimal:
                 return f"{Decimal(value):f}"
-        elif pa.types.is_floating(kind):
+        elif pa.types.is_floating(data_type):
             # PostgreSQL sorts NaN above all floats, so > and >= may keep extra rows, which `comparison` allows.
             is_small_integer = type(value) is int and abs(value) <= _FLOAT_INTEGER_MAX
             if is_small_integer or (type(value) is float and math.isfinite(value)):
                 return f"float8 '{value!r}'"
         else:
-            return _time_constant(kind, value)
+            return _time_constant(data_type, value)
         return None
 
 
@@ -240,16 +240,16 @@ def _fetched(data: bytearray, starts: list[int], count: int) -> FetchedRows:
     return FetchedRows(len(starts), [partial(decode, cells) for cells in columns_of(data, starts, count)])
 
 
-def _time_constant(kind: pa.DataType, value: object) -> str | None:
-    if type(value) is date and pa.types.is_date(kind):
+def _time_constant(data_type: pa.DataType, value: object) -> str | None:
+    if type(value) is date and pa.types.is_date(data_type):
         return f"date '{value}'"
-    if type(value) is time and pa.types.is_time(kind):
+    if type(value) is time and pa.types.is_time(data_type):
         return f"time '{value}'"
-    if type(value) is not datetime or not pa.types.is_timestamp(kind):
+    if type(value) is not datetime or not pa.types.is_timestamp(data_type):
         return None
     offset = value.utcoffset()
-    if offset is None and not kind.tz:
+    if offset is None and not data_type.tz:
         return f"timestamp '{value}'"
-    if offset is not None and kind.tz and not offset.microseconds and abs(offset.total_seconds()) <= _OFFSET_S_MAX:
+    if offset is not None and data_type.tz and not offset.microseconds and abs(offset.total_seconds()) <= _OFFSET_S_MAX:
         return f"timestamptz '{value}'"
     return None

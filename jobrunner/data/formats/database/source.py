@@ -211,9 +211,9 @@ def text_constant(text: str) -> str:
     return f"'{escaped}'"
 
 
-def _is_partitionable(kind: pa.DataType) -> bool:
+def _is_partitionable(data_type: pa.DataType) -> bool:
     numbers = (pa.types.is_integer, pa.types.is_floating, pa.types.is_decimal)
-    return any(test(kind) for test in (*numbers, pa.types.is_date, pa.types.is_timestamp, pa.types.is_time))
+    return any(test(data_type) for test in (*numbers, pa.types.is_date, pa.types.is_timestamp, pa.types.is_time))
 
 
 def _cuts(axis: ColumnRange, count: int) -> list[Decimal]:

@@ -205,53 +205,53 @@ def _is_null(fetched: FetchedRows, column: int) -> bool:
     return True
 
 
-def _convert(values: Sequence[object], kind: pa.DataType) -> pa.Array:
+def _convert(values: Sequence[object], data_type: pa.DataType) -> pa.Array:
     """Convert values to a column. Raises InexactValueError, which names the first value that does not fit."""
     try:
-        return _exact_column(values, kind)
+        return _exact_column(values, data_type)
     except _ERRORS:
-        row = first_failure(len(values), lambda start, end: _exact_column(values[start:end], kind))
+        row = first_failure(len(values), lambda start, end: _exact_column(values[start:end], data_type))
     raise InexactValueError(
-        f"holds {values[row]!r:.100}, which does not fit {kind}; read it with a query that has CAST(column AS TEXT)"
+        f"holds {values[row]!r:.100}, which does not fit {data_type}; read it in a query with CAST(column AS TEXT)"
     )
 
 
-def _exact_column(values: Sequence[object], kind: pa.DataType) -> pa.Array:
+def _exact_column(values: Sequence[object], data_type: pa.DataType) -> pa.Array:
     """Convert values to a column without changing any. Raises one of _ERRORS."""
     classes = set(map(type, values)) - {type(None)}
     if not classes:
-        return pa.nulls(len(values), kind)
-    if not classes <= _classes_of(kind):
+        return pa.nulls(len(values), data_type)
+    if not classes <= _classes_of(data_type):
         raise ColumnTypeError("a value has another class")
-    if kind in _STORED:
-        return column_of(values, kind)
-    if pa.types.is_duration(kind):
-        return column_of(values, pa.int64()).cast(kind)
-    if pa.types.is_boolean(kind):
+    if data_type in _STORED:
+        return column_of(values, data_type)
+    if pa.types.is_duration(data_type):
+        return column_of(values, pa.int64()).cast(data_type)
+    if pa.types.is_boolean(data_type):
         if not set(values) <= {0, 1, None}:
             raise ColumnTypeError("a value is neither 0 nor 1")
-        return column_of(values, pa.int64()).cast(kind)
+        return column_of(values, pa.int64()).cast(data_type)
     strings = text_column([None if value is None else str(value) for value in values])
-    if kind == pa.json_():
-        return pa.ExtensionArray.from_storage(kind, strings)
-    if pa.types.is_date(kind):  # A plain cast rejects surrounding spaces, which would break SQL comparisons.
-        return strings.cast(kind)
-    parsed = text_types.parse_texts(strings, kind)
+    if data_type == pa.json_():
+        return pa.ExtensionArray.from_storage(data_type, strings)
+    if pa.types.is_date(data_type):  # A plain cast rejects surrounding spaces, which would break SQL comparisons.
+        return strings.cast(data_type)
+    parsed = text_types.parse_texts(strings, data_type)
     if parsed.null_count > strings.null_count:
         raise ColumnTypeError("a text is empty")
     return parsed
 
 
-def _classes_of(kind: pa.DataType) -> set[type]:
+def _classes_of(data_type: pa.DataType) -> set[type]:
     """Return the Python classes that sqlite3 may return for the values of an Arrow type."""
-    if pa.types.is_null(kind):
+    if pa.types.is_null(data_type):
         return set()
-    if pa.types.is_decimal(kind) or kind == pa.json_():
+    if pa.types.is_decimal(data_type) or data_type == pa.json_():
         return {int, float, str}
-    if kind == pa.float64():
+    if data_type == pa.float64():
         return {int, float}
-    if kind in (pa.int64(), pa.bool_(), pa.duration("us")):
+    if data_type in (pa.int64(), pa.bool_(), pa.duration("us")):
         return {int}
-    if kind == pa.binary():
+    if data_type == pa.binary():
         return {bytes}
     return {str}

@@ -73,26 +73,26 @@ def _put(tree: dict[str, Any], path: _Path, value: object) -> None:
     tree[path[-1]] = value
 
 
-def _ordered(value: _Stored, kind: pa.DataType) -> Any:
+def _ordered(value: _Stored, data_type: pa.DataType) -> Any:
     """Return a physical value in a form that sorts like the logical one."""
-    if pa.types.is_decimal(kind) and isinstance(value, bytes):
+    if pa.types.is_decimal(data_type) and isinstance(value, bytes):
         return int.from_bytes(value, "big", signed=True)
     return value
 
 
-def _bound(value: Any, kind: pa.DataType, *, is_upper: bool) -> object:
+def _bound(value: Any, data_type: pa.DataType, *, is_upper: bool) -> object:
     """Return a result of `_ordered` as a JSON value, rounded outwards, or None if it has no portable form."""
-    if pa.types.is_integer(kind) or (pa.types.is_floating(kind) and math.isfinite(value)):
+    if pa.types.is_integer(data_type) or (pa.types.is_floating(data_type) and math.isfinite(value)):
         return value
-    if pa.types.is_decimal(kind):
-        return msgspec.Raw(format(Decimal(f"{value}E{-kind.scale}"), "f"))
+    if pa.types.is_decimal(data_type):
+        return msgspec.Raw(format(Decimal(f"{value}E{-data_type.scale}"), "f"))
     try:
-        if pa.types.is_string(kind):
+        if pa.types.is_string(data_type):
             return _text_bound(value.decode(), is_upper=is_upper)
-        if pa.types.is_date32(kind):
+        if pa.types.is_date32(data_type):
             return date.fromordinal(_EPOCH.toordinal() + value)
-        if pa.types.is_timestamp(kind):
-            return _time_bound(value, kind, is_upper=is_upper)
+        if pa.types.is_timestamp(data_type):
+            return _time_bound(value, data_type, is_upper=is_upper)
     except (ValueError, OverflowError):  # Engines disagree on the format of years outside 1 to 9999.
         return None
     return None
@@ -107,11 +107,11 @@ def _text_bound(text: str, *, is_upper: bool) -> str | None:
     return None
 
 
-def _time_bound(microseconds: int, kind: pa.TimestampType, *, is_upper: bool) -> str:
+def _time_bound(microseconds: int, data_type: pa.TimestampType, *, is_upper: bool) -> str:
     milliseconds, rest = divmod(microseconds, 1_000)
     if is_upper and rest:
         milliseconds += 1
     text = (_EPOCH + timedelta(milliseconds=milliseconds)).isoformat(timespec="milliseconds")
-    if kind.tz:
+    if data_type.tz:
         return f"{text}Z"
     return text

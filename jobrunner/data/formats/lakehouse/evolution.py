@@ -90,10 +90,10 @@ def _with_values(fields: list[pa.Field]) -> list[pa.Field]:
     return [field for field in fields if _has_values(field.type)]
 
 
-def _has_values(kind: pa.DataType) -> bool:
-    if pa.types.is_nested(kind):
-        return any(_has_values(child.type) for child in children(kind))
-    return not pa.types.is_null(kind)
+def _has_values(data_type: pa.DataType) -> bool:
+    if pa.types.is_nested(data_type):
+        return any(_has_values(child.type) for child in children(data_type))
+    return not pa.types.is_null(data_type)
 
 
 def missing_column(layout: TableLayout, schema: pa.Schema) -> str:

@@ -68,32 +68,34 @@ def _name_in_statistics(actions: pa.Table, field: pa.Field) -> str | None:
     return None
 
 
-def _statistic(actions: pa.Table, statistic: str, name: str, kind: pa.DataType) -> list[Any]:
+def _statistic(actions: pa.Table, statistic: str, name: str, data_type: pa.DataType) -> list[Any]:
     if statistic in actions.schema.names:
         columns = actions[statistic].combine_chunks()
         index = columns.type.get_field_index(name)
-        if index >= 0 and columns.type.field(index).type == kind:
+        if index >= 0 and columns.type.field(index).type == data_type:
             return bounds_of(columns.flatten()[index])
     return [None] * len(actions)
 
 
-def _widened(bound: Any, kind: pa.DataType, *, sign: int) -> Bound:
+def _widened(bound: Any, data_type: pa.DataType, *, sign: int) -> Bound:
     """Lower a minimum (`sign` is -1) or raise a maximum (1) by the largest rounding or truncation error of a writer."""
-    if kind == pa.string():
+    if data_type == pa.string():
         if sign < 0:
             return bytes(bound)
         return _TIE_BREAKER.sub(b"", bound) + _AFTER_ALL_TEXT
-    if pa.types.is_floating(kind):  # The bound may have been written as a float32, before the column was widened.
+    if pa.types.is_floating(data_type):  # The bound may have been written as a float32, before the column was widened.
         return float(bound + sign * (abs(bound) * _FLOAT32_ERROR + _FLOAT32_TINY))
-    if pa.types.is_decimal(kind):  # The writer may have rounded the bound to a float.
+    if pa.types.is_decimal(data_type):  # The writer may have rounded the bound to a float.
         if abs(bound) >= _EXACT_IN_FLOAT:
             return None
-        return fitting_bound(bound + sign, kind)
-    if pa.types.is_timestamp(kind):  # The log has only millisecond precision.
-        return _outside_legacy_times(fitting_bound(bound + sign * _MILLISECOND_US, kind), per_day=DAY_US, sign=sign)
-    if kind == pa.date32():
+        return fitting_bound(bound + sign, data_type)
+    if pa.types.is_timestamp(data_type):  # The log has only millisecond precision.
+        return _outside_legacy_times(
+            fitting_bound(bound + sign * _MILLISECOND_US, data_type), per_day=DAY_US, sign=sign
+        )
+    if data_type == pa.date32():
         return _outside_legacy_times(bound, per_day=1, sign=sign)
-    if pa.types.is_integer(kind) or kind == pa.bool_():
+    if pa.types.is_integer(data_type) or data_type == pa.bool_():
         return int(bound)
     return None
 
@@ -112,60 +114,62 @@ def _outside_legacy_times(bound: int | None, *, per_day: int, sign: int) -> int 
 
 
 def iceberg_range(
-    kind: pa.DataType, *, lower: bytes | None, upper: bytes | None, nulls: int | None, rows: int
+    data_type: pa.DataType, *, lower: bytes | None, upper: bytes | None, nulls: int | None, rows: int
 ) -> ValueRange:
     """Return the range for the metrics of a manifest entry."""
-    low = _decoded(lower, kind, sign=-1)
-    high = _decoded(upper, kind, sign=1)
+    low = _decoded(lower, data_type, sign=-1)
+    high = _decoded(upper, data_type, sign=1)
     return value_range(low=low, high=high, nulls=nulls, rows=rows)
 
 
-def _decoded(data: bytes | None, kind: pa.DataType, *, sign: int) -> Bound:
+def _decoded(data: bytes | None, data_type: pa.DataType, *, sign: int) -> Bound:
     """Decode Iceberg's single-value serialization. A value keeps its width when its column is promoted."""
     if data is None:
         return None
-    if kind in _TEXT_TYPES:  # A truncated upper bound has been incremented.
+    if data_type in _TEXT_TYPES:  # A truncated upper bound has been incremented.
         return data
-    if pa.types.is_decimal(kind):
-        return fitting_bound(int.from_bytes(data, "big", signed=True), kind)
-    if kind == pa.bool_():
+    if pa.types.is_decimal(data_type):
+        return fitting_bound(int.from_bytes(data, "big", signed=True), data_type)
+    if data_type == pa.bool_():
         return int(any(data))
     if len(data) not in (4, 8):
         return None
-    if pa.types.is_floating(kind):
+    if pa.types.is_floating(data_type):
         return float(struct.unpack({4: "<f", 8: "<d"}[len(data)], data)[0])
     number = int.from_bytes(data, "little", signed=True)
-    if pa.types.is_integer(kind):
-        return fitting_bound(number, kind)
-    if 8 * len(data) != kind.bit_width:
+    if pa.types.is_integer(data_type):
+        return fitting_bound(number, data_type)
+    if 8 * len(data) != data_type.bit_width:
         return None
-    if kind == pa.date32():
+    if data_type == pa.date32():
         return _outside_legacy_times(number, per_day=1, sign=sign)
-    if pa.types.is_timestamp(kind) and kind.unit == "us":
+    if pa.types.is_timestamp(data_type) and data_type.unit == "us":
         return _outside_legacy_times(number, per_day=DAY_US, sign=sign)
     return None
 
 
-def within_partition(recorded: ValueRange, kind: pa.DataType, partition: Mapping[str, Any]) -> ValueRange:
+def within_partition(recorded: ValueRange, data_type: pa.DataType, partition: Mapping[str, Any]) -> ValueRange:
     """Narrow a column's range by a file's partition values. `partition` maps transform names to these values."""
-    if "identity" in partition and not pa.types.is_floating(kind):  # See findings/iceberg_doubles_read_as_floats.sh.
-        return constant_range(stored_bound(partition["identity"], kind))
+    if "identity" in partition and not pa.types.is_floating(
+        data_type
+    ):  # See findings/iceberg_doubles_read_as_floats.sh.
+        return constant_range(stored_bound(partition["identity"], data_type))
     if recorded.low is not None and recorded.high is not None:
         return recorded
     for transform, unit in _TIME_UNITS.items():
         period = partition.get(transform)
         # Early writers put times before 1970 in the following period.
         if isinstance(period, int) and 0 < period < _PERIODS_MAX:
-            return _period_range(period, unit, kind)
+            return _period_range(period, unit, data_type)
     return recorded
 
 
-def _period_range(period: int, unit: str, kind: pa.DataType) -> ValueRange:
-    if kind == pa.date32():
+def _period_range(period: int, unit: str, data_type: pa.DataType) -> ValueRange:
+    if data_type == pa.date32():
         ticks = "D"
-    elif pa.types.is_timestamp(kind) and kind.unit == "us":
+    elif pa.types.is_timestamp(data_type) and data_type.unit == "us":
         ticks = "us"
     else:
         return UNKNOWN
     start, end = np.array([period, period + 1], f"M8[{unit}]").astype(f"M8[{ticks}]").view(np.int64).tolist()
-    return value_range(low=fitting_bound(start, kind), high=fitting_bound(end - 1, kind), nulls=0, rows=0)
+    return value_range(low=fitting_bound(start, data_type), high=fitting_bound(end - 1, data_type), nulls=0, rows=0)

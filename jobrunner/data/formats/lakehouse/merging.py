@@ -44,9 +44,9 @@ class TableFiles(msgspec.Struct, frozen=True):
 NO_FILES = TableFiles(make_scan([], []), {})
 
 
-def has_intervals(kind: pa.DataType) -> bool:
+def has_intervals(data_type: pa.DataType) -> bool:
     """Return True if statistics can rule out keys of this type. Floats do not qualify: statistics ignore NaN."""
-    return has_bounds(kind) and not pa.types.is_floating(kind)
+    return has_bounds(data_type) and not pa.types.is_floating(data_type)
 
 
 def ordered_bytes(bound: int | bytes) -> bytes:

@@ -154,12 +154,12 @@ def stored_value(value: pa.Scalar) -> object:
     return value.as_py()
 
 
-def stored_bound(value: Any, kind: pa.DataType) -> Bound:
+def stored_bound(value: Any, data_type: pa.DataType) -> Bound:
     """Convert a `stored_value` to Arrow's physical representation."""
     if not isinstance(value, str):
         return cast(Bound, value)
-    if pa.types.is_decimal(kind):
-        return int(Fraction(value) * 10**kind.scale)
+    if pa.types.is_decimal(data_type):
+        return int(Fraction(value) * 10**data_type.scale)
     return value.encode()
 
 
@@ -254,8 +254,10 @@ def _read(split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
                 raise BadInput(f"{shown_url(file.url)}: {error}", url=file.url, offset=0) from error
 
 
-def _is_partition_outside(file: ScanFile, keys: KeyRange, kind: pa.DataType) -> bool:
-    return keys.column in file.constants and keys.excludes_constant(_constant(file.constants[keys.column], kind, 1))
+def _is_partition_outside(file: ScanFile, keys: KeyRange, data_type: pa.DataType) -> bool:
+    return keys.column in file.constants and keys.excludes_constant(
+        _constant(file.constants[keys.column], data_type, 1)
+    )
 
 
 def _prepare(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: ScanHints, remote: RemoteFile) -> None:
@@ -384,14 +386,14 @@ def _default(field: pa.Field) -> object:
     return msgspec.msgpack.decode(bytes.fromhex(field.metadata[_DEFAULT].decode()))
 
 
-def _constant(value: Any, kind: pa.DataType, rows: int) -> pa.Array:
+def _constant(value: Any, data_type: pa.DataType, rows: int) -> pa.Array:
     if value is None:
-        return pa.nulls(rows, kind)
-    if isinstance(kind, pa.BaseExtensionType):
-        return pa.ExtensionArray.from_storage(kind, _constant(value, kind.storage_type, rows))
-    if pa.types.is_fixed_size_binary(kind):
-        return _constant(value, pa.binary(), rows).cast(kind)
-    return pa.repeat(array_of_bounds([stored_bound(value, kind)], kind)[0], rows)
+        return pa.nulls(rows, data_type)
+    if isinstance(data_type, pa.BaseExtensionType):
+        return pa.ExtensionArray.from_storage(data_type, _constant(value, data_type.storage_type, rows))
+    if pa.types.is_fixed_size_binary(data_type):
+        return _constant(value, pa.binary(), rows).cast(data_type)
+    return pa.repeat(array_of_bounds([stored_bound(value, data_type)], data_type)[0], rows)
 
 
 def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:

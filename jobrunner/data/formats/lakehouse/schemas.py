@@ -30,15 +30,15 @@ def encode_schema(schema: pa.Schema) -> bytes:
     return bytes(schema.remove_metadata().serialize())
 
 
-def with_children(kind: pa.DataType, fields: Sequence[pa.Field]) -> pa.DataType:
+def with_children(data_type: pa.DataType, fields: Sequence[pa.Field]) -> pa.DataType:
     """Return a type with its `children` replaced. Lists, strings and binaries get the plain layout (32-bit offsets)."""
-    if pa.types.is_map(kind):
+    if pa.types.is_map(data_type):
         return pa.map_(fields[0].with_name("key").with_nullable(False), fields[1].with_name("value"))
-    if pa.types.is_struct(kind):
+    if pa.types.is_struct(data_type):
         return pa.struct(fields)
     if fields:
         return pa.list_(fields[0].with_name("element"))
-    return {pa.large_string(): pa.string(), pa.large_binary(): pa.binary()}.get(kind, kind)
+    return {pa.large_string(): pa.string(), pa.large_binary(): pa.binary()}.get(data_type, data_type)
 
 
 def rebuild(field: pa.Field, change: Callable[[pa.Field], pa.Field]) -> pa.Field:

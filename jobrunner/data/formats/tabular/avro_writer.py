@@ -106,46 +106,46 @@ class _AvroTypeMapper:
             return kind, None
         return kind, lambda value: None if value is None else convert(value)
 
-    def _type(self, kind: pa.DataType, path: str) -> tuple[AvroType, Convert]:
+    def _type(self, data_type: pa.DataType, path: str) -> tuple[AvroType, Convert]:
         types = pa.types
-        if types.is_struct(kind):
-            return self.record(list(kind), path)
-        if types.is_map(kind) and _PRIMITIVES.get(str(kind.key_type)) == "string":
-            values, convert = self._field(kind.item_field, path)
+        if types.is_struct(data_type):
+            return self.record(list(data_type), path)
+        if types.is_map(data_type) and _PRIMITIVES.get(str(data_type.key_type)) == "string":
+            values, convert = self._field(data_type.item_field, path)
             return {"type": "map", "values": values}, lambda pairs: _dict_of(pairs, convert, path)
-        if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
-            items, convert = self._field(kind.value_field, path)
+        if types.is_list(data_type) or types.is_large_list(data_type) or types.is_fixed_size_list(data_type):
+            items, convert = self._field(data_type.value_field, path)
             array: AvroType = {"type": "array", "items": items}
             if convert is None:
                 return array, None
             return array, lambda values: list(map(convert, values))
-        if types.is_dictionary(kind):
-            return self._type(kind.value_type, path)
-        if types.is_uint64(kind):
+        if types.is_dictionary(data_type):
+            return self._type(data_type.value_type, path)
+        if types.is_uint64(data_type):
             return _scalar_type(pa.decimal128(20, 0)), Decimal
-        if str(kind) == "extension<arrow.uuid>":
+        if str(data_type) == "extension<arrow.uuid>":
             return {"type": "string", "logicalType": "uuid"}, None
-        if types.is_float16(kind):
+        if types.is_float16(data_type):
             return "float", float
-        if scalar := _scalar_type(kind):
+        if scalar := _scalar_type(data_type):
             return scalar, None
-        if types.is_duration(kind):
+        if types.is_duration(data_type):
             raise BadOutput(f"field {path!r}: Avro has no type for a timedelta: {DURATION_FIX}")
-        raise BadOutput(f"field {path!r}: Avro has no type for {kind}")
+        raise BadOutput(f"field {path!r}: Avro has no type for {data_type}")
 
 
-def _scalar_type(kind: pa.DataType) -> Any:
-    if pa.types.is_decimal(kind) and 0 <= kind.scale <= kind.precision:
-        return {"type": "bytes", "logicalType": "decimal", "precision": kind.precision, "scale": kind.scale}
-    if pa.types.is_timestamp(kind):
-        return {"type": "long", "logicalType": "timestamp-micros" if kind.tz else "local-timestamp-micros"}
-    if pa.types.is_date(kind):
+def _scalar_type(data_type: pa.DataType) -> Any:
+    if pa.types.is_decimal(data_type) and 0 <= data_type.scale <= data_type.precision:
+        return {"type": "bytes", "logicalType": "decimal", "precision": data_type.precision, "scale": data_type.scale}
+    if pa.types.is_timestamp(data_type):
+        return {"type": "long", "logicalType": "timestamp-micros" if data_type.tz else "local-timestamp-micros"}
+    if pa.types.is_date(data_type):
         return {"type": "int", "logicalType": "date"}
-    if pa.types.is_time(kind):
+    if pa.types.is_time(data_type):
         return {"type": "long", "logicalType": "time-micros"}
-    if pa.types.is_fixed_size_binary(kind):
+    if pa.types.is_fixed_size_binary(data_type):
         return "bytes"
-    return _PRIMITIVES.get(str(kind))
+    return _PRIMITIVES.get(str(data_type))
 
 
 def _dict_of(pairs: list[tuple[str, object]], convert: Convert, path: str) -> dict[str, object]:

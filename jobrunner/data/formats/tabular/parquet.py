@@ -252,15 +252,15 @@ class ParquetReader(ColumnarReader):
                     declared = declared.set_column(index, name, column)
             yield declared
 
-    def _converted(self, name: str, column: pa.Array, kind: pa.DataType) -> pa.Array:
+    def _converted(self, name: str, column: pa.Array, data_type: pa.DataType) -> pa.Array:
         string_types = (pa.string(), pa.large_string(), pa.string_view())
         column = arrow.decoded(column)
         try:
-            if column.type in string_types or (pa.types.is_integer(column.type) and kind in string_types):
-                return value_texts.parse_texts(column.cast(pa.string()), kind)
-            return conversion.conform(column, kind, name)
+            if column.type in string_types or (pa.types.is_integer(column.type) and data_type in string_types):
+                return value_texts.parse_texts(column.cast(pa.string()), data_type)
+            return conversion.conform(column, data_type, name)
         except value_texts.TextParseError as error:
-            raise self._bad(f"column {name}: {error.text!r:.100} is not a valid {kind}") from None
+            raise self._bad(f"column {name}: {error.text!r:.100} is not a valid {data_type}") from None
         except arrow_types.ColumnTypeError as error:
             raise self._bad(f"{error}; leave it out of types=, and use cast()") from None
 

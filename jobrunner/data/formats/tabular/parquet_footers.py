@@ -107,9 +107,9 @@ class Footer:
                 spans.append((start, end))
         return tuple(spans)
 
-    def value_ranges(self, name: str, kind: pa.DataType) -> list[ValueRange]:
-        """Return the range of one of the file's columns in each row group, once it has been widened to `kind`."""
-        return _value_ranges(self.source, self.paths, self.groups, name, kind)
+    def value_ranges(self, name: str, data_type: pa.DataType) -> list[ValueRange]:
+        """Return the range of one of the file's columns in each row group, once it has been widened to `data_type`."""
+        return _value_ranges(self.source, self.paths, self.groups, name, data_type)
 
 
 def groups_within(source: pq.ParquetFile, numbers: Sequence[int], key_ranges: Sequence[KeyRange]) -> Sequence[int]:
@@ -127,7 +127,7 @@ def _value_ranges(
     paths: list[tuple[str, ...]],
     groups: list[pq.RowGroupMetaData],
     name: str,
-    kind: pa.DataType,
+    data_type: pa.DataType,
 ) -> list[ValueRange]:
     if (name,) not in paths:  # A nested column has statistics only for its leaves.
         return [UNKNOWN] * len(groups)
@@ -136,9 +136,9 @@ def _value_ranges(
     writer = source.metadata.created_by or ""
     # fastparquet records the first and last category as bounds, even if the categories are unsorted.
     is_misordered = writer.startswith("fastparquet") and name in pandas_columns(source, "categorical")
-    if has_bounds(kind) and not is_misordered and not ParquetCalendar(source).converts(name):
+    if has_bounds(data_type) and not is_misordered and not ParquetCalendar(source).converts(name):
         is_trusted = bool(_TRUSTED_WRITERS.match(writer))
-        convert = _converter(source.metadata.schema.column(leaf), kind, is_trusted=is_trusted)
+        convert = _converter(source.metadata.schema.column(leaf), data_type, is_trusted=is_trusted)
     return [_group_range(group, leaf, convert) for group in groups]
 
 
@@ -153,22 +153,22 @@ def _group_range(group: pq.RowGroupMetaData, leaf: int, convert: Callable[[Any],
     return value_range(low=low, high=high, nulls=statistics.null_count, rows=group.num_rows)
 
 
-def _converter(column: pq.ColumnSchema, kind: pa.DataType, *, is_trusted: bool) -> Callable[[Any], Bound] | None:
-    """Return the function from a stored minimum or maximum to a bound of `kind`, or None if there is none."""
+def _converter(column: pq.ColumnSchema, data_type: pa.DataType, *, is_trusted: bool) -> Callable[[Any], Bound] | None:
+    """Return the function from a stored minimum or maximum to a bound of `data_type`, or None if there is none."""
     physical = column.physical_type
     logical = json.loads(column.logical_type.to_json())
     is_unsigned = logical["Type"] == "Int" and not logical["isSigned"]
     is_signed = physical in ("INT32", "INT64") and not is_unsigned
     if not (is_signed or is_trusted) or physical == "INT96":
         return None
-    if physical == "BOOLEAN" and kind == pa.bool_():
+    if physical == "BOOLEAN" and data_type == pa.bool_():
         return bool
-    if physical in ("FLOAT", "DOUBLE") and pa.types.is_floating(kind):
+    if physical in ("FLOAT", "DOUBLE") and pa.types.is_floating(data_type):
         return float
-    is_bytes = kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
+    is_bytes = data_type in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
     if physical == "BYTE_ARRAY" and logical["Type"] in ("String", "None") and is_bytes:
         return bytes
-    shift = _decimal_shift(logical, kind, is_integer=is_signed or is_unsigned)
+    shift = _decimal_shift(logical, data_type, is_integer=is_signed or is_unsigned)
     if shift is None:
         return None
 
@@ -180,23 +180,23 @@ def _converter(column: pq.ColumnSchema, kind: pa.DataType, *, is_trusted: bool) 
         elif is_unsigned:
             stored %= 1 << int(physical.removeprefix("INT"))
         if shift >= 0:
-            return fitting_bound(stored * 10**shift, kind)
+            return fitting_bound(stored * 10**shift, data_type)
         truncated = abs(stored) // 10**-shift  # Round towards zero, as the reader does.
-        return fitting_bound(truncated if stored >= 0 else -truncated, kind)
+        return fitting_bound(truncated if stored >= 0 else -truncated, data_type)
 
     return convert
 
 
-def _decimal_shift(logical: dict[str, Any], kind: pa.DataType, *, is_integer: bool) -> int | None:
+def _decimal_shift(logical: dict[str, Any], data_type: pa.DataType, *, is_integer: bool) -> int | None:
     """Return the power of ten that scales Parquet's stored integers to Arrow's, or None for incompatible types."""
     name = logical["Type"]
     is_plain_integer = is_integer and name in ("Int", "None")
-    if (is_plain_integer and pa.types.is_integer(kind)) or (name == "Date" and kind == pa.date32()):
+    if (is_plain_integer and pa.types.is_integer(data_type)) or (name == "Date" and data_type == pa.date32()):
         return 0
-    if (is_plain_integer or name == "Decimal") and pa.types.is_decimal(kind):
-        return int(kind.scale - logical.get("scale", 0))
-    if name == "Timestamp" and pa.types.is_timestamp(kind):
-        return 3 * UNITS.index(kind.unit) - _UNIT_DIGITS[logical["timeUnit"]]
+    if (is_plain_integer or name == "Decimal") and pa.types.is_decimal(data_type):
+        return int(data_type.scale - logical.get("scale", 0))
+    if name == "Timestamp" and pa.types.is_timestamp(data_type):
+        return 3 * UNITS.index(data_type.unit) - _UNIT_DIGITS[logical["timeUnit"]]
     return None
 
 

@@ -71,48 +71,53 @@ def constant_range(value: Bound) -> ValueRange:
     return ValueRange(low=value, high=value, may_have_nulls=is_null, may_have_values=not is_null, is_constant=True)
 
 
-def has_bounds(kind: pa.DataType) -> bool:
+def has_bounds(data_type: pa.DataType) -> bool:
     """Return True for the types that `array_of_bounds` and `bounds_of` support."""
-    return kind in _BINARY_TYPES or kind in _FLOAT_TYPES or kind == pa.bool_() or _is_stored_as_integer(kind)
+    return (
+        data_type in _BINARY_TYPES
+        or data_type in _FLOAT_TYPES
+        or data_type == pa.bool_()
+        or _is_stored_as_integer(data_type)
+    )
 
 
-def _is_stored_as_integer(kind: pa.DataType) -> bool:
-    is_time = pa.types.is_temporal(kind) and not pa.types.is_interval(kind)
-    return bool(is_time or pa.types.is_integer(kind) or pa.types.is_decimal(kind))
+def _is_stored_as_integer(data_type: pa.DataType) -> bool:
+    is_time = pa.types.is_temporal(data_type) and not pa.types.is_interval(data_type)
+    return bool(is_time or pa.types.is_integer(data_type) or pa.types.is_decimal(data_type))
 
 
-def fitting_bound(value: int, kind: pa.DataType) -> int | None:
+def fitting_bound(value: int, data_type: pa.DataType) -> int | None:
     """Return `value` if it is in range for this integer, decimal or temporal type, and otherwise None."""
-    if pa.types.is_decimal(kind):
-        fits = abs(value) < 10**kind.precision
-    elif pa.types.is_unsigned_integer(kind):
-        fits = 0 <= value < 1 << kind.bit_width
+    if pa.types.is_decimal(data_type):
+        fits = abs(value) < 10**data_type.precision
+    elif pa.types.is_unsigned_integer(data_type):
+        fits = 0 <= value < 1 << data_type.bit_width
     else:
-        half = 1 << (kind.bit_width - 1)
+        half = 1 << (data_type.bit_width - 1)
         fits = -half <= value < half
     if fits:
         return value
     return None
 
 
-def array_of_bounds(bounds: Sequence[Any], kind: pa.DataType) -> pa.Array:
+def array_of_bounds(bounds: Sequence[Any], data_type: pa.DataType) -> pa.Array:
     """Convert bounds, which are in Arrow's physical representation, to an array."""
     is_known = np.array([bound is not None for bound in bounds], bool)
     validity = pa.py_buffer(np.packbits(is_known, bitorder="little"))
-    if kind in _BINARY_TYPES:
-        column = binary_column([bound or b"" for bound in bounds], _BINARY_TYPES[kind])
-        return pa.Array.from_buffers(kind, len(bounds), [validity, *column.buffers()[1:]])
+    if data_type in _BINARY_TYPES:
+        column = binary_column([bound or b"" for bound in bounds], _BINARY_TYPES[data_type])
+        return pa.Array.from_buffers(data_type, len(bounds), [validity, *column.buffers()[1:]])
     numbers = [0 if bound is None else bound for bound in bounds]
-    if kind in _FLOAT_TYPES:
+    if data_type in _FLOAT_TYPES:
         with np.errstate(over="ignore"):
-            data = np.array(numbers, _FLOAT_TYPES[kind]).tobytes()
-    elif kind == pa.bool_():
+            data = np.array(numbers, _FLOAT_TYPES[data_type]).tobytes()
+    elif data_type == pa.bool_():
         data = np.packbits(np.array(numbers, bool), bitorder="little").tobytes()
     else:
-        width = kind.bit_width // 8
-        is_signed = not pa.types.is_unsigned_integer(kind)
+        width = data_type.bit_width // 8
+        is_signed = not pa.types.is_unsigned_integer(data_type)
         data = b"".join(number.to_bytes(width, "little", signed=is_signed) for number in numbers)
-    return pa.Array.from_buffers(kind, len(bounds), [validity, pa.py_buffer(data)])
+    return pa.Array.from_buffers(data_type, len(bounds), [validity, pa.py_buffer(data)])
 
 
 def bounds_of(array: pa.Array) -> list[Any]:

@@ -217,11 +217,16 @@ class CsvTexts(RowTexts):
         return {name: columns[name] for name in batch.schema.names}
 
 
-def _has_same_arrow_text(kind: pa.DataType) -> bool:
+def _has_same_arrow_text(data_type: pa.DataType) -> bool:
     """Return True if Arrow writes the values of a type as `_field` does."""
-    if pa.types.is_decimal128(kind):
-        return bool(0 <= kind.scale <= _PLAIN_PLACES_MAX)
-    return bool(pa.types.is_integer(kind)) or kind in (pa.string(), pa.large_string(), pa.bool_(), pa.date32())
+    if pa.types.is_decimal128(data_type):
+        return bool(0 <= data_type.scale <= _PLAIN_PLACES_MAX)
+    return bool(pa.types.is_integer(data_type)) or data_type in (
+        pa.string(),
+        pa.large_string(),
+        pa.bool_(),
+        pa.date32(),
+    )
 
 
 def _text_column(name: str, values: list[Any]) -> Any:

@@ -552,8 +552,8 @@ def _split_columns(text: str, delimiter: str, width: int) -> list[list[str]] | N
     return [fields[number::step] for number in range(width)]
 
 
-def _shown_type(kind: pa.DataType) -> str:
-    return str(kind).replace("double", "float64")
+def _shown_type(data_type: pa.DataType) -> str:
+    return str(data_type).replace("double", "float64")
 
 
 def _normalized_name(name: str) -> str:

@@ -56,18 +56,18 @@ def _utf8_bytes_max(block: bytes) -> int:
     return len(block) + (_UTF8_GROWTH_MAX - 1) * non_ascii
 
 
-def _slot_bytes(kind: pa.DataType, *, count: int, text_bytes: int) -> int:
+def _slot_bytes(data_type: pa.DataType, *, count: int, text_bytes: int) -> int:
     """Return an upper bound on the memory for `count` values of a type, excluding string contents."""
-    kind = getattr(kind, "storage_type", kind)
-    if pa.types.is_dictionary(kind):
-        return 8 * count + _slot_bytes(kind.value_type, count=count, text_bytes=text_bytes)
+    data_type = getattr(data_type, "storage_type", data_type)
+    if pa.types.is_dictionary(data_type):
+        return 8 * count + _slot_bytes(data_type.value_type, count=count, text_bytes=text_bytes)
     width = 8
-    if pa.types.is_fixed_size_binary(kind) or pa.types.is_decimal(kind):
-        width = max(8, kind.byte_width)
+    if pa.types.is_fixed_size_binary(data_type) or pa.types.is_decimal(data_type):
+        width = max(8, data_type.byte_width)
     items = count
-    if pa.types.is_fixed_size_list(kind):
-        items = count * kind.list_size
-    elif not pa.types.is_struct(kind):
+    if pa.types.is_fixed_size_list(data_type):
+        items = count * data_type.list_size
+    elif not pa.types.is_struct(data_type):
         items = text_bytes // 2  # An item of a list takes a character and a comma.
-    children = [kind.field(number).type for number in range(kind.num_fields)]
+    children = [data_type.field(number).type for number in range(data_type.num_fields)]
     return (width + 1) * count + sum(_slot_bytes(child, count=items, text_bytes=text_bytes) for child in children)

@@ -42,6 +42,6 @@ def _column(series: pd.Series, name: str, target: pa.DataType | None) -> pa.Arra
     return column_of(series.where(series.notna(), None).tolist(), target, name)
 
 
-def _has_times(kind: pa.DataType) -> bool:
+def _has_times(data_type: pa.DataType) -> bool:
     """Return True if a type is or has a temporal type. pyarrow infers it from the first value, truncating the rest."""
-    return contains_type(kind, lambda inner: family(inner) in TEMPORAL)
+    return contains_type(data_type, lambda inner: family(inner) in TEMPORAL)

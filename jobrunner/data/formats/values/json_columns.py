@@ -42,8 +42,8 @@ def _parsed(column: pa.Array, field: pa.Field) -> pa.Array:
         raise ColumnTypeError(f"field {field.name!r}: {error}") from None
 
 
-def _written_type(kind: pa.DataType) -> pa.DataType:
+def _written_type(data_type: pa.DataType) -> pa.DataType:
     """Return the type with text in place of dates and times."""
-    if pa.types.is_date(kind) or pa.types.is_timestamp(kind) or pa.types.is_time(kind):
+    if pa.types.is_date(data_type) or pa.types.is_timestamp(data_type) or pa.types.is_time(data_type):
         return pa.string()
-    return map_children(kind, _written_type)
+    return map_children(data_type, _written_type)

@@ -81,7 +81,7 @@ def infer_type(texts: pa.Array) -> pa.DataType:
     return pa.string()
 
 
-def parse_texts(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool = False) -> pa.Array:
+def parse_texts(texts: pa.Array, data_type: pa.DataType, *, is_inferred: bool = False) -> pa.Array:
     """Convert a string column to any type. Raises TextParseError for the first string that does not fit.
 
     Unless the type is text or bytes, spaces around a value are ignored, and an empty string is null. Dates and times
@@ -90,7 +90,7 @@ def parse_texts(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool = False
     """
 
     def parse(chunk: pa.Array) -> pa.Array:
-        return _parse(chunk, kind, is_inferred=is_inferred)
+        return _parse(chunk, data_type, is_inferred=is_inferred)
 
     with suppress(*CONVERSION_ERRORS):
         return parse(texts)
@@ -98,14 +98,14 @@ def parse_texts(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool = False
     raise TextParseError(row, python_values(texts[row : row + 1])[0])
 
 
-def type_name(kind: pa.DataType) -> str:
+def type_name(data_type: pa.DataType) -> str:
     """Return the string that represents a type in a plan: its alias, or else its serialized form."""
-    if kind == pa.float32():
+    if data_type == pa.float32():
         return "float32"  # `Csv.types` refuses "float".
     with suppress(ValueError):
-        if pa.type_for_alias(str(kind)) == kind:
-            return str(kind)
-    return _ENCODED + encode_arrow_schema(pa.schema([("", kind)]))
+        if pa.type_for_alias(str(data_type)) == data_type:
+            return str(data_type)
+    return _ENCODED + encode_arrow_schema(pa.schema([("", data_type)]))
 
 
 def named_type(name: str) -> pa.DataType:
@@ -119,73 +119,73 @@ def named_type(name: str) -> pa.DataType:
     return pa.type_for_alias(name)
 
 
-def _parse(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool) -> pa.Array:
+def _parse(texts: pa.Array, data_type: pa.DataType, *, is_inferred: bool) -> pa.Array:
     """Convert strings to a type. Raises one of CONVERSION_ERRORS if any string does not fit."""
-    if kind == pa.string():
+    if data_type == pa.string():
         return texts
-    if pa.types.is_dictionary(kind):
-        return conform(_parse(texts, kind.value_type, is_inferred=is_inferred), kind)
-    if kind in (pa.large_string(), pa.string_view()):
-        return conform(texts, kind)
-    if kind in (pa.binary(), pa.large_binary(), pa.binary_view()):
-        return conform(texts.view(pa.binary()), kind)
-    if pa.types.is_fixed_size_binary(kind):
-        return blank_as_null(texts).view(pa.binary()).cast(kind)
+    if pa.types.is_dictionary(data_type):
+        return conform(_parse(texts, data_type.value_type, is_inferred=is_inferred), data_type)
+    if data_type in (pa.large_string(), pa.string_view()):
+        return conform(texts, data_type)
+    if data_type in (pa.binary(), pa.large_binary(), pa.binary_view()):
+        return conform(texts.view(pa.binary()), data_type)
+    if pa.types.is_fixed_size_binary(data_type):
+        return blank_as_null(texts).view(pa.binary()).cast(data_type)
     if (_characters(texts) <= ord(" ")).any():
         texts = pc.ascii_trim_whitespace(texts)
     texts = blank_as_null(texts)
     if texts.null_count == len(texts):
-        return pa.nulls(len(texts), kind)
-    column = _parse_values(texts, kind)
+        return pa.nulls(len(texts), data_type)
+    column = _parse_values(texts, data_type)
     if is_inferred and _is_lossy(texts, column):
         raise ValueError("the text has more than its value")
     return column
 
 
-def _parse_values(texts: pa.Array, kind: pa.DataType) -> pa.Array:
-    if pa.types.is_integer(kind):
-        return _integers(texts, kind)
-    if pa.types.is_floating(kind):
-        return conform(texts.cast(pa.float64()), kind)
-    if pa.types.is_decimal(kind):
-        return _decimals(texts, kind)
-    if pa.types.is_boolean(kind) and (np.diff(_offsets(texts)) == 1).any():  # PostgreSQL writes t and f.
+def _parse_values(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
+    if pa.types.is_integer(data_type):
+        return _integers(texts, data_type)
+    if pa.types.is_floating(data_type):
+        return conform(texts.cast(pa.float64()), data_type)
+    if pa.types.is_decimal(data_type):
+        return _decimals(texts, data_type)
+    if pa.types.is_boolean(data_type) and (np.diff(_offsets(texts)) == 1).any():  # PostgreSQL writes t and f.
         texts = pc.replace_substring_regex(texts, "(?i)^t$", "1")
-        return pc.replace_substring_regex(texts, "(?i)^f$", "0").cast(kind)
-    if pa.types.is_duration(kind):
-        return _integers(texts, pa.int64()).cast(kind)
-    if pa.types.is_time(kind):
+        return pc.replace_substring_regex(texts, "(?i)^f$", "0").cast(data_type)
+    if pa.types.is_duration(data_type):
+        return _integers(texts, pa.int64()).cast(data_type)
+    if pa.types.is_time(data_type):
         if _any_match(texts, r"^..$"):  # Arrow accepts an hour alone.
             raise ValueError("a time has no minutes")
         moments = pc.binary_join_element_wise(text_scalar("1970-01-01"), texts, text_scalar("T"))
-        return moments.cast(pa.timestamp(kind.unit)).cast(kind)
-    if pa.types.is_nested(kind):
-        return column_of([json.loads(text or "null") for text in python_values(texts)], kind)
-    if isinstance(kind, pa.BaseExtensionType):
-        if kind.extension_name == "arrow.uuid":
-            return conform(texts, kind)
-        return pa.ExtensionArray.from_storage(kind, _parse_values(texts, kind.storage_type))
-    return texts.cast(kind)
+        return moments.cast(pa.timestamp(data_type.unit)).cast(data_type)
+    if pa.types.is_nested(data_type):
+        return column_of([json.loads(text or "null") for text in python_values(texts)], data_type)
+    if isinstance(data_type, pa.BaseExtensionType):
+        if data_type.extension_name == "arrow.uuid":
+            return conform(texts, data_type)
+        return pa.ExtensionArray.from_storage(data_type, _parse_values(texts, data_type.storage_type))
+    return texts.cast(data_type)
 
 
-def _integers(texts: pa.Array, kind: pa.DataType) -> pa.Array:
+def _integers(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
     characters = _characters(texts)
     if (characters > ord("9")).any() and _any_match(texts, "[xX]"):  # Arrow would read 0xFFFFFFFFFFFFFFFF as -1.
         raise ValueError("an integer is hexadecimal")
     if (characters == ord("+")).any():
         texts = pc.replace_substring_regex(texts, r"^\+(\d)", r"\1")
-    return texts.cast(kind)
+    return texts.cast(data_type)
 
 
-def _decimals(texts: pa.Array, kind: pa.DataType) -> pa.Array:
+def _decimals(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
     """Parse decimals. Long values need Python, because Arrow overflows silently when it appends zeros to them."""
-    digits_max = _DECIMAL_DIGITS[kind.bit_width] - abs(kind.scale)
+    digits_max = _DECIMAL_DIGITS[data_type.bit_width] - abs(data_type.scale)
     if np.diff(_offsets(texts)).max() <= digits_max and not _any_match(texts, "[^-+.0-9]"):
-        return texts.cast(kind)
-    context = Context(prec=kind.precision, traps=[Inexact, InvalidOperation])
-    unit = Decimal(1).scaleb(-kind.scale)
+        return texts.cast(data_type)
+    context = Context(prec=data_type.precision, traps=[Inexact, InvalidOperation])
+    unit = Decimal(1).scaleb(-data_type.scale)
     plain = [text and f"{Decimal(text).quantize(unit, context=context):f}" for text in python_values(texts)]
-    return text_column(plain).cast(kind)
+    return text_column(plain).cast(data_type)
 
 
 def _is_lossy(texts: pa.Array, column: pa.Array) -> bool:

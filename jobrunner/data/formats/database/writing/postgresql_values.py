@@ -47,19 +47,21 @@ _SYSTEM_COLUMNS = ("tableoid", "xmin", "cmin", "xmax", "cmax", "ctid")
 _FRACTION = re.compile(r"\.(\d*[1-9])")
 
 
-def new_type(kind: pa.DataType, name: str) -> str:
+def new_type(data_type: pa.DataType, name: str) -> str:
     """Return the type of a new table's column."""
     if name in _SYSTEM_COLUMNS:
         raise field_error(name, "PostgreSQL has a system column of this name; rename the field")
-    if pa.types.is_dictionary(kind):
-        return new_type(kind.value_type, name)
-    if is_list(kind) and not is_nested(kind.value_type):  # An array of several dimensions must be rectangular.
-        return f"{new_type(kind.value_type, name)}[]"
-    if pa.types.is_decimal(kind):
-        return f"numeric({kind.precision - min(kind.scale, 0)},{max(kind.scale, 0)})"
-    type_name = texts.type_name(kind)
+    if pa.types.is_dictionary(data_type):
+        return new_type(data_type.value_type, name)
+    if is_list(data_type) and not is_nested(
+        data_type.value_type
+    ):  # An array of several dimensions must be rectangular.
+        return f"{new_type(data_type.value_type, name)}[]"
+    if pa.types.is_decimal(data_type):
+        return f"numeric({data_type.precision - min(data_type.scale, 0)},{max(data_type.scale, 0)})"
+    type_name = texts.type_name(data_type)
     if type_name not in _NEW_TYPES:
-        raise field_error(name, f"PostgreSQL has no type for {kind}")
+        raise field_error(name, f"PostgreSQL has no type for {data_type}")
     return _NEW_TYPES[type_name]
 
 

@@ -34,17 +34,17 @@ _NUMBER = r"^\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*$"
 _EXACT_MAX = 1 << 53  # A double represents every integer up to this value exactly.
 
 
-def new_type(kind: pa.DataType, name: str) -> str:
+def new_type(data_type: pa.DataType, name: str) -> str:
     """Return the declared type of a new table's column."""
-    if pa.types.is_dictionary(kind):
-        return new_type(kind.value_type, name)
-    if pa.types.is_integer(kind):
+    if pa.types.is_dictionary(data_type):
+        return new_type(data_type.value_type, name)
+    if pa.types.is_integer(data_type):
         return "INTEGER"
-    if pa.types.is_decimal(kind):
-        return f"DECIMAL TEXT({kind.precision - min(kind.scale, 0)},{max(kind.scale, 0)})"
-    type_name = texts.type_name(kind)
+    if pa.types.is_decimal(data_type):
+        return f"DECIMAL TEXT({data_type.precision - min(data_type.scale, 0)},{max(data_type.scale, 0)})"
+    type_name = texts.type_name(data_type)
     if type_name not in _NEW_TYPES:
-        raise field_error(name, f"SQLite has no type for {kind}")
+        raise field_error(name, f"SQLite has no type for {data_type}")
     return _NEW_TYPES[type_name]
 
 

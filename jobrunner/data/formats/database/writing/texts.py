@@ -32,13 +32,13 @@ def plain(values: pa.Array) -> pa.Array:
     return values
 
 
-def type_name(kind: pa.DataType) -> str:
+def type_name(data_type: pa.DataType) -> str:
     """Return the key of an Arrow type in each database's `_NEW_TYPES`, such as "int32" or "text"."""
-    if is_nested(kind):
+    if is_nested(data_type):
         return "nested"
-    if family(kind) in (Family.INTEGER, Family.FLOAT, Family.OTHER):
-        return str(kind).partition("[")[0]
-    return family(kind).name.lower()
+    if family(data_type) in (Family.INTEGER, Family.FLOAT, Family.OTHER):
+        return str(data_type).partition("[")[0]
+    return family(data_type).name.lower()
 
 
 def each_text(values: pa.Array, to_text: Callable[[Any], str]) -> pa.Array:
@@ -78,17 +78,17 @@ def _finite(value: object) -> object:
     return value
 
 
-def _maps_to_dicts(value: object, kind: pa.DataType) -> object:
+def _maps_to_dicts(value: object, data_type: pa.DataType) -> object:
     """Convert the maps in a value, which Arrow gives as lists of pairs, to dicts."""
-    if isinstance(value, dict) and pa.types.is_struct(kind):
-        return {field.name: _maps_to_dicts(value[field.name], field.type) for field in kind}
-    if isinstance(value, list) and pa.types.is_map(kind):
-        items = {key: _maps_to_dicts(item, kind.item_type) for key, item in value}
+    if isinstance(value, dict) and pa.types.is_struct(data_type):
+        return {field.name: _maps_to_dicts(value[field.name], field.type) for field in data_type}
+    if isinstance(value, list) and pa.types.is_map(data_type):
+        items = {key: _maps_to_dicts(item, data_type.item_type) for key, item in value}
         if len(items) < len(value):
             raise NoPythonValue("a map has the same key twice")
         return items
-    if isinstance(value, list) and is_list(kind):
-        return [_maps_to_dicts(item, kind.value_type) for item in value]
+    if isinstance(value, list) and is_list(data_type):
+        return [_maps_to_dicts(item, data_type.value_type) for item in value]
     return value
 
 
@@ -115,12 +115,12 @@ def timestamp_texts(values: pa.Array, name: str, digits: int = 6, *, has_zone: b
     return microseconds.view(pa.timestamp("us")).cast(pa.string())
 
 
-def _parsed(values: pa.Array, kind: pa.DataType, name: str) -> pa.Array:
+def _parsed(values: pa.Array, data_type: pa.DataType, name: str) -> pa.Array:
     """Like `conform`, but also parse ISO 8601 strings, such as dates from JSON input. Arrow's parser never rounds."""
     if family(values.type) is not Family.TEXT:
-        return conform(values, kind, name)
+        return conform(values, data_type, name)
     try:
-        return conform(values, pa.string(), name).cast(kind)
+        return conform(values, pa.string(), name).cast(data_type)
     except pa.ArrowInvalid as error:
         raise field_error(name, str(error)) from None
 
