@@ -90,12 +90,16 @@ def _use_own_cache() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Any:
-    """Keep the garbage collector from traversing all modules and tests, which live as long as the process."""
+    """Keep the garbage collector from traversing all modules and tests, which live as long as the process.
+
+    Collect less often too: with the default threshold, collections take a tenth of the time of in-process tests.
+    """
     gc.disable()
     try:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000)
         gc.enable()
 
 

@@ -204,10 +204,12 @@ def daemons_logs(root: Path, pattern: str) -> str:
 def wait_until(condition: Callable[[], object], *, timeout_s: float = 60.0, what: str = "it") -> None:
     """Poll until `condition()` is true. Raises TimeoutError, mentioning `what`, after `timeout_s` seconds."""
     deadline = time.monotonic() + timeout_s
+    pause_s = 0.02
     while not condition():
         if time.monotonic() > deadline:
             raise TimeoutError(f"{what} did not happen within {timeout_s:g} s")
-        time.sleep(0.02)
+        time.sleep(pause_s)
+        pause_s = min(1.1 * pause_s, 0.2)  # A condition often asks the masters, which takes CPU time from the job.
 
 
 def _kill(pid: int, number: signal.Signals) -> None:

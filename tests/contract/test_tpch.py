@@ -17,12 +17,13 @@ pytestmark = pytest.mark.skipif(generator_path() is None, reason="tpchgen-cli is
 
 @pytest.fixture(scope="module")
 def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("tpch")
+    directory = tmp_path_factory.mktemp("tpch")
+    prepare(directory, TPCH, SCALE)
+    return directory
 
 
 @pytest.mark.parametrize("query", TPCH)
 def test_query_gives_the_rows_of_duckdb_in_their_order(query: str, data: Path) -> None:
-    prepare(data, [query], SCALE)
     expected = connect_duckdb(query, data).sql(SQL[query])
     dataset = dataset_of(query, data)
     assert dataset.schema.names == expected.columns

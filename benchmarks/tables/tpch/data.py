@@ -8,7 +8,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import duckdb
@@ -26,9 +26,11 @@ def generator_path() -> str | None:
     return shutil.which("tpchgen-cli", path=os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]))
 
 
-def prepare(data: Path, workloads: Iterable[str], scale: float) -> None:
+def prepare(data: Path, workloads: Collection[str], scale: float) -> None:
     """Write the missing tables of these workloads."""
     (data / "complete").mkdir(parents=True, exist_ok=True)
+    needed = {table for workload in workloads for table in tables_of(split_workload(workload)[0])}
+    _generate(data, needed.intersection(TPCH_TABLES), scale)
     for workload in workloads:
         query, table_format = split_workload(workload)
         for table in tables_of(query):
@@ -48,7 +50,7 @@ def _ensure(data: Path, name: str, scale: float) -> None:
     elif table_format == "iceberg":
         _write_iceberg(data, table)
     elif table in TPCH_TABLES:
-        _generate(data, table, scale)
+        _generate(data, [table], scale)
     elif table == "wide":
         _ensure(data, "lineitem", scale)
         _ensure(data, "orders", scale)
@@ -59,17 +61,24 @@ def _ensure(data: Path, name: str, scale: float) -> None:
     marker.touch()
 
 
-def _generate(data: Path, table: str, scale: float) -> None:
+def _generate(data: Path, tables: Collection[str], scale: float) -> None:
+    """Write the missing tables in few runs of the generator, which takes over a second to start."""
     generator = generator_path()
-    if generator is None:
-        sys.exit("tpchgen-cli is missing: pip install tpchgen-cli")
-    parts = 1
-    if table in ("lineitem", "orders"):
-        parts = _PARTS
-    options = [f"--scale-factor={scale}", f"--tables={table}", f"--parts={parts}", f"--output-dir={data}"]
-    subprocess.run([generator, "parquet", "--quiet", *options], check=True)
-    for file in (data / table).iterdir():
-        _hide_arrow_schema(file)
+    missing = {table for table in tables if not (data / "complete" / table).exists()}
+    large = missing & {"lineitem", "orders"}
+    for group, parts in ((large, _PARTS), (missing - large, 1)):
+        if not group:
+            continue
+        if generator is None:
+            sys.exit("tpchgen-cli is missing: pip install tpchgen-cli")
+        for table in group:
+            shutil.rmtree(data / table, ignore_errors=True)
+        options = [f"--scale-factor={scale}", f"--tables={','.join(group)}", f"--parts={parts}", f"--output-dir={data}"]
+        subprocess.run([generator, "parquet", "--quiet", *options], check=True)
+        for table in group:
+            for file in (data / table).iterdir():
+                _hide_arrow_schema(file)
+            (data / "complete" / table).touch()
 
 
 def _hide_arrow_schema(file: Path) -> None:

@@ -16,7 +16,7 @@ from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import LONG_LEASES
 
-JOBRUNNER = str(Path(sys.executable).with_name("jobrunner"))
+JOBRUNNER = [sys.executable, "-m", "jobrunner"]
 JOB = """
 import os, time
 import jobrunner as jr
@@ -41,7 +41,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def command(*words: object, status: int = 0, **variables: str) -> "subprocess.CompletedProcess[str]":
     environment = {**os.environ, "TMPDIR": os.getcwd(), **variables}
-    done = subprocess.run([JOBRUNNER, *map(str, words)], env=environment, capture_output=True, text=True, check=False)
+    done = subprocess.run([*JOBRUNNER, *map(str, words)], env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == status, done.stderr
     return done
 

@@ -24,8 +24,6 @@ from tests.support.jobs.graph_jobs import check_sales_output, sales_job
 from tests.support.stores.jobs import expected, files, make_commit, seen_by_readers
 from tests.support.stores.servers import KEY, SECRET, StoreServer
 
-ROOT = Path(__file__).parents[3]
-
 
 class Shell:
     """A CLI runner on a host with no cluster and no store settings in its environment."""
@@ -41,7 +39,7 @@ class Shell:
     def run(self, *words: str, status: int = 0) -> str:
         """Run a command and return its combined output, which must contain neither a traceback nor the secret."""
         env = {name: value for name, value in os.environ.items() if not name.startswith(("AWS_", "FSSPEC_"))}
-        env |= {"PYTHONPATH": str(ROOT), "HOME": str(self._home), "AWS_EC2_METADATA_DISABLED": "true"}
+        env |= {"HOME": str(self._home), "AWS_EC2_METADATA_DISABLED": "true"}
         command = [sys.executable, "-m", "jobrunner", *words, "--config", str(self._config)]
         result = subprocess.run(
             command, capture_output=True, text=True, timeout=150, check=False, cwd=self._home, env=env

@@ -29,6 +29,7 @@ from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES
 from tests.support.clusters.crash_faults import Faults, process_state, worker_of
 from tests.support.clusters.testbed import Testbed
 from tests.support.commits.commit_fixtures import run_attempt
+from tests.support.preloading.client import FORKED_PYTHON
 from tests.support.stores.databases import Db, LineCommitter, new_database, prepare, run_job, stage
 from tests.support.stores.postgres import Postgres, postgres
 
@@ -74,7 +75,7 @@ def paused(point: str, plan: CommitPlan, winners: Winners | None = None) -> Iter
     output = msgspec.structs.replace(plan.output, format=describe_format(plan.output.format))
     step = msgspec.json.encode((msgspec.structs.replace(plan, output=output), winners))
     environment = os.environ | {"JOBRUNNER_FAILPOINTS": f"{point}=pause"}
-    with subprocess.Popen([sys.executable, "-c", _STEP, step], env=environment) as process:
+    with subprocess.Popen([*FORKED_PYTHON, _STEP, step], env=environment) as process:
         try:
             wait_until(lambda: process.poll() is not None or process_state(process.pid) == "T", what="the pause")
             assert process.poll() is None

@@ -1,6 +1,5 @@
 """The fork server of a worker under test."""
 
-import gc
 from collections.abc import Iterator
 
 import pytest
@@ -17,4 +16,3 @@ def fork_server() -> Iterator[ForkServerHandle]:
         handle = start_fork_server()
     yield handle
     handle.close()
-    gc.unfreeze()

@@ -1,7 +1,6 @@
 """A worker in its own process: termination, kills, suspension and leftover processes."""
 
 import asyncio
-import gc
 import os
 import signal
 import socket
@@ -59,7 +58,6 @@ class Worker:
                 os.kill(self.pid, signal.SIGKILL)
                 os.waitpid(self.pid, 0)
             os.waitpid(self.fork_server, 0)  # It detects the agent's exit, and exits after all its descendants.
-            gc.unfreeze()
 
     async def end(self) -> int:
         """Wait for the worker to exit and return its status."""

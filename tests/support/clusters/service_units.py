@@ -35,7 +35,7 @@ def machines(home: Path, settings: list[str]) -> Iterator[Path]:
 
 def daemon(home: Path, name: str, argv: list[str], env: dict[str, str]) -> "subprocess.Popen[bytes]":
     with (home / f"{name}.log").open("wb") as log:
-        environ = {**os.environ, "PYTHONPATH": str(ROOT), **env}
+        environ = {**os.environ, **env}
         return subprocess.Popen(argv, stdout=log, stderr=log, env=environ, start_new_session=True)
 
 

@@ -98,7 +98,7 @@ class Poller:
         self._thread = threading.Thread(target=self._run, daemon=True)
 
     def _run(self) -> None:
-        while not self._stop.wait(0.02):
+        while not self._stop.wait(0.05):
             self.looks += 1
             try:
                 manifest = read_manifest(self._store, self._path)

@@ -96,8 +96,9 @@ class Project:
         path.write_text(path.read_text().replace(old, new))
 
     def unload(self) -> None:
-        for name, module in list(sys.modules.items()):
-            if str(vars(module).get("__file__")).startswith(f"{self.home}/"):
+        prefix = f"{self.home}/"
+        for name, module in sys.modules.copy().items():
+            if str(vars(module).get("__file__")).startswith(prefix):
                 del sys.modules[name]
         importlib.invalidate_caches()
         linecache.clearcache()

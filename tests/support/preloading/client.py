@@ -2,7 +2,7 @@
 
 A new interpreter spends about half a CPU second on imports. Inside `forked_starts`, these processes skip them:
 
-- `python -m jobrunner ...`, when a test starts it with `subprocess`;
+- `python -m jobrunner ...` and `FORKED_PYTHON`, when a test starts them with `subprocess`;
 - the daemons of a `LocalCluster`;
 - the supervisor and the fork server of the cluster that `Job.run` starts.
 
@@ -28,8 +28,11 @@ from jobrunner.support.system import portability
 from jobrunner.support.system.hash_seed import HASH_SEED, SEED_VARIABLE
 from tests.support.preloading import server
 
+# Like `python -c`, for code that does not depend on which modules are already imported.
+FORKED_PYTHON = [sys.executable, "-c", "import sys; exec(sys.argv.pop(1))"]
+
 _DAEMON_SHELL = ["/bin/sh", "-c", _ONCE_RECORDED, "sh"]
-_PROGRAMS = ([sys.executable, "-m", "jobrunner"], [sys.executable, "-P", "-m", "jobrunner"])
+_PROGRAMS = ([sys.executable, "-m", "jobrunner"], [sys.executable, "-P", "-m", "jobrunner"], FORKED_PYTHON)
 # Python or a preloaded module reads the variables with these prefixes at its start.
 _READ_AT_START = ("PYTHON", "LANG", "LC_", "LD_", "SSL_", "NPY_", "ARROW_", "JOBRUNNER_PORTABLE")
 _UNSUPPORTED_OPTIONS = ("executable", "preexec_fn", "pass_fds", "shell", "uid", "gid", "gids")

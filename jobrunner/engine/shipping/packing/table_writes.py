@@ -7,6 +7,7 @@ code. So the submitter recognizes such calls by their names.
 import ast
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 from itertools import accumulate
 
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, ModuleSource
@@ -39,14 +40,15 @@ def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str]) -
     while pending:
         for name in accumulate(pending.pop().split("."), "{}.{}".format):
             if (module := unread.pop(name, None)) is not None:
-                nodes = _top_level_of(module)
+                nodes = _top_level_of(module.source, module.file)
                 _refuse_writes(nodes, module.file)
                 pending += _imports(nodes, module)
 
 
-def _top_level_of(module: ModuleSource) -> list[ast.AST]:
+@lru_cache(maxsize=32)  # Each run of a program ships the same modules.
+def _top_level_of(source: bytes, file: str) -> list[ast.AST]:
     try:
-        return list(_run_on_import(parse_module(module.source, module.file)))
+        return list(_run_on_import(parse_module(source, file)))
     except (SyntaxError, ValueError):  # The file was edited after its import. Workers report the error.
         return []
 
