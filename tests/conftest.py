@@ -31,6 +31,8 @@ _STORE_LIBRARIES = (
     "pyiceberg.table",
     "sqlalchemy.orm",
 )
+# .ci/run names a file here. The quick tests that pass are added to it, and the run of all tests leaves them out.
+_PASSED_FILE = os.environ.get("JOBRUNNER_PASSED_TESTS")
 _DOWNLOADS = ("jobrunner-tests", "jobrunner-benchmarks", "huggingface", "pip", "uv")  # In the user's cache directory.
 _KEPT_MS = 3 * 3_600_000  # Longer than a session, because several may run at once.
 _REASON_LINES, _REASON_CHARS = 15, 2_000  # Per failure in the summary.
@@ -103,6 +105,10 @@ def pytest_collection() -> Any:
         gc.enable()
 
 
+def _is_quick_run(config: pytest.Config) -> bool:
+    return config.args_source is config.ArgsSource.TESTPATHS and not config.option.keyword
+
+
 def _quick_tests(items: list[pytest.Item]) -> list[pytest.Item]:
     """Return the first case of each test, leaving out property tests and those marked `long`."""
     first_cases: dict[str, pytest.Item] = {}
@@ -135,25 +141,30 @@ def _mark_further_cases(items: list[pytest.Item], *, has_all_cases: bool) -> Non
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """With `-n`, keep the tests of each file, and of some directories, in one process so that they share fixtures.
 
-    The CPU-bound simulations start first, in one process, while the other processes run I/O-bound tests. The
-    directories that share a cluster follow, so that the run does not end with one process working through them.
+    The directories that share a cluster start early, so that the run does not end with one process working through
+    them. The simulations come last: they are short and never wait, so they use the CPUs while the other tests end.
     """
 
     def is_first(item: pytest.Item) -> bool:
-        return _SIMULATION in item.path.parents or item.path.name in _BEFORE_THREADS
+        return item.path.name in _BEFORE_THREADS
 
-    def order(item: pytest.Item) -> tuple[bool, bool, bool]:
-        return not is_first(item), item.path.parent != _WORKER, item.path.parent.parts[-2:] not in _SHARING
+    def order(item: pytest.Item) -> tuple[bool, ...]:
+        directory = item.path.parent
+        is_last = directory.is_relative_to(_SIMULATION)
+        return not is_first(item), directory != _WORKER, directory.parts[-2:] not in _SHARING, is_last
 
     names_cases = config.getoption("lf", default=False) or any("[" in argument for argument in config.args)
     _mark_further_cases(items, has_all_cases=not names_cases)
-    if config.args_source is config.ArgsSource.TESTPATHS and not config.option.keyword:
+    if _is_quick_run(config):
         items[:] = _quick_tests(items)
+    elif _PASSED_FILE:
+        passed = set(Path(_PASSED_FILE).read_text().splitlines())
+        items[:] = [item for item in items if ascii(item.location) not in passed]
     items.sort(key=order)
     for item in items:
         group = item.path.parent if item.path.parent.parts[-2:] in _SHARING else item.path
         if is_first(item):
-            group = _SIMULATION
+            group = "before threads"
         elif item.path.parent == _WORKER:
             group = _WORKER
         item.add_marker(pytest.mark.xdist_group("hdfs" if item.path.name in _ON_HDFS else str(group)))
@@ -188,8 +199,11 @@ def hdfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Any:
-    """Attach the daemon logs to a test that failed on a cluster that outlives it."""
+    """Record a quick test that passed. Attach the daemon logs to a test that failed on a cluster that outlives it."""
     report = yield
+    if _PASSED_FILE and _is_quick_run(item.config) and report.when == "call" and report.passed:
+        with open(_PASSED_FILE, "a") as file:
+            file.write(f"{item.location!a}\n")
     if report.failed:
         fixtures = getattr(item, "funcargs", {}).values()
         for logs in dict.fromkeys(logs for value in fixtures if callable(logs := _logs_of(value))):
