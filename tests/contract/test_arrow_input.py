@@ -24,6 +24,7 @@ def write(path: Path, new_writer: Any, table: Any = TABLE) -> Path:
 
 
 @pytest.mark.parametrize("new_writer", [pa.ipc.new_file, pa.ipc.new_stream])
+@pytest.mark.ci_cases("new_stream")
 def test_contract(tmp_path: Path, new_writer: Any) -> None:
     check_input_format("arrow", write(tmp_path / "x", new_writer), expected=TABLE.to_pylist())
 

@@ -362,6 +362,7 @@ def test_missing_winner_file_is_corruption(output: FaultyOutput) -> None:
 
 @with_faults_from_each_start
 @pytest.mark.parametrize("point", POINTS)
+@pytest.mark.ci_cases("*-local-*", "*-FakeTree-*", "*-FakeStore-*-an old output")
 def test_step_failing_at_any_point_is_finished_by_retry(output: FaultyOutput, before: str, point: str) -> None:
     job = second_job(output, before)
     arm(f"{point}=error")
@@ -372,6 +373,9 @@ def test_step_failing_at_any_point_is_finished_by_retry(output: FaultyOutput, be
 
 
 @with_faults_from_each_start
+@pytest.mark.ci_cases(
+    "local-*", "*Tree-*", "MovesInside-*", "FalseSuccess-*", "FakeStore-*", "Lost*-nothing", "WeakAborts-*"
+)
 def test_publisher_killed_at_any_request_is_finished_by_another(output: FaultyOutput, before: str) -> None:
     """Readers see the old output, nothing, or the new output, but never a mixture."""
 
@@ -398,6 +402,7 @@ def test_publisher_killed_at_any_request_is_finished_by_another(output: FaultyOu
 )
 @pytest.mark.parametrize("before", [NOTHING, OLD])
 @pytest.mark.parametrize("is_lost", [True, False], ids=["lost cluster", "late cluster"])
+@pytest.mark.ci_cases("late cluster-*", "*-local")
 def test_repeat_of_job_killed_at_any_request_commits_once(output: FaultyOutput, before: str, is_lost: bool) -> None:
     """The repeat finishes the first run or runs again. If the first run goes on later, it accepts the outcome."""
 
@@ -453,7 +458,7 @@ def test_directory_remembers_only_the_key_of_its_content(output: RegisteredOutpu
 
 @pytest.mark.parametrize("output", ["local", *STORES], indirect=True)  # LostRenameResponses does this at every rename.
 @pytest.mark.parametrize("before", [NOTHING, OLD])
-@pytest.mark.ci_cases("*-local", "*-FakeStore-*", "*-WeakAborts-*")
+@pytest.mark.ci_cases("*-local", "nothing-FakeStore-*", "nothing-WeakAborts-*", "*-FakeStore-manifest-*")
 def test_request_that_is_applied_but_answered_with_an_error(output: FaultyOutput, before: str) -> None:
     """Whether the publisher retries or is retracted, the outcome agrees with what readers see."""
     for number in (*output.transient_errors, *output.final_errors):
@@ -480,7 +485,13 @@ def test_request_that_is_applied_but_answered_with_an_error(output: FaultyOutput
 
 @pytest.mark.parametrize(("output", "before"), [*STARTS, ("local", EMPTY), ("local", DELETED)], indirect=["output"])
 @pytest.mark.parametrize("until", ["published", "cleaned up", "replaced", "retracted"])
-@pytest.mark.ci_cases("*-local-*", "*-FakeStore-*", "retracted-*-an old output")
+@pytest.mark.ci_cases(
+    "*-local-*",
+    "replaced-FakeStore-*-an old output",
+    "retracted-Fake*",
+    "retracted-WeakAborts-*-an old output",
+    "cleaned up-FakeStore-*-nothing",
+)
 def test_stale_publisher_changes_nothing(output: FaultyOutput, before: str, until: str) -> None:
     """It pauses before a request while other workers go on. It could remove a later output or publish a failed job."""
     if until == "retracted" and not output.can_fence:

@@ -57,6 +57,7 @@ def test_files_as_records(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("name", "case"), [(name, case) for name, cases in OUTPUTS.items() for case in cases])
+@pytest.mark.ci_cases("[!pa]*", "avro-*", "parquet-case6", "arrow-case8")
 def test_built_in_output_format(name: str, case: dict[str, Any]) -> None:
     check_output_format(**{"format": name, **case})
 
@@ -68,6 +69,7 @@ ROWS = [
 
 
 @pytest.mark.parametrize("name", ["parquet", "arrow", "avro", "csv", "jsonl"])
+@pytest.mark.ci_cases("parquet", "avro", "csv", "jsonl")
 def test_built_in_row_format(name: str) -> None:
     rows = [ROWS[0] | {"word": 'a,"b"'}, ROWS[1]] if name == "csv" else ROWS  # Only multiline=True splits such files.
     check_row_format(name, rows, detects_truncation=name != "csv")

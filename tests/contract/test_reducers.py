@@ -285,6 +285,7 @@ def test_values_arrive_sorted_and_unmodified() -> None:
 
 @pytest.mark.parametrize("night", [datetime(2026, 3, 29, tzinfo=UTC), datetime(2026, 10, 25, tzinfo=UTC)])
 @pytest.mark.parametrize("count", [12, 1_200])
+@pytest.mark.ci_cases("12-*", "1200-night0")
 def test_times_at_clock_change_sort_by_instant_if_zones_are_mixed(night: datetime, count: int) -> None:
     """Python's own order has cycles there. The larger group is sorted externally, and meets its second zone late."""
     instants = [night + timedelta(seconds=number * 1_777 % 7_200) for number in range(count)]

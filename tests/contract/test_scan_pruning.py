@@ -29,6 +29,7 @@ def kept(lake, condition):
 
 
 @pytest.mark.parametrize("writer", ["pyarrow", "duckdb", "polars"])
+@pytest.mark.ci_cases("pyarrow")
 def test_parquet_filters_lose_no_row(tmp_path, writer):
     random = Random(writer)
     for number in range(12):

@@ -38,6 +38,7 @@ def numbers(lake: Lake) -> list[int]:
 
 @pytest.mark.parametrize("kind", ["json", "csv"])
 @pytest.mark.parametrize(("lake", "options"), [("delta", MERGE), ("iceberg", {})], indirect=["lake"])
+@pytest.mark.ci_cases("delta-*-json", "iceberg-*-csv")
 def test_bad_rows_are_kept_with_their_lines(lake: Lake, tmp_path: Path, kind: str, options: dict[str, Any]) -> None:
     rows = [(1, 1), (2, "many"), (3, 3.0), (4, 4.5), (5, 2**40), (6, None), (7, 7), (None, 8)]
     lines = ["", *(json.dumps({"id": id, "amount": n}) for id, n in rows)]

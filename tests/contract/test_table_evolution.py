@@ -61,6 +61,7 @@ def add_column(lake: Lake, name: str, kind: str) -> None:
 
 
 @pytest.mark.parametrize(("mode", "kept"), [("append", OLD), ("overwrite", []), ("overwrite_partitions", OLD[:1])])
+@pytest.mark.ci_cases("delta-typed-*", "iceberg-python-*")
 def test_merge_adds_columns(lake: Lake, dataset: MakeDataset, mode: str, kept: list[Row]) -> None:
     lake.write(OLD, partition_by=["day"])
     load(lake, dataset([{"at": row["at"], **row} for row in NEW]), mode, schema_mode="merge")
@@ -69,6 +70,7 @@ def test_merge_adds_columns(lake: Lake, dataset: MakeDataset, mode: str, kept: l
     lake.assert_clean()
 
 
+@pytest.mark.ci_cases("delta-python", "iceberg-typed")
 def test_merge_adds_fields_to_structs(lake: Lake, dataset: MakeDataset) -> None:
     lake.write([{"s": {"a": 1.5}, "items": [{"a": 1}]}])
     new = {"s": {"b": "x", "a": 2, "none": None}, "items": [{"b": {"c": 1}, "none": None}], "t": {"u": [1], "v": None}}
@@ -90,6 +92,7 @@ def test_values_of_a_map_get_no_new_fields(lake: Lake) -> None:
         lake.submit(schema_mode="merge", schema=schema("b"))
 
 
+@pytest.mark.ci_cases("delta-typed", "iceberg-python")
 def test_column_of_only_none_is_added_with_its_first_value(lake: Lake, dataset: MakeDataset) -> None:
     for number in (1, 2):
         load(lake, dataset([{"n": number, "note": None}]), schema_mode="merge")
@@ -98,7 +101,7 @@ def test_column_of_only_none_is_added_with_its_first_value(lake: Lake, dataset: 
     assert_rows(lake, [{"n": 1}, {"n": 2}, {"n": 3, "note": 0.5}])
 
 
-@pytest.mark.ci_cases("delta")
+@pytest.mark.extended
 def test_tasks_that_find_different_columns_agree(lake: Lake, tmp_path: Path) -> None:
     lake.write([{"n": 0, "price": 0.5}])
     rows = [{"n": 1, "price": 1}, {"n": 2, "a": None, "b": 1}, {"n": 3, "a": "x"}, {"n": 4, "b": 2.5}]
@@ -132,6 +135,7 @@ def test_tasks_that_find_different_columns_agree(lake: Lake, tmp_path: Path) -> 
         ({"n": 1}, {"mode": "overwrite", "schema_mode": "overwrite"}, "'day'"),
     ],
 )
+@pytest.mark.ci_cases("delta-python-*", "iceberg-typed-*")
 def test_rows_that_cannot_fit_change_nothing(
     lake: Lake, dataset: MakeDataset, row: Row, options: dict[str, Any], words: str
 ) -> None:
@@ -147,6 +151,7 @@ def test_rows_that_cannot_fit_change_nothing(
     assert lake.files() == before
 
 
+@pytest.mark.ci_cases("delta-python", "iceberg-typed")
 def test_overwrite_replaces_the_schema_and_keeps_history(lake: Lake, dataset: MakeDataset) -> None:
     old = [{"day": "a", "n": 1, "gone": 1, "note": "x"}]
     lake.write(old, partition_by=["day"])
@@ -252,6 +257,7 @@ def test_failed_job_changes_no_schema(lake: Lake) -> None:
 
 @pytest.mark.parametrize("has_function", [False, True])
 @pytest.mark.parametrize("format", ["csv", "jsonl", "parquet"])
+@pytest.mark.ci_cases("delta-*-False", "iceberg-jsonl-True")
 def test_files_of_one_night_with_different_columns(lake: Lake, tmp_path: Path, format: str, has_function: bool) -> None:
     lake.write([{"n": 0, "price": 0.5}])
     rows = [{"n": 1, "price": 2}, {"tip": 3, "price": 2.5, "n": 2}, {"n": 3}]
@@ -295,6 +301,7 @@ def test_empty_csv_column_passes_through_functions(lake: Lake, tmp_path: Path) -
     assert_rows(lake, [{"n": 1, "delay": 5, "note": "x"}, *2 * [{"n": 2, "note": None}]])
 
 
+@pytest.mark.ci_cases("delta")
 def test_incremental_merges_of_csv_whose_columns_and_types_vary(lake: Lake, tmp_path: Path) -> None:
     nights = [
         "id,zip,price,delay\n1,007,1.5,3\n2,008,2.5,4\n",

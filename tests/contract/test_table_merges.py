@@ -113,7 +113,7 @@ KEYS: list[tuple[pa.DataType, Callable[[int], Any]]] = [
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("JOBRUNNER_SEEDS", "8"))))
-@pytest.mark.ci_cases("*-[012]")
+@pytest.mark.ci_cases("delta-[01]", "iceberg-2")
 def test_random_merges_equal_the_model(lake: Lake, seed: int) -> None:
     """The table has duplicates and rows without a key, and rows move between partitions."""
     rng = random.Random(f"{seed}{lake.kind}")
@@ -156,6 +156,7 @@ def test_random_merges_equal_the_model(lake: Lake, seed: int) -> None:
     lake.assert_clean()
 
 
+@pytest.mark.ci_cases("delta")
 def test_result_equals_that_of_the_library(lake: Lake, tmp_path: Path) -> None:
     twin = Lake(lake.kind, tmp_path, table="twin")
     for one in (lake, twin):
@@ -174,6 +175,7 @@ def test_result_equals_that_of_the_library(lake: Lake, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("key_of", [int, "customer-{:09d}".format], ids=["numbers", "text"])
+@pytest.mark.ci_cases("delta-text", "iceberg-numbers")
 def test_only_files_with_a_key_are_rewritten_and_others_are_not_opened(lake: Lake, key_of: Any) -> None:
     """There are more keys than intervals, in two files that are far apart."""
     files = []
@@ -314,6 +316,7 @@ def test_new_table_gets_the_winners(lake: Lake) -> None:
     assert lake.rows() == expected and counts(result) == (4, 0, 0)
 
 
+@pytest.mark.ci_cases("delta")
 def test_no_new_rows_and_no_remaining_rows(lake: Lake) -> None:
     merge(lake, numbers([]))
     assert lake.rows() == []
@@ -325,6 +328,7 @@ def test_no_new_rows_and_no_remaining_rows(lake: Lake) -> None:
     lake.assert_clean()
 
 
+@pytest.mark.ci_cases("delta")
 def test_row_that_deletes_needs_no_required_columns(lake: Lake) -> None:
     schema = pa.schema([pa.field("id", pa.int64(), False), pa.field("value", pa.string(), False)])
     append(lake, numbers([1, 2]).cast(schema))
@@ -335,6 +339,7 @@ def test_row_that_deletes_needs_no_required_columns(lake: Lake) -> None:
 
 
 @pytest.mark.parametrize("has_schema", [False, True])
+@pytest.mark.ci_cases("delta-False", "iceberg-True")
 def test_merge_adds_columns(lake: Lake, has_schema: bool) -> None:
     append(lake, pa.table({"id": [1, 2], "day": ["a", "a"], "point": [{"x": 1}] * 2}), ("day",))
     rows = [{"id": 2, "day": "b", "point": {"x": 2, "y": 3}, "seq": 1}, {"id": 3, "day": "a"}]

@@ -78,6 +78,7 @@ def test_records_other_than_responses() -> None:
 
 
 @pytest.mark.parametrize("join", [b"".join, members, lambda records: members(records, 0)])
+@pytest.mark.ci_cases("join", "members")
 def test_contract_with_archive_in_payload(tmp_path: Path, join: Any) -> None:
     inner = [record(b"a"), record(b"b")]
     blocks = [b"first", b"".join(inner), members(inner), b""]

@@ -70,6 +70,7 @@ def operations(*, replaces: bool = False) -> int:
 
 @pytest.mark.parametrize("replaces", [False, True], ids=["new", "replaced"])
 @pytest.mark.parametrize("seed", [None, *range(10)])
+@pytest.mark.ci_cases("None-*", "[0-3]-*")
 def test_reported_steps_survive_power_loss(seed: int | None, replaces: bool) -> None:
     """Regression test: new parent directories were not synced, so a committed output could vanish with them."""
     for count in range(operations(replaces=replaces) + 1):

@@ -83,6 +83,7 @@ def test_partitioned_leader_is_replaced(running: World, fault: faults.Fault) -> 
         assert item is not None and item.value == b"after"
 
 
+@pytest.mark.extended
 def test_leadership_transfer_under_load_is_lossless_and_faster_than_election(running: World) -> None:
     """An operator transfers leadership repeatedly while clients increment counters."""
     stop = threading.Event()

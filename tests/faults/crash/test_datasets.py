@@ -31,6 +31,7 @@ c = jr.col
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.extended
 def test_generated_pipelines_agree_with_duckdb_while_worker_and_leader_are_killed(seed: int, tmp_path: Path) -> None:
     chance, tables, cases = random.Random(seed), Tables(tmp_path / "tables"), []
     for number in range(4):
@@ -285,7 +286,7 @@ def _huge_case(name: str, pipeline: Callable[[Table], Table], expected: float) -
         ),
     ],
 )
-@pytest.mark.ci_cases("join")
+@pytest.mark.extended
 def test_table_key_with_more_data_than_a_task_may_hold(
     pipeline: Callable[[Table], Table], expected: float, tmp_path: Path
 ) -> None:

@@ -63,7 +63,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize(("number", "daemons"), [(signal.SIGKILL, 1), (signal.SIGKILL, 2), (signal.SIGINT, 2)])
-@pytest.mark.ci_cases("9-2", "2-2")
+@pytest.mark.ci_cases("9-2")
 def test_interrupted_start_leaves_no_orphaned_daemon(home: Path, number: signal.Signals, daemons: int) -> None:
     """Regression test: a daemon missing from cluster.json blocked `up` and was invisible to `down`."""
     words = [sys.executable, "-m", "jobrunner", "cluster", "up", "--dir", str(home), *SMALL]
@@ -103,6 +103,7 @@ def test_master_exits_with_error_after_its_directory_is_deleted(home: Path) -> N
     jobrunner("cluster", "down", "--dir", home)
 
 
+@pytest.mark.extended
 def test_all_daemons_exit_after_cluster_directory_is_deleted(home: Path) -> None:
     """Regression test: `rm -rf .jobrunner` left daemons that no command could find."""
     jobrunner("cluster", "up", "--dir", home, "--masters", "3", "--workers", "2", "--slots", "1")
@@ -113,7 +114,7 @@ def test_all_daemons_exit_after_cluster_directory_is_deleted(home: Path) -> None
 
 
 @pytest.mark.parametrize("held", ["map", "reduce"])
-@pytest.mark.ci_cases("reduce")
+@pytest.mark.extended
 def test_error_names_deleted_staging_directory(home: Path, held: str) -> None:
     """Regression test: the error wrongly claimed that the job was over or invisible to the host."""
     text, gate = make_text(home.parent / "in", files=1, lines=10), home.parent / "gate"

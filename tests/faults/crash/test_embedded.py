@@ -109,6 +109,7 @@ def test_no_process_outlives_killed_supervisor(tmp_path: Path) -> None:
         wait_until(lambda: all(not process_alive(pid) for pid in pids), what="its processes to exit")
 
 
+@pytest.mark.extended
 def test_job_fails_if_worker_cannot_start(tmp_path: Path) -> None:
     """If the installation is broken only for workers, the job must not wait for one forever."""
     (tmp_path / "tmp" / "pyarrow").mkdir(parents=True)
@@ -121,6 +122,7 @@ def test_job_fails_if_worker_cannot_start(tmp_path: Path) -> None:
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.extended
 def test_gc_deletes_leftovers_of_killed_run_but_keeps_failed_run(tmp_path: Path) -> None:
     """Regression test: each `kill -9` leaked a directory of map output in /tmp."""
     tmp = tmp_path / "tmp"

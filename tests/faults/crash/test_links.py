@@ -20,6 +20,7 @@ from tests.faults.linearizability.world import World, world
 SETTINGS = {"session.ttl_ms": 30_000, "raft.snapshot_entries": 10_000}
 
 
+@pytest.mark.extended
 def test_only_master_reaching_majority_catches_up_and_leads(tmp_path: Path, protocol: dict[str, object]) -> None:
     """No other master can win and this one's log is behind, so without catch-up the group would need an operator."""
     with world(tmp_path, seed="links", masters=5, workers=1, settings=SETTINGS | protocol) as running:
@@ -82,6 +83,7 @@ def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path, protoc
             assert item is not None and item.value == b"49"
 
 
+@pytest.mark.extended
 def test_distant_masters_form_a_group(tmp_path: Path) -> None:
     """A round trip takes 0.6 s, so every timeout on the way must follow `raft.election_ms`."""
     command = [sys.executable, "-m", "jobrunner"]

@@ -86,6 +86,7 @@ def test_two_leader_kills_during_one_job_lose_no_attempt(patient: Testbed) -> No
     assert_nothing_was_redone(patient.check(handle))
 
 
+@pytest.mark.extended
 def test_leader_kill_loses_no_prefetched_tasks(patient: Testbed) -> None:
     """The next leader sends the prefetched attempts that were assigned but not yet delivered."""
     many = replace(patient, text=make_text(patient.new_output().with_name("in"), files=100, lines=20, slow=1))
@@ -117,6 +118,7 @@ def test_paused_leader_is_replaced_and_loses_no_attempt(patient: Testbed) -> Non
     assert_nothing_was_redone(status)
 
 
+@pytest.mark.extended
 def test_leader_that_resumes_after_every_lease_expires_no_session(field: Testbed) -> None:
     leader = field.cluster.leader().id
     with paused(field.cluster, leader):
@@ -128,6 +130,7 @@ def test_leader_that_resumes_after_every_lease_expires_no_session(field: Testbed
     field.check(field.submit_slow())
 
 
+@pytest.mark.extended
 def test_paused_follower_does_not_block_and_catches_up(patient: Testbed) -> None:
     """After many election timeouts, the follower must not disrupt the leader when it resumes."""
     cluster = patient.cluster
@@ -146,6 +149,7 @@ def test_paused_follower_does_not_block_and_catches_up(patient: Testbed) -> None
     assert count_commands(cluster, EndSession) == ended_before
 
 
+@pytest.mark.extended
 def test_pausing_all_masters_loses_no_attempt(patient: Testbed) -> None:
     """Attempts end during the pause, and keep their reports until a leader accepts them."""
     handle = patient.submit_until("map", map_s=0.3, reduce_s=0.3)

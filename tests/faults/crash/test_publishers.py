@@ -37,6 +37,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, faults: Faults) -> Iterato
     ],
     ids=["the first wins", "the second wins", "both move files", "the first finds the output published"],
 )
+@pytest.mark.ci_cases("the second wins", "both move files")
 def test_slow_publication_is_speculated_and_leaves_one_output(
     cluster: LocalCluster, faults: Faults, tmp_path: Path, first: str, second: str, woken: list[str]
 ) -> None:

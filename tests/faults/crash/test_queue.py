@@ -3,6 +3,8 @@
 import resource
 from pathlib import Path
 
+import pytest
+
 from jobrunner.protocol.client import JobState
 from jobrunner.support.system.portability import descendants
 from jobrunner.testing.local import wait_until
@@ -14,6 +16,7 @@ FILES_MAX = 120  # The agent's open file limit. It models about 300 queued jobs 
 PROCESSES_MAX = 20
 
 
+@pytest.mark.extended
 def test_job_backlog_does_not_crash_worker_across_failover(tmp_path: Path) -> None:
     """Regression test: each queued job held processes and pipes on the worker, which crashed or lost its session."""
     text = make_text(tmp_path / "in", files=1, lines=20, slow=0)

@@ -7,6 +7,8 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from jobrunner import Client, Job
 from jobrunner.testing.local import LocalCluster
 from tests.support.clusters.crash_cluster import cluster_for
@@ -47,6 +49,7 @@ def idle_connections(cluster: LocalCluster) -> Iterator[None]:
         yield
 
 
+@pytest.mark.extended
 def test_idle_connections_do_not_block_clients_or_crash_masters(tmp_path: Path) -> None:
     """Regression test: idle connections were never closed, so masters refused clients and crashed with EMFILE."""
     settings = {"raft.segment_bytes_max": 4096, "raft.snapshot_bytes": 16_384, "limits.connect_timeout_ms": 20_000}

@@ -195,6 +195,7 @@ def test_job_survives_worker_kill_while_all_slots_reduce(cluster: LocalCluster, 
     assert stages["map"].attempts["started"] > MAPS
 
 
+@pytest.mark.extended
 def test_job_survives_kill_of_only_worker(tmp_path: Path) -> None:
     """With no workers the job waits instead of failing, and finished output is still on the worker's disk."""
     with cluster_for(tmp_path, masters=1, workers=1, slots=2) as cluster:
@@ -221,6 +222,7 @@ def test_job_survives_kill_of_only_worker(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("slots_first", [pytest.param(False, marks=pytest.mark.extended), True])
+@pytest.mark.extended
 def test_zombie_worker_does_not_modify_replaced_output(
     impatient: LocalCluster, tmp_path: Path, slots_first: bool
 ) -> None:

@@ -12,5 +12,6 @@ SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "1"))
 
 @pytest.mark.parametrize("mode", ["requests", "commands"])
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + SEEDS))
+@pytest.mark.extended
 def test_extreme_values_do_not_crash_master(seed: int, mode: str) -> None:
     Campaign(seed, validated=mode == "requests").run()

@@ -71,6 +71,7 @@ def identity(directory: Path) -> str:
     return str(json.loads((directory / "directory.json").read_text())["uuid"])
 
 
+@pytest.mark.extended
 def test_daemons_wait_for_dns_and_workers_find_their_own_addresses(cluster: Deployment) -> None:
     a, b, c = (cluster[name] for name in "abc")
     files = {host.disk / "etc/hosts": (host.disk / "etc/hosts").read_text() for host in (a, b, c)}
@@ -98,6 +99,7 @@ def test_daemons_wait_for_dns_and_workers_find_their_own_addresses(cluster: Depl
     check_shuffle(cluster, "late")
 
 
+@pytest.mark.extended
 def test_shuffle_works_through_firewall_nat_and_ipv6(cluster: Deployment) -> None:
     a, b, c = (cluster[name] for name in "abc")
     for number, host in enumerate((a, b, c), 1):

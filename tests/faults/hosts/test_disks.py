@@ -61,6 +61,7 @@ def test_disk_filled_by_map_output_is_freed(cluster: Deployment) -> None:
     assert cluster.wait(submit(cluster, "small", 2))["state"] == "committed"
 
 
+@pytest.mark.extended
 def test_disk_filled_by_logs_is_freed(cluster: Deployment) -> None:
     cluster["a"].run("rm -rf /etc/jobrunner/jobs/*")  # Evicting earlier tests' logs could free enough space.
     noisy = submit(cluster, "noisy", 3, "--param", "noise=2000000")
@@ -72,6 +73,7 @@ def test_disk_filled_by_logs_is_freed(cluster: Deployment) -> None:
     assert cluster["a"].exits("worker") == [137]
 
 
+@pytest.mark.extended
 def test_worker_without_id_reuses_the_directory_with_map_output(cluster: Deployment) -> None:
     host, command = cluster["a"], ["jobrunner", "worker", "--config", "/etc/jobrunner/cluster.toml"]
     host.kill("worker")

@@ -35,7 +35,7 @@ VIEWS = ["", "?job={failed}", "?job={done}", "?job={failed}&attempt=map/1/1", "?
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
 @pytest.mark.parametrize("query", VIEWS)
-@pytest.mark.ci_cases("?job={failed}-*")  # This page has the most elements and colors.
+@pytest.mark.ci_cases("?job={failed}-light")
 def test_view_has_no_axe_violations(jobs: dict[str, str], visit: Visit, query: str, theme: str) -> None:
     """axe checks contrast, control labels, headings and tables against WCAG."""
     page = visit(color_scheme=theme).open(query.format(**jobs))
@@ -88,6 +88,7 @@ def test_viewer_sees_no_buttons_and_cannot_kill(cluster: LocalCluster, tmp_path:
     gate.touch()
 
 
+@pytest.mark.extended
 def test_web_ui_works_behind_proxy_path_prefix(cluster: LocalCluster, jobs: dict[str, str], visit: Visit) -> None:
     visitor = visit()
 

@@ -93,6 +93,7 @@ def test_ui_link_signs_in_one_browser_at_all_masters(browser: Browser, cluster: 
     expect(late.get_by_role("heading", name="Sign in")).to_be_visible()
 
 
+@pytest.mark.extended
 def test_external_link_opens_page_for_signed_in_user(browser: Browser, cluster: LocalCluster) -> None:
     """Cross-site navigation omits the cookie, but the page itself needs none and its own requests include it."""
     page = sign_in(browser, address_of_ui(cluster.directory))
@@ -104,6 +105,7 @@ def test_external_link_opens_page_for_signed_in_user(browser: Browser, cluster: 
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])  # The first is same-site on any port.
+@pytest.mark.ci_cases("127.0.0.1")
 def test_cross_origin_pages_cannot_read_or_write(browser: Browser, cluster: LocalCluster, host: str) -> None:
     page = sign_in(browser, address_of_ui(cluster.directory))
     answers: list[tuple[str, int]] = []  # Includes responses hidden from the other page.

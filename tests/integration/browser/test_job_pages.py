@@ -29,6 +29,7 @@ def failed(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> s
     return handle.id
 
 
+@pytest.mark.extended
 def test_failure_cause_is_visible_without_clicking(cluster: LocalCluster, failed: str, visit: Visit) -> None:
     """Users usually open the job list because a job has failed."""
     row = visit().open().locator("tr", has_text="numbers")
@@ -72,6 +73,7 @@ def test_job_page_updates_without_reload(cluster: LocalCluster, tmp_path: Path, 
     assert page.evaluate("window.first")
 
 
+@pytest.mark.extended
 def test_job_page_shows_store_traffic(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     (tmp_path / "a.txt").write_text("tea")
     with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
@@ -83,6 +85,7 @@ def test_job_page_shows_store_traffic(cluster: LocalCluster, tmp_path: Path, vis
     expect(section).to_contain_text(f"requests{status.traffic.requests}")
 
 
+@pytest.mark.extended
 def test_page_and_terminal_give_the_same_advice(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     def command(*words: object) -> str:
         argv = [sys.executable, "-m", "jobrunner", *map(str, words), "--dir", cluster.directory]
@@ -120,6 +123,7 @@ def test_user_content_is_never_rendered_as_markup(cluster: LocalCluster, tmp_pat
     assert page.locator("body script").count() == 0
 
 
+@pytest.mark.extended
 def test_time_zone_toggle_applies_to_all_times(failed: str, visit: Visit) -> None:
     """Comparing the page with a log requires the same time zone in both."""
     page = visit(timezone_id="Asia/Kolkata").open(f"?job={failed}")

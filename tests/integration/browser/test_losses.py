@@ -54,6 +54,7 @@ def test_page_survives_leader_change(cluster: LocalCluster, tmp_path: Path, visi
     expect(page.locator(".health")).not_to_contain_text(f"leader: master {leader}")
 
 
+@pytest.mark.extended
 def test_page_can_reopen_on_another_master_after_kill(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     """The URL holds the page's state, and the cookie is valid for all masters on a host."""
     handle = cluster.client.submit(

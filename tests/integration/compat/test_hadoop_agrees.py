@@ -134,10 +134,7 @@ FIXED |= {
     for name in ("texts-record-GzipCodec.seq", "vints.seq")
     for format in ("SequenceFileAsTextInputFormat", "SequenceFileInputFormat")
 }
-IN_CI = (
-    "word count", "combiner", "odd lines", "empty partitions", "aggregate", "n lines", "environment", "failure",
-    "key separator above ASCII", "nested references",
-)  # fmt: skip
+IN_CI = ("combiner", "odd lines", "aggregate", "key separator above ASCII", "nested references")
 
 
 def generated(seed: int) -> Case:
@@ -229,7 +226,7 @@ def test_hadoop_reads_compressed_output(cluster: LocalCluster, tmp_path: Path) -
 
 SEEDS = range(int(os.environ.get("JOBRUNNER_SEED", "10")), int(os.environ.get("JOBRUNNER_SEED", "10")) + 40)
 SUITES = {
-    "some": {name: FIXED[name] for name in IN_CI} | {f"seed {seed}": generated(seed) for seed in range(4)},
+    "some": {name: FIXED[name] for name in IN_CI} | {f"seed {seed}": generated(seed) for seed in range(2)},
     "fixed": {name: case for name, case in FIXED.items() if name not in IN_CI},
     "generated": {f"seed {seed}": generated(seed) for seed in SEEDS},
 }

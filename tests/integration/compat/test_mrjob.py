@@ -101,6 +101,7 @@ def rounded(line: bytes) -> Any:
         extended("mr_words_containing_u_freq_count", [], "local"),
     ],
 )
+@pytest.mark.ci_cases("mr_most_used_word-*-inline")
 def test_example_job_agrees(name: str, options: list[str], runner: str, cluster: LocalCluster, tmp_path: Path) -> None:
     script, arguments = EXAMPLES / f"{name}.py", [*DOCUMENTS, *options]
     lines, _ = run(cluster, script, arguments, tmp_path / "ours")
@@ -176,7 +177,7 @@ def total(self, word, counts):
 
 
 @pytest.mark.parametrize("name", [*JOBS, "commands"])
-@pytest.mark.ci_cases("values pass *", "sorted values*", "commands")
+@pytest.mark.ci_cases("values pass *", "sorted values*")
 def test_script_agrees(name: str, cluster: LocalCluster, tmp_path: Path) -> None:
     script, arguments = write_script(tmp_path, JOBS.get(name, COMMANDS)), [str(tmp_path / "in.txt")]
     lines, _ = run(cluster, script, arguments, tmp_path / "ours")

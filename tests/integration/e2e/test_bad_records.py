@@ -39,6 +39,7 @@ def kept_in(output: Path) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("reduce", [Sum(), None], ids=["reduce", "map only"])
+@pytest.mark.ci_cases("reduce")
 def test_bad_records_are_kept_with_output(cluster: LocalCluster, tmp_path: Path, reduce: Any) -> None:
     """Each is stored once with its position and reason, regardless of the task count, and excluded from the result."""
     source, output = tmp_path / "in.csv", tmp_path / "out"

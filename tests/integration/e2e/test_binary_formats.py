@@ -40,6 +40,7 @@ def test_job_reads_all_formats_in_small_splits(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.extended
 def test_sequence_file_output_is_input_of_avro_job(tmp_path: Path) -> None:
     """Most of the parts are empty, and must still have the classes or the schema of the others."""
     (tmp_path / "in").write_text("a b a\n")
@@ -75,6 +76,7 @@ def test_partitioned_avro_has_one_schema_and_is_read_back(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("on_worker", [False, True])
+@pytest.mark.ci_cases("False")
 def test_missing_extra_names_its_command(tmp_path: Path, on_worker: bool) -> None:
     """Python treats a module that is None in sys.modules as missing. The submitter's job file can undo that."""
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['fastavro'] = None")

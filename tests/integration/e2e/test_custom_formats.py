@@ -58,12 +58,14 @@ def home(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.extended
 def test_format_in_job_file_reads_and_prints(home: Path) -> None:
     (home / "job.py").write_text(FORMAT + JOB.format("Frames()"))
     done = python(home, "-m", "jobrunner", "run", "job.py", "in", "--masters", "1", "--reducers", "1")
     assert done.stdout == "a\t4\nb\t2\n", done.stderr
 
 
+@pytest.mark.extended
 def test_error_in_reader_shows_its_line_and_file(home: Path) -> None:
     (home / "job.py").write_text(FORMAT + JOB.format("Frames(';')"))
     done = python(home, "-m", "jobrunner", "run", "job.py", "in", "--masters", "1", "--set", "attempt.failures_max=1")

@@ -11,7 +11,10 @@ from tests.support.docs.documentation import FIRST_PAGES, INSTALL, PAGES, RECIPE
 pytestmark = pytest.mark.timeout(900)  # A page has up to 30 commands, and the machine may be busy.
 
 # These pages start clusters or install packages, for features that have tests of their own.
-SLOW_PAGES = ("deploy", "locks", "monitoring", "operations", "project", "rest", "security", "sharing", "web")
+SLOW_PAGES = (
+    "configuration", "deploy", "loads", "locks", "migrating", "monitoring", "operations", "project", "rest", "resume",
+    "security", "sharing", "web",
+)  # fmt: skip
 CASES = [
     pytest.param(page, id=page.name, marks=pytest.mark.extended if page.stem in SLOW_PAGES else ())
     for page in PAGES

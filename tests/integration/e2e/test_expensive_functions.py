@@ -174,6 +174,7 @@ def test_example_embeds_documents_with_a_real_model(tmp_path: Path, monkeypatch:
         ("csv", ["n", "1", "x", "y"]),
     ],
 )
+@pytest.mark.ci_cases("csv-*")
 def test_errors_name_the_record_after_later_files_were_read(
     cluster: LocalCluster, tmp_path: Path, format: str, lines: list[str]
 ) -> None:
@@ -216,6 +217,7 @@ def test_waiting_for_permits_is_progress_but_a_hung_call_is_not(cluster: LocalCl
 
 
 @pytest.mark.parametrize("function", [Fetch, pytest.param(fetch_blocking, marks=pytest.mark.extended)])
+@pytest.mark.extended
 def test_rate_limit_holds_through_retries_and_lost_workers_and_leaders(
     cluster: LocalCluster, service: Service, tmp_path: Path, function: Any
 ) -> None:

@@ -10,5 +10,6 @@ pytestmark = pytest.mark.timeout(900)  # A page has up to 30 commands, and the m
 
 
 @pytest.mark.parametrize("page", FIRST_PAGES, ids=lambda page: page.name)
+@pytest.mark.ci_cases("README.md")
 def test_documented_examples_run(page: Path, tmp_path: Path) -> None:
     read(page, tmp_path)

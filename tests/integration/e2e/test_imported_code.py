@@ -162,7 +162,7 @@ def test_submitter_values_reach_every_task(project: Project, style: str) -> None
 
 
 @pytest.mark.parametrize("style", STYLES)
-@pytest.mark.ci_cases("guard", "cell")
+@pytest.mark.ci_cases("guard")
 def test_classes_round_trip_through_shuffle_and_steps(project: Project, style: str) -> None:
     top = """
         import collections, dataclasses, enum, typing
@@ -234,6 +234,7 @@ def test_import_provides_large_and_unpicklable_objects_and_library_settings(proj
         ("__import__('contextvars').ContextVar('n')", "TABLE.set(1)", "guard"),
     ],
 )
+@pytest.mark.ci_cases("*TABLE.append*", "None-*")
 def test_error_names_value_that_cannot_be_shipped(project: Project, value: str, change: str, style: str) -> None:
     top = f"TABLE = {value}\njob = Job(map=lambda line: [(line, int(bool(TABLE)))])"
     done = project.start(top, f"{change}\nsubmit(job)", style=style)
@@ -241,6 +242,7 @@ def test_error_names_value_that_cannot_be_shipped(project: Project, value: str, 
 
 
 @pytest.mark.parametrize("style", ["guard", "cell"])
+@pytest.mark.ci_cases("guard")
 def test_settings_changed_after_import_reach_tasks(project: Project, style: str) -> None:
     top = """
         import decimal, time
@@ -383,6 +385,7 @@ def test_random_numbers_differ_between_runs_and_in_lazily_imported_modules(proje
         ("submit(job, f'early-{os.getpid()}')", "cannot start a job or cluster during a worker's import"),
     ],
 )
+@pytest.mark.ci_cases("shutil*", "submit*")
 def test_import_on_worker_starts_no_job_and_destroys_no_file(project: Project, statement: str, error: str) -> None:
     (project.directory / "kept").mkdir()
     top = f"""\
@@ -433,6 +436,7 @@ def test_state_is_isolated_per_task_unless_job_reuses_processes(project: Project
     assert len(set(project.output("stateless")["pid"])) < TASKS
 
 
+@pytest.mark.extended
 def test_scan_of_some_columns_does_not_cost_a_process_per_task(project: Project) -> None:
     main = """
         import jobrunner as jr, pyarrow as pa, pyarrow.parquet as pq

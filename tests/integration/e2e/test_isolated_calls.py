@@ -217,6 +217,7 @@ def extract(number: int) -> dict[str, int]:
     return {"id": number}
 
 
+@pytest.mark.extended
 def test_bad_records_are_kept_once_although_a_worker_and_the_leader_are_lost(tmp_path: Path) -> None:
     job = jr.from_items(range(20_000)).map(extract, timeout=TIMEOUT_S, on_error="keep").to_job("parquet")
     with LocalCluster(masters=3, workers=2, slots=2, settings={"session.ttl_ms": 10_000}) as cluster:

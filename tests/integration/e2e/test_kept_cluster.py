@@ -116,6 +116,7 @@ def test_killed_program_leaves_nothing_although_its_fork_lives(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGKILL, marks=pytest.mark.extended)])
+@pytest.mark.extended
 def test_second_run_is_resumed_after_signal(tmp_path: Path, number: int) -> None:
     program = f"""
         def work(item):

@@ -58,6 +58,7 @@ def test_run_with_setting_imports_pydantic_only_in_the_command(tmp_path: Path, e
     assert len(importers(tmp_path)) == 1
 
 
+@pytest.mark.extended
 def test_daemons_validate_edited_settings_in_a_child_process(tmp_path: Path, env: dict[str, str]) -> None:
     with LocalCluster(masters=1, workers=1, slots=1, env=env) as cluster:
         run_job(tmp_path, env, "--dir", str(cluster.directory))

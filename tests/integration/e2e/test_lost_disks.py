@@ -138,7 +138,7 @@ def wait_healthy(client: Client) -> list[MasterInfo]:
     ],
     indirect=["three"],
 )
-@pytest.mark.ci_cases("Machines-blank first", "Restored-both at once")
+@pytest.mark.ci_cases("Machines-blank first")
 def test_master_with_lost_disk_causes_no_data_loss(three: Machines, order: str) -> None:
     """It must not vote under its old UUID for a master that has missed acknowledged writes."""
     with Client.from_dir(three.files) as client:

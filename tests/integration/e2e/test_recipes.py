@@ -79,6 +79,7 @@ def test_failed_task_is_replayed_in_the_debugger(tmp_path: Path) -> None:
     assert not (tmp_path / "traffic").exists()
 
 
+@pytest.mark.extended
 def test_each_file_is_loaded_once(tmp_path: Path) -> None:
     read(RECIPES / "incremental-load.md", tmp_path)
     assert delta_rows(tmp_path / "lake/sales", "id") == [(1,), (2,), (3,), (7,), (8,)]
@@ -115,6 +116,7 @@ def test_totals_reach_postgresql(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("either_way")
+@pytest.mark.extended
 def test_watermark_finds_changed_and_late_rows(tmp_path: Path) -> None:
     with postgres() as server, psycopg.connect(server.url, autocommit=True) as connection, clone(tmp_path):
         connection.execute(block("watermark.md", "sql"))
@@ -152,6 +154,7 @@ def test_pause_starts_a_session(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("either_way")
+@pytest.mark.extended
 def test_near_duplicates_are_dropped(tmp_path: Path) -> None:
     read(RECIPES / "near-duplicates.md", tmp_path)
     kept = [line for part in (tmp_path / "unique").glob("part-*") for line in part.read_text().splitlines()]
@@ -159,6 +162,7 @@ def test_near_duplicates_are_dropped(tmp_path: Path) -> None:
     assert sorted(kept) == [documents[0], documents[1], documents[3]]
 
 
+@pytest.mark.extended
 def test_failed_calls_are_repeated_or_kept(tmp_path: Path) -> None:
     with flaky_service() as (url, requests):
         read(RECIPES / "flaky-api.md", tmp_path, {"https://api.example.com": url, "delay=2": "delay=0.01"})
@@ -175,6 +179,7 @@ def test_images_get_thumbnails(tmp_path: Path) -> None:
     assert sizes == {"sky.png": (32, 64), "sunset.jpg": (64, 48)}
 
 
+@pytest.mark.extended
 def test_tests_of_a_job_pass(tmp_path: Path) -> None:
     read(RECIPES / "testing.md", tmp_path)
 

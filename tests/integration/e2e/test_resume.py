@@ -128,6 +128,7 @@ def test_typo_in_reducer_is_replayed_and_resumed_with_the_printed_commands(home:
     assert list(home.cache.iterdir()) == []
 
 
+@pytest.mark.extended
 def test_corrected_dataset_is_replayed_with_the_stages_for_its_reducers(home: Home) -> None:
     program = 'import jobrunner as jr\njob = jr.read_text("in").map(lambda line: {"n": itn(line)}).to_job("jsonl")\n'
     (home.path / "job.py").write_text(program)
@@ -199,7 +200,7 @@ job = jr.Job(map=parse, reduce=total)
     ],
     ids=["fork", "fork without reads", "spawn", "forkserver", "subprocess"],
 )
-@pytest.mark.ci_cases("fork", "fork without reads", "subprocess")
+@pytest.mark.ci_cases("fork")
 def test_task_whose_python_child_may_have_read_a_file_runs_again(home: Home, use: str, reason: str) -> None:
     (home.path / "job.py").write_text(CHILDREN.replace("USE", use))
     (home.path / "factor").write_text("1")
@@ -256,7 +257,7 @@ if __name__ == "__main__":
     ],
     ids=["order of a set", "hash of the program", "hash"],
 )
-@pytest.mark.ci_cases("hash", "order of a set")
+@pytest.mark.ci_cases("order of a set")
 def test_program_resumes_with_the_same_hash_seed_or_not_at_all(
     home: Home, key: str, build: str, expected: str, message: str
 ) -> None:
@@ -272,6 +273,7 @@ def test_program_resumes_with_the_same_hash_seed_or_not_at_all(
     assert message in done.stderr
 
 
+@pytest.mark.extended
 def test_map_function_that_pydantic_validates_runs_and_is_reused(home: Home) -> None:
     home.edit("jr.Job(map=parse, reduce", "jr.Job(map=pydantic.validate_call(parse), reduce")
     home.edit("def parse(line)", "import pydantic\ndef parse(line: str)")
@@ -389,6 +391,7 @@ def cluster(home: Home) -> Iterator[LocalCluster]:
         yield made
 
 
+@pytest.mark.extended
 def test_cluster_reuses_work_from_any_worker_until_gc_or_commit(home: Home, cluster: LocalCluster) -> None:
     words = [*home.job(), "--dir", cluster.directory]
     home.edit("sum(number", "sun(number")

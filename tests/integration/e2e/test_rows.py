@@ -69,7 +69,7 @@ def test_masters_rerun_tasks_until_each_output_has_one_schema(cluster: LocalClus
     ("first", "format", "message"),
     [(("a", 1), "jsonl", "map function .*convert.*either rows or"), ({"a": "x"}, "parquet", "field 'a' has values of")],
 )
-@pytest.mark.ci_cases("*-parquet-*")
+@pytest.mark.extended
 def test_tasks_that_disagree_fail_the_job(
     cluster: LocalCluster, tmp_path: Path, first: Any, format: str, message: str
 ) -> None:
@@ -79,6 +79,7 @@ def test_tasks_that_disagree_fail_the_job(
 
 
 @pytest.mark.parametrize("values", [600, pytest.param(10_000, marks=pytest.mark.extended)])
+@pytest.mark.extended
 def test_many_partitions_need_few_descriptors_and_no_log_space(
     cluster: LocalCluster, tmp_path: Path, values: int
 ) -> None:

@@ -89,7 +89,7 @@ def measure(directory: Path, what: str, *, count: int, buffer: int) -> tuple[int
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("what", ["one_key", "sorted", "many_keys", "sums", "text"])
-@pytest.mark.ci_cases("one_key", "many_keys")
+@pytest.mark.ci_cases("one_key")
 def test_peak_memory_is_bounded_by_buffer_size(tmp_path: Path, what: str) -> None:
     """Otherwise a hot key, or a map that emits 100 times its input, could run out of memory."""
     grown, spills = measure(tmp_path, what, count=300_000, buffer=1 << 20)

@@ -128,6 +128,7 @@ job = Job(map=words)
 
 
 @pytest.mark.parametrize("lock", ["uv.lock", pytest.param("pylock.toml", marks=pytest.mark.extended), "export.txt"])
+@pytest.mark.ci_cases("uv.lock")
 def test_workspace_runs_with_its_lock_and_data(project: Project, lock: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The lock replaces a library that the worker has already imported."""
     sources = {f"cloudpickle/{file.name}": file.read_text() for file in Path(cloudpickle.__file__).parent.glob("*.py")}

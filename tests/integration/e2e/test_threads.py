@@ -64,6 +64,7 @@ def sampled_job(number: int, directory: Path) -> jr.Job:
     return jr.Job(map=prefixed, reduce=jr.Sum(), partition=jr.TotalOrder(), files=[side_file])
 
 
+@pytest.mark.extended
 def test_submissions_to_a_cluster(tmp_path: Path) -> None:
     (letters := tmp_path / "letters.txt").write_text("b\na\nd\nc\n")
 

@@ -25,6 +25,7 @@ def inline(job: Job) -> list[tuple[Any, Any]]:
 
 @pytest.mark.parametrize("shape", TAKEN)
 @pytest.mark.parametrize("place", PLACES)
+@pytest.mark.ci_cases("*.__call__-*", "*-list", "*-generator")
 def test_pairs_are_emitted_from_any_method_in_any_form(place: str, shape: str) -> None:
     """Regression test: pairs from a combiner's setup() and close() were dropped."""
     assert inline(job_of(place, TAKEN[shape])) == PAIRS
@@ -32,6 +33,7 @@ def test_pairs_are_emitted_from_any_method_in_any_form(place: str, shape: str) -
 
 @pytest.mark.parametrize("shape", REFUSED)
 @pytest.mark.parametrize("place", PLACES)
+@pytest.mark.ci_cases("*.__call__-*", "*-text")
 def test_result_that_is_not_iterable_of_pairs_is_rejected(place: str, shape: str) -> None:
     """A string's characters, a table's column names or a single pair's fields could be misread as pairs."""
     kind = place.partition(".")[0].replace("whole", "map")
@@ -78,6 +80,7 @@ def test_count_accepts_keys_and_rejects_ambiguous_results(given: Any, keys: list
 
 
 @pytest.mark.parametrize("given", [None, "1", 1.0, 2, -1, [0]])
+@pytest.mark.ci_cases("None", "1.0", "2", "-1")
 def test_partition_function_must_return_reducer_index(given: Any) -> None:
     with pytest.raises(
         JobrunnerError, match=r"partition function .*<lambda> .*: it returned .* for key 'a', .* an int"
@@ -189,6 +192,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield made
 
 
+@pytest.mark.extended
 def test_cluster_accepts_and_rejects_same_results_as_inline(cluster: LocalCluster, tmp_path: Path) -> None:
     """A job that passes its inline tests must behave the same on a cluster."""
     (tmp_path / "in").write_text("line\n")

@@ -61,6 +61,7 @@ def expected_join(lefts: list[dict[str, Any]], rights: list[dict[str, Any]], how
 @both_kinds
 @pytest.mark.parametrize("how", ["inner", "left", "semi", "anti", "outer"])
 @pytest.mark.parametrize("is_left_hot", [True, False], ids=["left", "right"])
+@pytest.mark.ci_cases("*-table", "*-left-python rows")
 def test_join_divides_the_sides_that_it_can(tmp_path: Path, how: Any, *, is_typed: bool, is_left_hot: bool) -> None:
     sides = [ROWS, OTHERS]
     if not is_left_hot:
@@ -102,6 +103,7 @@ def test_piece_knows_the_fields_of_all_maps(tmp_path: Path) -> None:
 
 @both_kinds
 @pytest.mark.parametrize("descending", [False, True])
+@pytest.mark.ci_cases("False-python rows", "True-table")
 def test_sort_divides_a_key_and_is_stable(tmp_path: Path, *, is_typed: bool, descending: bool) -> None:
     rows = numbered_rows(6_000)
     halves = [dataset_of(half, is_typed=is_typed) for half in (rows[:2_000], rows[2_000:])]

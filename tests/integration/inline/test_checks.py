@@ -41,6 +41,7 @@ def deliver(path: str, text: str) -> None:
     ("kind", "mode"),
     [("parquet", "overwrite"), ("delta", "merge"), ("delta", "overwrite"), ("iceberg", "append"), ("sqlite", "merge")],
 )
+@pytest.mark.ci_cases("parquet-*", "delta-merge", "sqlite-*")
 def test_check_sees_old_destination_and_failure_leaves_nothing(tmp_path: Path, kind: str, mode: str) -> None:
     options = MERGE if mode == "merge" else APPEND | {"mode": mode}
     catalog = Lake("iceberg", tmp_path).catalog
@@ -73,6 +74,7 @@ def test_check_sees_old_destination_and_failure_leaves_nothing(tmp_path: Path, k
 
 
 @pytest.mark.parametrize("source", [table, records])
+@pytest.mark.ci_cases("table")
 def test_error_has_all_failed_checks_and_few_rows(source: Any) -> None:
     new = source(*range(100), 7)
     repeated = new.groupby("id").aggregate(n=jr.Count()).filter(jr.col("n") > 1)

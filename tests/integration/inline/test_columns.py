@@ -211,6 +211,7 @@ def test_types_that_never_meet_in_a_row_do_not_conflict(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("any_block_size")
 @pytest.mark.parametrize("values", [(2**62, None, 3), (0.5, 2.0, None), (1, 2.5, 2**70), (None, None, None)])
+@pytest.mark.ci_cases("1000-*", "40-values0")
 def test_reducers_give_the_same_on_arrow_as_on_python_values(tmp_path: Path, values: tuple[Any, ...]) -> None:
     rows = [{"k": key, "x": x, "unused": [x]} for key in ("a", None, 1, 1.0) for x in values * 40] + [{"x": 7}]
     reducers = {kind.__name__: kind("x") for kind in (jr.Sum, jr.Mean, jr.Min, jr.Max, jr.First, jr.Count)}
@@ -223,6 +224,7 @@ def test_reducers_give_the_same_on_arrow_as_on_python_values(tmp_path: Path, val
 
 @pytest.mark.usefixtures("any_block_size")
 @pytest.mark.parametrize("name", ["größe", 'a "b"', "__class__", ""])
+@pytest.mark.ci_cases("1000-*")
 def test_field_of_any_name_is_read_while_others_are_skipped(tmp_path: Path, name: str) -> None:
     rows = json_lines(tmp_path / "in", ([{name: 1, "other": 2}] * 50 + [{}]) * 2)
     for source in (rows, jr.read_json(tmp_path / "in", columns=[name])):

@@ -106,6 +106,7 @@ SOURCES: dict[str, Callable[[], jr.Dataset[Row]]] = {
         ("flat_map", AsyncFlakyGenerator),
     ],
 )
+@pytest.mark.ci_cases("map-Flaky-*", "*-table", "flat_map-*-records")
 def test_each_record_is_written_or_kept_once(source: str, method: str, function: type) -> None:
     """The sort follows so that the function's stage is not the last one, and its output is sampled."""
     rows = getattr(SOURCES[source](), method)(function, on_error="keep", retries=2, retry_delay=0)

@@ -13,8 +13,9 @@ from jobrunner.testing import run_inline
 from tests.support.jobs.generated_jobs import Case
 
 
-def test_generated_jobs_match_reference() -> None:
-    for seed in range(80):
+@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 80), marks=pytest.mark.extended)])
+def test_generated_jobs_match_reference(seeds: range) -> None:
+    for seed in seeds:
         case = Case.draw(seed)
         assert case.inline() == case.reference(), f"seed {seed}: {case}"
 

@@ -927,6 +927,7 @@ job = rows.join(most, on="key", broadcast=False).sort("number").to_job("jsonl")
 
 
 @pytest.mark.parametrize("key", ["key", "pickle.loads(pickle.dumps(key))"])
+@pytest.mark.ci_cases("key")
 def test_dataset_keeps_the_stages_before_a_fixed_function(project: Project, key: str) -> None:
     def kept(outcome: Outcome) -> list[bool]:
         return [outcome.reused[stage.name] == outcome.tasks[stage.name] for stage in outcome.plan.stages]

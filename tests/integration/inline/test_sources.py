@@ -155,6 +155,7 @@ def test_directories_stay_apart(values):
 
 @each_format
 @pytest.mark.parametrize(("known", "name", "expected"), [("09", "10", "10"), (31, "01", 1)])
+@pytest.mark.ci_cases("delta-09-*-csv", "delta-31-*-json", "delta-09-*-parquet")
 def test_table_types_directories(load, kind, known, name, expected):
     load(jr.from_items([{"id": 1, "d": known}]))
     put(f"in/day={name}/a.{kind}", {"id": 2})

@@ -675,6 +675,7 @@ def test_deviation_of_large_values_keeps_its_digits() -> None:
 
 
 @pytest.mark.parametrize("groups", [3, 300, 10**9])
+@pytest.mark.ci_cases("3", "1000000000")
 def test_groups_are_right_however_rarely_keys_repeat(groups: int) -> None:
     chance = random.Random(0)
     rows = [{"a": (key := chance.randrange(groups) << 8), "b": -key, "c": key, "x": n % 997} for n in range(9_000)]

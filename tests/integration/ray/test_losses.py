@@ -154,27 +154,6 @@ def test_master_that_outlives_its_node_is_fenced(cluster: RayCluster, nodes: Nod
     cluster.submit().check()
 
 
-def test_two_nodes_with_notice_are_vacated_before_their_deadline(cluster: RayCluster, nodes: Nodes) -> None:
-    """They hold the leader and a quorum, so the cluster would end with them."""
-    run = cluster.submit("map")
-    run.wait_at("map", 2)
-    cluster.run("masters", "transfer", "0")
-    leaving = {cluster.actor(f"master-{number}")["node"] for number in (0, 1)}
-    before = cluster.members()
-    for node in leaving:
-        nodes.drain(node, seconds=150)
-    assert set(cluster.status()["ray"]["draining_nodes"]) == leaving
-
-    def are_replaced() -> bool:
-        return {before[0], before[1]}.isdisjoint(master.member for master in cluster.info().masters)
-
-    wait_until(are_replaced, timeout_s=140, what="two new masters")
-    for node in leaving:
-        nodes.remove(node)
-    run.gate.open("map")
-    run.check()
-
-
 @pytest.mark.extended
 def test_down_stops_everything_and_up_resumes(cluster: RayCluster, nodes: Nodes) -> None:
     """Nothing keeps running and no state is lost: each master is placed on the node that stores its directory."""
@@ -194,6 +173,28 @@ def test_down_stops_everything_and_up_resumes(cluster: RayCluster, nodes: Nodes)
     cluster.up()
     assert cluster.members() == members
     assert cluster.run("jobs").stdout == jobs
+
+
+@pytest.mark.extended
+def test_two_nodes_with_notice_are_vacated_before_their_deadline(cluster: RayCluster, nodes: Nodes) -> None:
+    """They hold the leader and a quorum, so the cluster would end with them."""
+    run = cluster.submit("map")
+    run.wait_at("map", 2)
+    cluster.run("masters", "transfer", "0")
+    leaving = {cluster.actor(f"master-{number}")["node"] for number in (0, 1)}
+    before = cluster.members()
+    for node in leaving:
+        nodes.drain(node, seconds=150)
+    assert set(cluster.status()["ray"]["draining_nodes"]) == leaving
+
+    def are_replaced() -> bool:
+        return {before[0], before[1]}.isdisjoint(master.member for master in cluster.info().masters)
+
+    wait_until(are_replaced, timeout_s=140, what="two new masters")
+    for node in leaving:
+        nodes.remove(node)
+    run.gate.open("map")
+    run.check()
 
 
 def test_job_survives_loss_of_ray_head(cluster: RayCluster, nodes: Nodes) -> None:

@@ -250,6 +250,7 @@ def test_database_equals_the_model_after_each_night(
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.extended
 def test_documented_pipeline_loads_real_flights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SSL_CERT_FILE")  # See tests/conftest.py.
     with postgres() as server:

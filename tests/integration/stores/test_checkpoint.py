@@ -30,6 +30,7 @@ job = jr.Job(map=parse)
         pytest.param("azurite_server", "abfs", True, marks=pytest.mark.extended),
     ],
 )
+@pytest.mark.extended
 def test_map_only_job_on_a_store_resumes(
     request: pytest.FixtureRequest, tmp_path: Path, server: str, scheme: str, uses_checkpoint: bool
 ) -> None:

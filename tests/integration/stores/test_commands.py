@@ -117,6 +117,7 @@ job = Job(map=copy)
 """
 
 
+@pytest.mark.extended
 def test_next_run_deletes_staged_files_of_killed_run(
     shell: Shell, store: ObjectStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -141,6 +142,7 @@ def test_next_run_deletes_staged_files_of_killed_run(
     assert "jobrunner gc" not in said
 
 
+@pytest.mark.extended
 def test_named_outputs_are_committed_verified_and_replaced(store: ObjectStore, shell: Shell, tmp_path: Path) -> None:
     url = "s3://test/commands/named"
     sales_job(tmp_path / "in").run(output=url, masters=1, reducers=1)

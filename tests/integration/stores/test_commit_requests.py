@@ -44,6 +44,7 @@ def count(requests: list[str], pattern: str) -> int:
 
 
 @pytest.mark.parametrize(("commit", "for_each_file"), [("multipart", 3), ("manifest", 1)])
+@pytest.mark.ci_cases("multipart-*")
 def test_requests_of_a_partitioned_output(proxy: Proxy, url: str, commit: str, for_each_file: int) -> None:
     sales = jr.from_arrow(SALES)
     sales.write_parquet(f"{url}-first", inline=True)
@@ -57,6 +58,7 @@ def test_requests_of_a_partitioned_output(proxy: Proxy, url: str, commit: str, f
     assert len(list(jr.open_output(url))) == DAYS
 
 
+@pytest.mark.extended
 def test_small_copy_writes_one_file_to_each_partition(proxy: Proxy, url: str, tmp_path: Path) -> None:
     for name in "ab":
         pq.write_table(SALES, tmp_path / f"{name}.parquet")
@@ -86,6 +88,7 @@ def test_unchanged_table_is_not_searched_for_the_mark(proxy: Proxy, url: str) ->
     assert count(requests, r"^GET .*_delta_log/0+\.json") <= 4  # Each load reads it twice.
 
 
+@pytest.mark.extended
 def test_iceberg_metadata_is_loaded_once_to_plan(proxy: Proxy, url: str, tmp_path: Path) -> None:
     catalog = {"uri": f"sqlite:///{tmp_path}/catalog.db", "warehouse": url}
     jr.from_arrow(SALES).write_iceberg("shop.sales", catalog=catalog, inline=True)
@@ -96,6 +99,7 @@ def test_iceberg_metadata_is_loaded_once_to_plan(proxy: Proxy, url: str, tmp_pat
     assert count(requests[:submitted], "^GET .*metadata.json") == 1
 
 
+@pytest.mark.extended
 def test_run_waits_for_a_slow_cleanup(proxy: Proxy, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     held = proxy.hold(lambda request: request.command == "DELETE" and request.path.endswith("STAGE.json"))
 

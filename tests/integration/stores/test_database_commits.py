@@ -93,6 +93,7 @@ def wake(process: subprocess.Popen[bytes]) -> int:
 
 
 @pytest.mark.parametrize("point", PUBLISHING)
+@pytest.mark.ci_cases("*.inserting", "*.after")
 def test_killed_publisher_is_finished_by_another(db: Db, point: str) -> None:
     run_job(db.plan(1))
     plan = db.plan(2, "append")
@@ -105,6 +106,7 @@ def test_killed_publisher_is_finished_by_another(db: Db, point: str) -> None:
     assert db.lines() == whole(1) + whole(2) and db.leftovers() == []
 
 
+@pytest.mark.ci_cases("postgresql")
 def test_merge_survives_a_kill_at_each_step(db: Db) -> None:
     before = [(1, "old"), (2, "old")]
     db.run("CREATE TABLE t (id bigint PRIMARY KEY, note text)", "INSERT INTO t VALUES (1, 'old'), (2, 'old')")
@@ -127,7 +129,7 @@ def test_merge_survives_a_kill_at_each_step(db: Db) -> None:
 @only_postgresql
 @pytest.mark.parametrize("point", LOCKING)
 @pytest.mark.parametrize("successor", ["publish", "retract"])
-@pytest.mark.ci_cases("*.before-*")
+@pytest.mark.ci_cases("retract-*.before-*")
 def test_paused_publisher_loses_its_transaction(db: Db, point: str, successor: str) -> None:
     """It wakes after a later job has added rows, which it would delete."""
     run_job(db.plan(1))
@@ -350,6 +352,7 @@ print(sum(stage.reused for stage in result.status.stages))
 
 
 @only_postgresql
+@pytest.mark.extended
 def test_run_that_is_killed_as_a_whole_is_cleaned_up_and_resumed(db: Db, tmp_path: Path) -> None:
     faults = Faults(tmp_path / "faults")
     faults.arm("database.publish.before", "pause")
@@ -366,6 +369,7 @@ def test_run_that_is_killed_as_a_whole_is_cleaned_up_and_resumed(db: Db, tmp_pat
     assert db.run("SELECT n FROM t") == [(n,) for n in range(100)] and db.leftovers() == []
 
 
+@pytest.mark.ci_cases("sqlite")
 def test_recover_and_gc_remove_what_lost_clusters_left(db: Db) -> None:
     committed = db.plan(1)
     Committer(committed).publish(prepare(committed))
@@ -397,6 +401,7 @@ def _submit(field: Testbed, db: Db, table: str = "t") -> jr.JobHandle:
     return field.cluster.client.submit(job, items=range(10), mappers=2, output=table)
 
 
+@pytest.mark.ci_cases("postgresql")
 def test_two_jobs_survive_a_kill_at_every_step(cluster: Testbed, db: Db) -> None:
     field = cluster.ready(workers=2)
     points = ["database.attempt.written", "database.publish.inserting", "database.publish.after"]
@@ -411,6 +416,7 @@ def test_two_jobs_survive_a_kill_at_every_step(cluster: Testbed, db: Db) -> None
 
 
 @only_postgresql
+@pytest.mark.extended
 def test_job_goes_on_without_a_worker_that_is_paused_in_its_transaction(cluster: Testbed, db: Db) -> None:
     field = cluster.ready(workers=2)
     field.faults.arm("database.publish.before", "pause")

@@ -46,6 +46,7 @@ def wait_for_copies(replica: Db) -> None:
 
 
 @pytest.mark.parametrize("scope", ["ALL TABLES", "TABLES IN SCHEMA public"])
+@pytest.mark.ci_cases("ALL TABLES")
 def test_refusal_has_the_statement_that_keeps_the_subscriber_running(db: Db, server: Postgres, scope: str) -> None:
     replica = Db(server.new_database())
     for one in (replica, db):

@@ -127,6 +127,7 @@ def test_sequence_is_ordered_by_value(db: Db, declared: str, stored: str, new: l
     assert db.run("SELECT n FROM t") == [(2,)]
 
 
+@pytest.mark.ci_cases("sqlite")
 def test_doubtful_merge_changes_nothing(db: Db) -> None:
     db.run("CREATE TABLE t (id integer PRIMARY KEY, seq int, n int)", "CREATE UNIQUE INDEX few ON t (n) WHERE n > 9")
     twice = {"id": [1, 1], "seq": [5, 5]}
@@ -178,6 +179,7 @@ def test_missing_privilege_is_refused_early(db: Db) -> None:
 
 @only_postgresql
 @pytest.mark.parametrize(("kind", "precision"), [("public.vector", np.float32), ("extra.halfvec", np.float16)])
+@pytest.mark.ci_cases("public.*")
 def test_pgvector_columns_are_lists_of_floats(db: Db, kind: str, precision: Any) -> None:
     if not db.run("SELECT 1 FROM pg_available_extensions WHERE name = 'vector'"):
         pytest.skip("pgvector is not installed")
@@ -282,6 +284,7 @@ def test_keys_are_compared_in_the_collation_of_the_index(db: Db) -> None:
     assert merge(db, {"id": ["b"], "gone": [True]}, delete_if="gone") == (0, 0, 1)
 
 
+@pytest.mark.ci_cases("sqlite")
 def test_advice_of_each_error_leads_to_the_right_table(db: Db) -> None:
     db.run("CREATE TABLE t (id int, seq int)")
     new = jr.from_items([{"id": 1, "seq": 5, "n": 1}, {"id": 1, "seq": 5, "n": 2}, {"id": None, "seq": 5, "n": 3}])

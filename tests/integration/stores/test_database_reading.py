@@ -227,7 +227,8 @@ def test_column_without_a_span_has_one_range(url, values):
     assert rows_by_range(url, tasks=4, change=lambda: None) == [list(range(1, len(values) + 1))]
 
 
-def test_filters_in_sql_lose_no_row(url):
+@pytest.mark.parametrize("columns", ["fspz", pytest.param("ingdmeub", marks=pytest.mark.extended)])
+def test_filters_in_sql_lose_no_row(url, columns):
     execute(
         url,
         rf"""
@@ -249,7 +250,8 @@ def test_filters_in_sql_lose_no_row(url):
     instants = [datetime(2026, 1, 1, tzinfo=UTC), datetime(2026, 1, 1, 20, tzinfo=timezone(timedelta(hours=20)))]
     constants = {"i": numbers, "n": numbers, "f": numbers, "g": numbers, "d": moments, "m": moments, "z": instants}
     constants |= {"s": ["a", "it's \\", "\0"], "p": ["a  ", "a"], "e": ["sad", "none"], "u": [ID, "x"], "b": [True]}
-    assert check_filters(url, {**constants, "j": ["1"]}) == set(constants)
+    chosen = {column: constants[column] for column in columns}
+    assert check_filters(url, {**chosen, "j": ["1"]}) == set(chosen)
 
 
 def test_only_needed_columns_and_rows_are_computed(url):
@@ -303,6 +305,7 @@ def run_command(*arguments):
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.extended
 def test_head_stops_an_endless_query_without_slow_imports(url):
     columns = "generate_series(7, 100000000000) AS i, 1.5 AS n, now() AS z, ARRAY['a'] AS a, gen_random_uuid() AS u"
     done = run_command("head", "query", "-n", "2", "--format", f"database:url={url},query=SELECT {columns}")

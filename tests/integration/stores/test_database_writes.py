@@ -237,6 +237,7 @@ def test_impossible_column_name_is_refused_before_any_work(db: Db) -> None:
         write_table(db, pa.table([[1], [2]], names=names))
 
 
+@pytest.mark.ci_cases("sqlite")
 def test_large_part_keeps_its_order(db: Db) -> None:
     """It has several blocks and chunks."""
     generator = random.Random(1)
@@ -304,6 +305,7 @@ def test_overwrite_fails_if_old_rows_stay(db: Db) -> None:
     assert db.run("SELECT * FROM t") == [(1,)] and db.leftovers() == []
 
 
+@pytest.mark.ci_cases("sqlite")
 def test_job_without_rows(db: Db) -> None:
     with pytest.raises(TaskError, match="no rows, so the columns of the new table are unknown"):
         jr.from_items([1]).flat_map(lambda item: []).write_database(db.url, "t", inline=True)
@@ -316,6 +318,7 @@ def test_job_without_rows(db: Db) -> None:
     assert db.run("SELECT * FROM t") == [] and db.leftovers() == []
 
 
+@pytest.mark.ci_cases("sqlite")
 def test_job_overwrites_the_table_that_it_reads(db: Db) -> None:
     write(db, [{"n": number} for number in range(1_000)])
     rows = jr.read_database(db.url, table="t", partition_on="n").filter(jr.col("n") >= 10)
@@ -323,6 +326,7 @@ def test_job_overwrites_the_table_that_it_reads(db: Db) -> None:
     assert db.run("SELECT count(*), min(n) FROM t") == [(990, 10)] and db.leftovers() == []
 
 
+@pytest.mark.ci_cases("sqlite")
 def test_repeated_job_changes_nothing(db: Db) -> None:
     first = write(db, [{"n": 1}], "error", job_id="monday").report
     write(db, [{"n": 2}], job_id="tuesday")
@@ -397,6 +401,7 @@ def test_role_needs_rights_only_in_the_schema_of_its_table(db: Db) -> None:
 
 
 @only_postgresql
+@pytest.mark.extended
 def test_writing_imports_no_slow_library(db: Db, tmp_path: Path) -> None:
     cases = [case for case in POSTGRESQL_TYPES if case[1]]
     pq.write_table(

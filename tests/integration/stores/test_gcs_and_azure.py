@@ -65,7 +65,7 @@ def test_killed_steps_are_finished_by_other_processes(torn: StoreTestbed, points
     assert {word: int(count) for word, count in open_output(status.output)} == torn.text.counts
 
 
-@pytest.mark.ci_cases("gcs", "fake-gcs")
+@pytest.mark.ci_cases("fake-gcs")
 def test_output_is_replaced_or_rejected_before_any_work(torn: StoreTestbed) -> None:
     """A store without conditional overwrites could lose another job's output."""
     path = torn.new_output()
@@ -81,7 +81,7 @@ def test_output_is_replaced_or_rejected_before_any_work(torn: StoreTestbed) -> N
     torn.check_output(status)
 
 
-@pytest.mark.ci_cases("gcs", "azurite")
+@pytest.mark.extended
 def test_stale_publisher_changes_nothing(torn: StoreTestbed) -> None:
     """A paused machine resumes just before its final request."""
     path = torn.new_output()

@@ -64,7 +64,7 @@ def paused_at(points: Path, name: str) -> int:
 
 
 @pytest.mark.parametrize("kind", ["directory", "multipart", "manifest"])
-@pytest.mark.ci_cases("directory", "multipart")
+@pytest.mark.ci_cases("directory")
 def test_globs_find_no_unfinished_or_replaced_part(
     kind: str,
     cluster: LocalCluster,

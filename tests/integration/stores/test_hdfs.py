@@ -112,6 +112,7 @@ def test_rename_results_are_determined_by_their_effect(tree: FileTree, kind: str
     assert tree.list("/r") == ["b", "c"]
 
 
+@pytest.mark.ci_cases("hdfs", "fake*", "httpfs")
 def test_full_commit_protocol_works(tree: FileTree, kind: str) -> None:
     """Publication is atomic, attempts run once, and stale steps have no effect."""
     commit = commit_on(tree, kind, 1)

@@ -96,6 +96,7 @@ def site(
 
 
 @pytest.mark.parametrize("site", EVERYWHERE, indirect=True)
+@pytest.mark.ci_cases("*-disk")
 def test_each_file_is_loaded_once(site: Site) -> None:
     assert site.load() == "nothing new"
     assert site.write(site.source("*.json")) == "nothing new"
@@ -200,6 +201,7 @@ def test_recover_commits_record_with_rows(site: Site) -> None:
     [("delta-disk", False), ("delta-s3", True), ("iceberg-disk", False), ("iceberg-disk", True)],
     indirect=["site"],
 )
+@pytest.mark.ci_cases("delta-disk-*", "iceberg-disk-True")
 def test_racing_runs_conflict_only_on_same_file(site: Site, has_table: bool) -> None:
     """All three have checked the same version of the table."""
     site.deliver(0)
@@ -358,6 +360,7 @@ def test_files_without_rows_are_recorded_and_old_ones_stay_closed(site: Site) ->
 
 @pytest.mark.parametrize("options", [{"mode": "append"}, {"mode": "merge", "on": "n", "schema_mode": "merge"}])
 @pytest.mark.parametrize("site", ON_DISK, indirect=True)
+@pytest.mark.ci_cases("delta-disk-options0", "iceberg-disk-options1")
 def test_first_files_without_rows_wait_for_table(
     site: Site, options: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -418,6 +421,7 @@ def test_record_is_committed_with_new_columns_and_key(site: Site) -> None:
 
 
 @pytest.mark.parametrize("site", ON_DISK, indirect=True)
+@pytest.mark.ci_cases("delta-disk")
 def test_merge_records_files_even_if_they_change_nothing(site: Site) -> None:
     format = site.lake.format(mode="merge", on="n", sequence_by="at")
     rows = jr.read_csv(site.landing, incremental=True)

@@ -84,6 +84,7 @@ def test_maps_run_on_datanodes_of_their_blocks(cluster: LocalCluster, tmp_path: 
         assert run(cluster, f"{url}/in", tmp_path / "out") == (wanted, 4)
 
 
+@pytest.mark.extended
 def test_collect_asks_for_an_output_if_no_worker_sees_the_temporary_directory(
     disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

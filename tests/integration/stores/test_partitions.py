@@ -36,7 +36,7 @@ def convert(line: str) -> Iterator[dict[str, Any]]:
     yield ROWS[int(line)]
 
 
-@pytest.mark.ci_cases("s3", "gs")
+@pytest.mark.ci_cases("gs")
 def test_partitions_and_named_outputs(root: str, tmp_path: Path) -> None:
     formats: dict[str, Any] = {"outputs": {"copies": jr.JsonLines(partition_by="day")}}
     job, url = jr.Job(map=convert, output_format=jr.Parquet(partition_by=["day", "shop"]), **formats), f"{root}/out"
@@ -65,7 +65,7 @@ def test_partitions_and_named_outputs(root: str, tmp_path: Path) -> None:
     assert committer_at(url).verify(url).problems == []
 
 
-@pytest.mark.ci_cases("s3", "gs")
+@pytest.mark.ci_cases("gs")
 def test_several_files_for_a_part_and_none_without_columns(root: str, tmp_path: Path) -> None:
     rows = [{"n": n, "wide": "x" * 70_000} for n in range(3)]
     job = jr.Job(map=lambda line: rows, output_format=jr.Parquet(max_file_bytes=1 << 16))

@@ -121,6 +121,7 @@ def test_inputs_match_as_on_disk_and_list_only_what_they_need(lake: Lake, tmp_pa
         assert all(open_input(file).read() == b"tea" for file in remote)
 
 
+@pytest.mark.extended
 def test_large_directory_is_searched_for_markers_without_listing_it(lake: Lake) -> None:
     lake.put({f"{number:03}.txt": b"tea" for number in range(300)} | {"_delta_log/0.json": b"{}"})
     requests: list[str] = []
@@ -172,12 +173,14 @@ def test_store_of_a_table_is_probed_at_length_only_once(lake: Lake) -> None:
     ],
     ids=["json", "csv", "parquet", "files"],
 )
+@pytest.mark.ci_cases("json", "parquet")
 def test_small_file_costs_a_task_one_request(lake: Lake, read: Any, name: str, data: bytes, planning_max: int) -> None:
     lake.put({f"{number}.{name}": data for number in range(100)})
     assert len(read(lake.url).collect(**INLINE)) == 100
     assert len(lake.reads) <= 100 + planning_max
 
 
+@pytest.mark.extended
 def test_small_query_fetches_each_file_once_although_connections_break(lake: Lake) -> None:
     lake.put({f"{number}.parquet": parquet({"n": [number]}) for number in range(200)})
     total = jr.read_parquet(lake.url).aggregate(n=jr.Sum("n"))
@@ -198,6 +201,7 @@ def test_files_are_requested_ahead_but_only_if_the_function_reads(lake: Lake) ->
 
 
 @pytest.mark.parametrize("kind", ["parquet", "delta"])
+@pytest.mark.ci_cases("parquet")
 def test_only_the_needed_column_chunks_are_fetched(lake: Lake, kind: str) -> None:
     numbers = np.random.default_rng(1)
     columns = {f"c{number}": numbers.integers(1 << 40, size=40_000) for number in range(20)}
@@ -212,6 +216,7 @@ def test_only_the_needed_column_chunks_are_fetched(lake: Lake, kind: str) -> Non
     assert (traffic.counts() - before)[READ_BYTES] < 2 * 8 * 40_000 + 200_000
 
 
+@pytest.mark.extended
 def test_only_the_needed_streams_of_orc_are_fetched(lake: Lake) -> None:
     columns = {f"c{number}": np.random.default_rng(number).integers(1 << 60, size=300_000) for number in range(8)}
     pyarrow.orc.write_table(pa.table(columns), file := io.BytesIO())
@@ -487,6 +492,7 @@ def test_empty_folder_is_a_free_output(moto_server: StoreServer, monkeypatch: py
         assert list(jr.open_output(f"s3://{path}")) == [{"n": 1}]
 
 
+@pytest.mark.extended
 def test_refused_log_entry_fails_the_job(lake: Lake) -> None:
     def is_entry(request: Handler) -> bool:
         return request.command == "PUT" and "_delta_log" in request.path

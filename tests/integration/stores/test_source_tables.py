@@ -103,6 +103,7 @@ def test_later_runs_open_only_appended_files(chain: Chain) -> None:
     assert chain.clean.rows()[2:] == [{"n": 3, "day": "mon", "shop": None}, {"n": 4, "day": "tue", "shop": "Oslo"}]
 
 
+@pytest.mark.ci_cases("delta")
 def test_job_with_a_map_function_reads_only_new_rows(chain: Chain) -> None:
     chain.append(3)
     job = jr.Job(map=lambda row: [row], input_format=chain.raw.format(), output_format=jr.Delta(mode="append"))
@@ -241,6 +242,7 @@ def test_of_two_runs_with_the_same_rows_one_commits(chain: Chain, tmp_path: Path
     assert chain.load() == other.load() == [1, 1, 2, 2, 3]
 
 
+@pytest.mark.ci_cases("delta")
 def test_tables_and_files_share_one_record(chain: Chain, tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("n,day\n7,sun\n")
     both = chain.source().union(jr.read_csv(tmp_path / "*.csv", incremental=True))
@@ -249,6 +251,7 @@ def test_tables_and_files_share_one_record(chain: Chain, tmp_path: Path) -> None
     assert chain.write(both) == chain.write(both) == [1, 2, 3, 7]
 
 
+@pytest.mark.ci_cases("delta")
 def test_only_a_whole_table_can_be_joined(chain: Chain, tmp_path: Path) -> None:
     chain.append(3)
     with pytest.raises(SpecError, match="different incremental sources"):
@@ -304,6 +307,7 @@ def test_rollback_of_unread_commits_does_not_stop_the_reader(chain: Chain, kept:
     assert chain.load() == [1, 2, *[3] * kept, 4]
 
 
+@pytest.mark.ci_cases("delta")
 def test_restored_destination_warns(chain: Chain, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     chain.clean = Lake(chain.raw.kind, tmp_path, table="copy")
 
@@ -323,6 +327,7 @@ def test_restored_destination_warns(chain: Chain, tmp_path: Path, caplog: pytest
     assert load("overwrite") == load() == [1, 2, 3] and "was restored" not in caplog.text
 
 
+@pytest.mark.ci_cases("delta")
 def test_quiet_run_leaves_a_newer_record_and_its_key(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
     chain.append(3)
     chain.load()
@@ -338,6 +343,7 @@ def test_quiet_run_leaves_a_newer_record_and_its_key(chain: Chain, monkeypatch: 
     assert chain.write(chain.source(), job_id="night") == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.ci_cases("delta")
 def test_merging_load_starts_again(chain: Chain, tmp_path: Path) -> None:
     chain.clean = Lake(chain.raw.kind, tmp_path, table="latest")
 
@@ -355,6 +361,7 @@ def test_merging_load_starts_again(chain: Chain, tmp_path: Path) -> None:
     assert load("merge") == [2, 4]
 
 
+@pytest.mark.ci_cases("delta")
 def test_join_does_not_take_earlier_rows_for_missing(chain: Chain) -> None:
     chain.append(3)
     new = chain.source()

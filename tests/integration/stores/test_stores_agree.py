@@ -143,6 +143,7 @@ def test_probe_detects_capabilities_and_cleans_up(store: ObjectStore, path: str)
     assert store.list_files(path) == []
 
 
+@pytest.mark.ci_cases("fake*", "seaweed", "gcs", "azurite", "memory")
 def test_successive_jobs_commit_to_same_output(store: ObjectStore, path: str) -> None:
     """Runs two full commits on each store and checks that no staging files remain."""
     can_swap = not isinstance(store, GenericStore) or store.kind == "move"
@@ -164,6 +165,7 @@ def test_successive_jobs_commit_to_same_output(store: ObjectStore, path: str) ->
 
 
 @pytest.mark.parametrize("server", ["seaweed_server", "moto_server"])
+@pytest.mark.ci_cases("seaweed_server")
 def test_inputs_are_listed_range_read_and_checked_for_changes(
     server: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:

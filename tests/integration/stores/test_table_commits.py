@@ -360,6 +360,7 @@ def test_commit_deletes_no_entry_of_the_log(lake: Lake) -> None:
     matrix(["table.publish.after", *ABORT[2:]], ci=["delta-disk after", "iceberg-disk deleted", "delta-s3 settled"]),
     indirect=["lake"],
 )
+@pytest.mark.ci_cases("*-disk-*")
 def test_next_job_deletes_the_staging_files_of_a_committed_job(
     lake: Lake, step: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -485,6 +486,7 @@ def end_of(job: TableWrite) -> RunReport:
     ),
     indirect=["lake"],
 )
+@pytest.mark.ci_cases("delta-disk-*.loaded-error", "delta-disk-*.after-append", "iceberg-disk-*.before-append")
 def test_repeat_of_killed_publisher_commits_once(lake: Lake, step: str, mode: str) -> None:
     if mode != "error":
         lake.write(OLD, partition_by=["day"])
@@ -569,6 +571,7 @@ def test_append_is_not_resumed_after_its_commit(lake: Lake) -> None:
 
 
 @pytest.mark.parametrize("lake", ["delta-s3", "iceberg-s3"], indirect=True)
+@pytest.mark.ci_cases("delta-s3")
 def test_append_that_spans_a_compaction_commits(lake: Lake) -> None:
     lake.write(OLD, partition_by=["day"])
     lake.write(NEW)

@@ -125,7 +125,7 @@ def applied_cases() -> Iterator[object]:
 
 
 @pytest.mark.parametrize(("gateway", "fault", "mode"), list(applied_cases()), indirect=["gateway"])
-@pytest.mark.ci_cases("*-append", "*-repeated-*", "*-403-overwrite")
+@pytest.mark.ci_cases("*-repeated-append", "rest-cut-append", "rest-409-append", "rest-504-append", "*-403-overwrite")
 def test_commit_that_is_answered_with_an_error_counts_once(gateway: Gateway, fault: str, mode: str) -> None:
     job = ready(gateway.lake, mode)
     injected = gateway.proxy.inject(APPLIED[fault], is_commit)
@@ -136,6 +136,7 @@ def test_commit_that_is_answered_with_an_error_counts_once(gateway: Gateway, fau
 
 @pytest.mark.parametrize("gateway", ["rest", "delta"], indirect=True)
 @pytest.mark.parametrize("fault", ["repeated", "409"])
+@pytest.mark.ci_cases("repeated-delta", "409-rest")
 def test_compaction_that_is_answered_with_an_error_adds_no_rows(gateway: Gateway, fault: str, tmp_path: Path) -> None:
     lake = gateway.lake
     copy = Lake("delta", tmp_path)
@@ -172,6 +173,7 @@ def test_table_cannot_give_the_deletions_back_to_pyiceberg(rest: Gateway) -> Non
     indirect=["gateway"],
 )
 @pytest.mark.parametrize("arrives", ["before the abort", "after the abort"])
+@pytest.mark.ci_cases("before the abort-rest-append", "after the abort-*-append")
 def test_delayed_commit_finds_its_files_or_is_fenced(gateway: Gateway, arrives: str, mode: str) -> None:
     """The job gets a conflict for each try, while its requests are still on their way."""
     lake, proxy = gateway.lake, gateway.proxy
@@ -194,6 +196,7 @@ def test_delayed_commit_finds_its_files_or_is_fenced(gateway: Gateway, arrives: 
 
 @pytest.mark.parametrize("status", [403, 504])
 @pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.ci_cases("True-403", "False-504")
 def test_files_are_kept_while_the_catalog_refuses_the_fence(rest: Gateway, status: int, is_applied: bool) -> None:
     """A definite rejection fails the job, but even that may be the answer to a copy of the request."""
     lake, proxy = rest.lake, rest.proxy
@@ -247,6 +250,7 @@ def test_manifests_are_kept_if_the_snapshot_has_expired_before_the_cleanup(rest:
 
 
 @pytest.mark.parametrize("step", ["load", "commit"])
+@pytest.mark.ci_cases("commit")
 def test_request_without_an_answer_times_out(rest: Gateway, step: str, monkeypatch: pytest.MonkeyPatch) -> None:
     job = ready(rest.lake)
     monkeypatch.setattr(catalog_requests, "TIMEOUT_S", 2.0)
@@ -268,6 +272,7 @@ def test_submitter_gives_up_on_a_catalog_that_is_down(rest: Gateway, monkeypatch
 
 
 @pytest.mark.parametrize("gateway", ["delta", "rest"], indirect=True)
+@pytest.mark.ci_cases("rest")
 def test_throttling_outlasts_the_tries_of_the_libraries(gateway: Gateway, monkeypatch: pytest.MonkeyPatch) -> None:
     options_of = delta_log._storage_options
     monkeypatch.setattr(delta_log, "_storage_options", lambda url: options_of(url) | {"max_retries": "0"})

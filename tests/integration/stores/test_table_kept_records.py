@@ -36,6 +36,7 @@ class Load:
 
 
 @pytest.mark.parametrize("lake", ["delta-disk", "iceberg-disk", "delta-s3"], indirect=True)
+@pytest.mark.ci_cases("*-disk")
 def test_table_has_kept_records_of_all_committed_jobs(lake: Lake, tmp_path: Path) -> None:
     load(lake, ["1"])
     assert kept(lake) == []
@@ -64,6 +65,7 @@ def test_table_has_kept_records_of_all_committed_jobs(lake: Lake, tmp_path: Path
     [("delta-disk", "before"), ("delta-disk", "after"), ("iceberg-disk", "before"), ("iceberg-disk", "after")],
     indirect=["lake"],
 )
+@pytest.mark.ci_cases("delta-disk-before", "iceberg-disk-after")
 def test_kept_records_appear_with_the_rows_although_publisher_dies(lake: Lake, step: str) -> None:
     load(lake, ["1", "a"])
     assert Process(Load(lake, ["2", "b"]), f"table.publish.{step}=kill").wait() == -signal.SIGKILL

@@ -44,7 +44,7 @@ def test_kill_points_cover_all_steps() -> None:
 
 
 @pytest.mark.parametrize("points", KILLED, ids=lambda points: points[0])
-@pytest.mark.ci_cases("commit.setup.after", "commit.replace.moved")
+@pytest.mark.ci_cases("commit.replace.moved")
 def test_killed_steps_are_finished_by_other_processes(torn: StoreTestbed, points: list[str]) -> None:
     """Each step must be safe to repeat from any point, or a crash would lose or duplicate output."""
     path = torn.new_output()
@@ -101,6 +101,7 @@ def is_alone(store: ObjectStore, path: str) -> bool:
     return len(store.list_files(path)) == 4 and store.uploads(path) == []
 
 
+@pytest.mark.extended
 def test_refused_publication_is_withdrawn_despite_crashes(torn: StoreTestbed) -> None:
     """A foreign _SUCCESS that appears at the output is preserved, and none of the job's files or uploads remain."""
     path = torn.new_output()

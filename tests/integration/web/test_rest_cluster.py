@@ -62,7 +62,7 @@ def described(cluster: WebCluster, file: Path) -> Path:
 
 
 @pytest.mark.parametrize(("role", "phase"), [(AccessRole.VIEW, "fuzzing"), (AccessRole.OPERATE, "coverage")])
-@pytest.mark.ci_cases("*-coverage")
+@pytest.mark.extended
 def test_responses_match_openapi_document(cluster: WebCluster, role: AccessRole, phase: str, tmp_path: Path) -> None:
     """Clients are generated from the document, so thousands of generated requests check its accuracy.
 

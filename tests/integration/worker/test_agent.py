@@ -141,6 +141,7 @@ def opens_nothing(line: str) -> Any:
         (opens_nothing, EndCause.EXCEPTION, "FileNotFoundError"),
     ],
 )
+@pytest.mark.ci_cases("raises-*", "quits-*", "exits_well-*", "segfaults-*", "no_memory-*")
 def test_user_code_failure_is_reported_with_its_cause(
     tmp_path: Path, fork_server: ForkServerHandle, function: Any, cause: EndCause, words: str
 ) -> None:

@@ -27,7 +27,7 @@ def digests_in_another_process(logs: list[list[bytes]]) -> list[str]:
     return child.stdout.decode().split()
 
 
-@with_seeds(usual=40, extended=1_000)
+@with_seeds(usual=20, extended=1_000)
 def test_replicas_agree_after_restores_and_with_another_hash_seed(seeds: range) -> None:
     logs: list[list[bytes]] = []
     expected: list[str] = []

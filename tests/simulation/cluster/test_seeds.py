@@ -86,7 +86,7 @@ def test_random_runs_keep_invariants_and_every_job_ends(seeds: range) -> None:
         assert not rare, f"rarely covered in {len(seeds)} seeds: {rare}"
 
 
-@with_seeds(usual=4, extended=12, divisor=5)
+@with_seeds(usual=2, extended=12, divisor=5)
 def test_control_plane_keeps_the_same_invariants_on_paxos(seeds: range) -> None:
     marks = play_seeds(play_control_on_paxos, seeds)
     if len(seeds) >= 12:
@@ -103,14 +103,14 @@ RARE_ON_HOSTS = (
 )
 
 
-@with_seeds(usual=5, extended=20, divisor=3)
+@with_seeds(usual=3, extended=20, divisor=3)
 def test_jobs_on_separate_hosts_end_and_lose_no_output(seeds: range) -> None:
     marks = play_seeds(play_hosts, seeds)
     if len(seeds) >= 20:
         assert not [what for what in RARE_ON_HOSTS if not marks[what]]
 
 
-@with_seeds(usual=3, extended=8, divisor=8)
+@with_seeds(usual=2, extended=8, divisor=8)
 def test_sinks_are_notified_of_every_job_end_despite_failovers(seeds: range) -> None:
     """A leader may fail between a sink's response and the log entry. Delivery must be at least once."""
     marks = play_seeds(play_notifications, seeds)

@@ -7,6 +7,7 @@ from tests.simulation.cluster.team_day import TeamDay
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(("jobs", "workers"), [(400, 5), pytest.param(2_000, 25, marks=pytest.mark.extended)])
+@pytest.mark.extended
 def test_fair_sharing_holds_over_simulated_day(jobs: int, workers: int) -> None:
     """Share drift and starvation may appear only after hours of load."""
     marks = TeamDay(1, jobs=jobs, workers=workers).run()

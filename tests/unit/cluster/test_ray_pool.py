@@ -100,6 +100,7 @@ class ElasticCluster:
 @pytest.mark.parametrize("losses", [0, 3])
 @pytest.mark.parametrize("limits", [{}, {"workers_max": 1}, {"workers_max": 2, "slots": 2}, {"idle_s": 0}])
 @pytest.mark.parametrize("maps", [ON_GPU, ResourceRequest()])
+@pytest.mark.ci_cases("maps0-*-3", "maps1-*-0")
 def test_tasks_run_in_reservations_and_all_are_returned(maps: ResourceRequest, limits: dict, losses: int) -> None:
     for seed in range(4):
         cluster = ElasticCluster(seed, **limits)

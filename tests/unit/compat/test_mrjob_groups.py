@@ -21,6 +21,7 @@ def by_key(pairs: Any) -> dict[Any, list[str]]:
 @pytest.mark.parametrize("bytes_max", [1 << 17, 1 << 27])
 @pytest.mark.parametrize("odd", [None, ("a", 2), ("a", True), ("a", 1.0), (1, 1)])
 @pytest.mark.parametrize(("ones", "keys"), [(0, KEYS), (1_024, KEYS), (20_000, KEYS), (80_000, KEYS[10:])])
+@pytest.mark.ci_cases("0-*", "1024-*", "*-None-*", "*-odd1-131072")
 def test_groups_have_the_pairs(ones: int, keys: list[str], odd: Any, bytes_max: int) -> None:
     rng = random.Random(0)
     pairs = [(key, 1) for key in rng.choices(keys * 2 + [key * 5 for key in keys[:900]], k=ones)]

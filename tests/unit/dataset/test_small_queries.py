@@ -182,7 +182,6 @@ def test_process_is_untouched_and_killed_queries_are_deleted(tmp_path: Path) -> 
     assert os.listdir(tmp_path) == ["a.csv"]
 
 
-@pytest.mark.long  # It checks more where the extras are installed.
 def test_file_that_a_script_leaves_open_is_flushed(tmp_path: Path) -> None:
     code = "import jobrunner as jr; out = open('out', 'w'); f = lambda: 0; print(jr.from_items([1]).count(), file=out)"
     subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)

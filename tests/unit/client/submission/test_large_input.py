@@ -42,6 +42,7 @@ def tasks_of(
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_100_tb_are_planned_with_default_settings_and_no_worker(tmp_path: Path) -> None:
     assert tasks_of(tmp_path, files=100, file_bytes=TB, slots=0) == [186_300, 23_284]
 

@@ -52,6 +52,7 @@ def test_every_byte_is_in_exactly_one_range_in_order(sizes: list[int], split: in
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_plan_with_million_splits_is_small() -> None:
     """The plan must fit within the masters' job size limit, and ten copies within a worker's memory."""
     splits = Splits.pack(sized_splits([2_000_000], split_bytes=2, files_max=10))

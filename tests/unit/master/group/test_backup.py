@@ -108,6 +108,7 @@ def test_event_history_records_time_of_restore() -> None:
 
 @pytest.mark.parametrize("seed", range(1, 5))
 @pytest.mark.long
+@pytest.mark.ci_cases("1")
 def test_group_can_be_restored_from_any_point_in_log(seed: int) -> None:
     """A disaster can occur at any time."""
     rng = Random(seed)
