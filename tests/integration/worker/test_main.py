@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 import socket
+import time
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
@@ -87,6 +88,7 @@ def endless(line: str) -> Any:
     Path(param("pids") + ".tmp").rename(param("pids"))
     while True:
         task().progress()
+        time.sleep(0.01)
 
 
 async def start_endless(master: FakeMaster, root: Path, *, maps: int = 1) -> list[int]:
