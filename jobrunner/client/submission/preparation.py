@@ -133,8 +133,7 @@ def prepare(
 
     `slots` returns the cluster's slot count and is called only if the plan depends on it. `one_host` means that all
     workers run on this machine. `kept` returns the cluster's finished work for a user and an output, to resume from.
-    A `target` replaces the output, which is then not accessed. With `in_place`, tasks read package data from its
-    original location.
+    A `target` replaces the output, which is then not accessed. With `in_place`, tasks read the original package data.
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """

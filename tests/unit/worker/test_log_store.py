@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.values import EndCause, LogChunk
 from jobrunner.protocol.worker import AttemptFailure, MapResult
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, StageName, Token, job_id_from_number
@@ -36,8 +36,8 @@ def test_uploaded_log_is_readable_by_another_worker(tmp_path: Path, url: str) ->
     store.keep(FAILED)
     finish(store)
     other = make_store(tmp_path / "other", url)
-    assert other.read(ATTEMPT, stream="stderr", offset=2, bytes_max=3) == (b"234", 2, 10)
-    assert other.read(ATTEMPT, stream="stderr", offset=-4, bytes_max=100) == (b"6789", 6, 10)
+    assert other.read(ATTEMPT, stream="stderr", offset=2, bytes_max=3) == LogChunk(b"234", 2, 10, "store")
+    assert other.read(ATTEMPT, stream="stderr", offset=-4, bytes_max=100) == LogChunk(b"6789", 6, 10, "store")
     assert other.read(ATTEMPT, stream="stdout", offset=0, bytes_max=100) is None
 
 
