@@ -178,7 +178,10 @@ if not TYPE_CHECKING:  # A type checker would otherwise accept any attribute.
     def __getattr__(name: str) -> object:
         if name not in _HOME:
             raise AttributeError(f"module 'jobrunner' has no attribute {name!r}")
-        value = getattr(importlib.import_module(_HOME[name]), name)
+        from jobrunner.support.system.imports import fast_imports
+
+        with fast_imports():
+            value = getattr(importlib.import_module(_HOME[name]), name)
         globals()[name] = value  # Cache it, so that later lookups bypass __getattr__.
         return value
 

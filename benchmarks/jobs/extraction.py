@@ -24,27 +24,16 @@ def generate(directory: Path, size: int) -> None:
         (directory / f"pages-{number}.jsonl").write_text("".join(lines[number::_FILES]))
 
 
-def text_of(html: str) -> str:
-    """Call trafilatura as datatrove does."""
-    import trafilatura
-
-    return trafilatura.extract(html, favor_precision=True, include_comments=False, deduplicate=False) or ""
-
-
-def extract(page: dict[str, str]) -> list[dict[str, str]]:
-    text = text_of(page["text"])
-    return [{"id": page["id"], "text": text}] if text else []
-
-
 def with_jobrunner(trial: Trial) -> None:
-    import trafilatura  # noqa: F401 - as at the top of a script
-
     import jobrunner as jr
+    from benchmarks.jobs.extractor import extract
 
     jr.read_json(trial.data).flat_map(extract, timeout=_TIMEOUT_S).write_json(trial.output)
 
 
 def _extract_file(path: Path, output: Path) -> None:
+    from benchmarks.jobs.extractor import extract
+
     with open(path) as pages, open(output / path.name, "w") as texts:
         for line in pages:
             texts.writelines(json.dumps(row) + "\n" for row in extract(json.loads(line)))
@@ -81,6 +70,8 @@ def with_daft(trial: Trial) -> None:
     @daft.cls(max_concurrency=CPUS, use_process=True)  # Threads would wait for the GIL.
     class Extractor:
         def __call__(self, html: str) -> str:
+            from benchmarks.jobs.extractor import text_of
+
             return text_of(html)
 
     pages = daft.read_json(trial.files).into_batches(16)

@@ -42,6 +42,7 @@ from jobrunner.support.settings.structs import ResumeSection, Settings
 from jobrunner.support.system import portability
 from jobrunner.support.system.files import remove_tree
 from jobrunner.support.system.gc_pause import gc_paused
+from jobrunner.support.system.imports import fast_imports
 from jobrunner.support.system.signals import signal_handler
 from jobrunner.worker.process.forkserver import ForkServerHandle, open_stdio, start_fork_server
 from jobrunner.worker.process.processes import replace_all_but, run_child
@@ -320,7 +321,7 @@ def prefork_embedded(*, forks_tasks: bool, has_workers: bool = True) -> Embedded
     fork_server = take_fork_server(forks_tasks=forks_tasks) if has_workers else None
     may_fork = forks_tasks or portability.private_bytes(os.getpid()) < _FORKED_BYTES_MAX
     if may_fork and portability.can_fork():
-        with gc_paused(freezes=False):
+        with fast_imports():
             import_for_all()
             _import_for_rpc()
             # From the second cluster on, import here so that later supervisors inherit the modules.

@@ -17,7 +17,7 @@ import msgspec
 from jobrunner.engine.shipping.loading.importing import refuse_during_import
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system import portability
-from jobrunner.support.system.gc_pause import gc_paused
+from jobrunner.support.system.imports import fast_imports
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
 _INSTALLED = ("-info", ".pth", ".egg-link")  # Each installed package has such an entry.
@@ -104,7 +104,7 @@ def take_fork_server(*, forks_tasks: bool) -> ForkServerHandle:
 def _start(forks_tasks: bool, preload: Sequence[str] = ()) -> ForkServerHandle:
     refuse_during_import()
     if forks_tasks and portability.can_fork():
-        with gc_paused(freezes=False):
+        with fast_imports():
             import_for_all()
     return start_fork_server(one_job=True, may_fork=forks_tasks, preload=preload)
 

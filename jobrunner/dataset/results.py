@@ -29,13 +29,7 @@ from jobrunner.data.storage.read_ahead import tails
 from jobrunner.data.storage.temporary import delete_temporary, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.operators import Fused, dict_rows
-from jobrunner.dataset.plan import (
-    LimitNode,
-    Node,
-    is_plain,
-    reads_of,
-    topological,
-)
+from jobrunner.dataset.plan import LimitNode, Node, ReadNode, is_plain, reads_of, topological
 from jobrunner.dataset.planning.compiler import FUSED_OPERATORS_MAX, CompiledPlan, Compiler, compile_plan
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.estimates import local_files
@@ -104,7 +98,10 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
     preload = ["jobrunner.dataset.operators", *(type(format).__module__ for format in formats if is_built_in(format))]
     urls = [node.source.urls for node in reads_of(root)]
     if any(map(may_know_columns, formats)):
-        preload += ["jobrunner.dataset.tables.dictionaries", "jobrunner.dataset.tables.joins"]
+        preload.append("jobrunner.data.formats.projection")
+        inputs = (source for node in topological(root) if not node.functions for source in node.inputs)
+        if any(isinstance(source, ReadNode) for source in inputs):
+            preload += ["jobrunner.dataset.tables.dictionaries", "jobrunner.dataset.tables.joins"]
         if any("pyarrow.parquet" in format.preload for format in formats):
             preload.append("pyarrow.parquet")
     return expecting_run(options, preload, urls=urls)

@@ -176,6 +176,23 @@ def test_submitter_imports_neither_arrow_nor_pydantic(tmp_path: Path) -> None:
     assert (tmp_path / "out/_SUCCESS").exists()
 
 
+@pytest.mark.long
+def test_program_imports_only_what_planning_needs(tmp_path: Path) -> None:
+    """Text needs no Arrow, and the footers of Parquet need none of its kernels."""
+    (tmp_path / "in.txt").write_text("a\n")
+    code = """
+import gc, os, sys, jobrunner as jr
+rows = jr.read_text("in.txt").map(lambda line: {"line": line})
+assert rows.collect(masters=1) == [{"line": "a"}]
+assert "numpy" not in sys.modules
+rows.write_parquet("table", masters=1)
+assert jr.read_parquet("table").map(lambda row: row["line"]).collect(masters=1) == ["a"]
+assert "pyarrow.compute" not in sys.modules
+assert gc.isenabled() and os.system('test -z "$OPENBLAS_THREAD_TIMEOUT"') == 0
+"""
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
+
+
 def test_single_job_fork_server_imports_only_common_modules() -> None:
     """Each module delays the first map by 10 to 70 ms. pyarrow imports the first two implicitly (see arrow.py)."""
     some = ["numpy.ma", "pyarrow.dataset", "http.client", "fsspec", "asyncio"]

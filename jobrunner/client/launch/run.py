@@ -41,6 +41,7 @@ from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.gc_pause import skip_last_collection
 from jobrunner.support.system.hash_seed import has_hash_seed
+from jobrunner.support.system.imports import fast_imports
 from jobrunner.support.system.signals import signal_handler
 
 if TYPE_CHECKING:
@@ -107,7 +108,8 @@ def run_query(
     job: "JobDefinition", given: RunOptions, is_small: "Callable[[Sequence[PlannedInput]], bool]"
 ) -> "JobResult":
     """Run a job that has no user functions: in this process if its input `is_small`, else on an embedded cluster."""
-    from jobrunner.client.launch.inline import run_planned
+    with fast_imports():
+        from jobrunner.client.launch.inline import run_planned
     from jobrunner.client.submission.preparation import prepare
     from jobrunner.protocol.host import default_slots
 
@@ -136,8 +138,9 @@ def expecting_run(
         preload = [*preload, *_S3_MODULES]
     with ExitStack() as stack:
         if not any(given.get(name) for name in EXCLUDED_OPTIONS):
-            from jobrunner.cluster.idle_cluster import keeper
-            from jobrunner.cluster.prefork import InheritedState, head_start
+            with fast_imports():
+                from jobrunner.cluster.idle_cluster import keeper
+                from jobrunner.cluster.prefork import InheritedState, head_start
 
             with exclusive():  # The workers inherit the working directory.
                 keeper.stop_if_stale()
@@ -163,7 +166,8 @@ def open_cluster(given: LaunchOptions) -> "AbstractContextManager[Client]":
 
 
 def _python_launch(job: "JobDefinition", given: RunOptions) -> Launch:
-    from jobrunner.client.submission.preparation import make_request
+    with fast_imports():
+        from jobrunner.client.submission.preparation import make_request
     from jobrunner.support.settings.loader import checked_settings
 
     connect = None
@@ -269,7 +273,8 @@ def _run_embedded(
 ) -> Outcome:
     with _signals_as_interrupts(launch), _embedded_cluster(launch, options) as (cluster, recipe):
         request = launch.load_job()
-        from jobrunner.client.launch.job_cluster import prepare_embedded, prepare_on_ray, run_built
+        with fast_imports():
+            from jobrunner.client.launch.job_cluster import prepare_embedded, prepare_on_ray, run_built
 
         if cluster.ray_workers is not None:
             built = prepare_on_ray(request, recipe.settings, cluster.ray_workers)
@@ -284,7 +289,8 @@ def _run_embedded(
 @contextmanager
 def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple[EmbeddedCluster, ClusterRecipe]]":
     """Yield the idle cluster if its configuration matches, or else a new cluster. On exit, keep it idle or stop it."""
-    from jobrunner.cluster.embedded import prefork_embedded
+    with fast_imports():
+        from jobrunner.cluster.embedded import prefork_embedded
     from jobrunner.cluster.idle_cluster import ClusterRecipe, keeper
     from jobrunner.cluster.prefork import next_inheritance
     from jobrunner.engine.functions.context import IN_TASK

@@ -19,11 +19,6 @@ import pyarrow as pa
 
 from jobrunner.data.columns.types import DIGITS_MAX, contains_type, is_float32_vector, is_list, is_tensor, map_children
 
-try:
-    from pyarrow._acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
-except ImportError:  # The private module may move between pyarrow versions.
-    from pyarrow.acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
-
 Integers = np.ndarray[Any, np.dtype[np.signedinteger[Any]]]  # Indices, offsets, lengths or counts.
 Words = np.ndarray[Any, np.dtype[np.uint64]]
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]  # A flat buffer, or a matrix with one row per value.
@@ -480,6 +475,11 @@ def aggregate(function: str, keys: pa.Array | pa.ChunkedArray, *values: pa.Array
 
     The function "count_all" takes no values, and counts the rows of each key.
     """
+    try:
+        from pyarrow._acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
+    except ImportError:  # The private module may move between pyarrow versions.
+        from pyarrow.acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
+
     names = [str(number) for number in range(len(values))]
     wanted = [([name], f"hash_{function}", None, name) for name in names] or [([], f"hash_{function}", None, "rows")]
     steps = [

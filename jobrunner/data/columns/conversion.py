@@ -6,7 +6,6 @@ from uuid import UUID
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import array_of, batch_of, cast_bytes, number_column, numbers_of, validity
 from jobrunner.data.columns.types import (
@@ -25,6 +24,7 @@ from jobrunner.data.columns.types import (
     path_below,
     plain_type,
 )
+from jobrunner.support.system.imports import pc
 
 CONVERSION_ERRORS = (ValueError, ArithmeticError, RecursionError, pa.ArrowException)
 

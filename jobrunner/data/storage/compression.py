@@ -20,11 +20,10 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, BinaryIO, TypeVar, cast
 
-import pyarrow as pa
-
 from jobrunner.data.storage.filesystem import BlockStream, read_exactly
 from jobrunner.data.storage.urls import compression_of, shown_url
 from jobrunner.support.errors import TaskError
+from jobrunner.support.system.imports import pa
 
 T = TypeVar("T")
 

@@ -6,7 +6,6 @@ from contextlib import suppress
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import Mask, array_of, stored, text_scalar
 from jobrunner.data.columns.types import DIGITS_MAX, EXACT, MOMENTS, NUMBERS, WALL_CLOCK, Family, family
@@ -29,6 +28,7 @@ from jobrunner.dataset.expressions.exact_numbers import (
     scaled_integers,
 )
 from jobrunner.dataset.expressions.times import DAY_NS, common_unit, tick_ns, ticks_of
+from jobrunner.support.system.imports import pc
 
 _OPERATORS: dict[str, Callable[[Numbers, Numbers], Numbers]] = {
     "+": operator.add,

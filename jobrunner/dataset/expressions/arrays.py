@@ -11,7 +11,6 @@ from uuid import UUID
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import (
     Mask,
@@ -27,6 +26,7 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.conversion import first_failure, in_plain_layout
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
+from jobrunner.support.system.imports import pc
 
 Numbers = npt.NDArray[Any]
 

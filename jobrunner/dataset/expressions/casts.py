@@ -12,7 +12,6 @@ from functools import partial, reduce
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import array_of, cast_bytes, python_values, text_column, validity
 from jobrunner.data.columns.conversion import conform, with_child_arrays
@@ -45,6 +44,7 @@ from jobrunner.dataset.expressions.parsing import parse_timestamps, to_date
 from jobrunner.dataset.expressions.text import all_match
 from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, in_ticks, tick_ns
 from jobrunner.dataset.expressions.zones import zone_named
+from jobrunner.support.system.imports import pc
 
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
 _EXACT_DIGITS = {16: 3, 32: 6, 64: 15}  # The number of decimal digits that a float preserves, by bit width.

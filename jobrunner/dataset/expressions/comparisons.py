@@ -11,7 +11,6 @@ from typing import Any
 import msgspec
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import array_of, stored, validity
 from jobrunner.data.columns.rows import column_of
@@ -32,6 +31,7 @@ from jobrunner.dataset.expressions.exact_numbers import (
     unit_range,
 )
 from jobrunner.dataset.expressions.times import tick_ns
+from jobrunner.support.system.imports import pc
 
 _ARROW = {"==": "equal", "!=": "not_equal", "<": "less", "<=": "less_equal", ">": "greater", ">=": "greater_equal"}
 _PYTHON: dict[str, Callable[[Any, Any], Any]] = {

@@ -12,7 +12,6 @@ from typing import Any, TypeVar
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import NoPythonValue, array_of, number_column, python_values
 from jobrunner.data.columns.conversion import as_list
@@ -48,6 +47,7 @@ from jobrunner.dataset.expressions.tree import (
 from jobrunner.engine.functions.context import OutsideTask, dismiss, fail_provisionally
 from jobrunner.engine.functions.user_function import UserFunction, prepare_callable
 from jobrunner.support.error_text import first_few
+from jobrunner.support.system.imports import pc
 
 __all__ = ["Evaluator", "ExpressionError", "RowError", "result_type", "to_float64"]
 
@@ -91,8 +91,8 @@ _ON_ARRAYS: dict[str, Callable[..., pa.Array]] = {
     "&": lambda left, right, closed=None: comparisons.both(left, right),
     "|": comparisons.either,
     "~": comparisons.invert,
-    "is_null": pc.is_null,
-    "is_not_null": pc.is_valid,
+    "is_null": lambda values: values.is_null(),
+    "is_not_null": lambda values: values.is_valid(),
     "cast": casts.cast,
     "hash": hashing.stable_hash,
     "str.contains": text.contains,

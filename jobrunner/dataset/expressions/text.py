@@ -6,12 +6,12 @@ from functools import lru_cache
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import array_of, number_column, python_values, text_column, text_scalar
 from jobrunner.data.columns.types import Family, family
 from jobrunner.dataset.expressions.arrays import convert_rows, is_true
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
+from jobrunner.support.system.imports import pc
 
 # The characters that Python's `str.strip` removes.
 _WHITE_SPACE = (

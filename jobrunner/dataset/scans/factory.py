@@ -29,7 +29,7 @@ from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.gc_pause import gc_paused
+from jobrunner.support.system.imports import fast_imports
 
 
 def open_scan(
@@ -50,7 +50,7 @@ def open_scan(
     format = input_format(source.format)
     if not may_know_columns(format):
         return None
-    with gc_paused(freezes=False):
+    with fast_imports():
         from jobrunner.dataset.scans import files, splits  # Lazy, because they import pyarrow.
 
     urls = parse_urls("input", source.urls)

@@ -4,7 +4,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import (
     BATCH_ROWS,
@@ -21,6 +20,7 @@ from jobrunner.data.columns.types import contains_type, without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.dataset.origins import derived, read_ahead, sliced
 from jobrunner.engine.functions.context import StoredBatches, task
+from jobrunner.support.system.imports import pc
 
 Columns = dict[str, pa.Array]
 

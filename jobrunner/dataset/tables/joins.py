@@ -15,7 +15,6 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import (
     BATCH_ROWS,
@@ -51,6 +50,7 @@ from jobrunner.dataset.tables.batches import (
 from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, broadcast, bucket_count, spill_buckets
 from jobrunner.dataset.tables.keys import Codes, comparable, fingerprints, scattered, stable_order
 from jobrunner.engine.functions.context import StoredBatches, task
+from jobrunner.support.system.imports import pc
 
 _MISSING = -1
 _PROBE_STEPS = 3

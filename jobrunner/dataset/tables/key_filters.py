@@ -14,7 +14,6 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import Integers, Mask, Words, batch_of, number_column, numbers_of
 from jobrunner.data.columns.conversion import conform
@@ -27,6 +26,7 @@ from jobrunner.dataset.tables.keys import fingerprints, scattered
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.shuffle.kernels.partition import mix
 from jobrunner.support.spec.file_counts import FILTERED
+from jobrunner.support.system.imports import pc
 
 KEYS_MAX = 1 << 24
 _FILTER_BYTES_MAX = 32 << 20

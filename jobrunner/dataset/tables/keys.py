@@ -15,7 +15,6 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import (
     Integers,
@@ -33,6 +32,7 @@ from jobrunner.dataset.keys import as_shuffle_key
 from jobrunner.dataset.tables.batches import BYTE_STRINGS, concatenated, flattened, selected, take
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
+from jobrunner.support.system.imports import pc
 
 _CODES_MAX = 1 << 32  # The largest range of codes for one column. Multiplied by the row count, it must fit in 63 bits.
 _INT64_MAX = (1 << 63) - 1

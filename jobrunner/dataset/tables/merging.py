@@ -20,7 +20,6 @@ from operator import itemgetter
 import msgspec
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns import rows as row_values
 from jobrunner.data.columns.arrow import (
@@ -74,6 +73,7 @@ from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.column_types import ColumnType
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX
 from jobrunner.support.spec.file_counts import DELETED, INSERTED, MERGED, UPDATED
+from jobrunner.support.system.imports import pc
 
 _DELETES = f"{HIDDEN}deletes"  # A new row's `delete_if`, without nulls.
 _SEQUENCE = f"{HIDDEN}sequence"  # A new or an old row's `sequence_by`, with null for NaN.

@@ -21,7 +21,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import Integers, number_column, numbers_of
 from jobrunner.dataset.operators import Group, OnBatches, Operator, dict_rows, small_batches
@@ -44,6 +43,7 @@ from jobrunner.engine.functions.timing import as_input
 from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, task_keys
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.engine.shuffle.kernels.groups import read_once
+from jobrunner.support.system.imports import pc
 
 Floats = npt.NDArray[np.float64]
 

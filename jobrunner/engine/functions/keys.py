@@ -39,7 +39,6 @@ from uuid import UUID
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import (
     Bytes,
@@ -52,6 +51,7 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import TaskError
+from jobrunner.support.system.imports import pc
 
 DECODABLE = frozenset({NoneType, int, str, bytes})
 

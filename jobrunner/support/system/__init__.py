@@ -7,5 +7,5 @@ directory_watch detects that a daemon's directory was deleted or replaced
 signals         signal handlers for one block
 clock           a replaceable clock
 forker          forks children for a process that has started threads
-event_loop, gc_pause, gc_freezing, hash_seed: the setup of a process
+event_loop, gc_pause, gc_freezing, hash_seed, imports: the setup of a process
 """

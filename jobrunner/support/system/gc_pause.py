@@ -15,7 +15,8 @@ def gc_paused(*, freezes: bool = True) -> Iterator[None]:
     copy-on-write. Never freeze in the user's process, where frozen cycles would leak until exit.
     """
     was_enabled = gc.isenabled()
-    gc.disable()
+    if was_enabled:  # Otherwise another thread may have paused it, and may already have enabled it again.
+        gc.disable()
     try:
         yield
     finally:

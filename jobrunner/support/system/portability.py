@@ -134,8 +134,9 @@ def _python_command(main: Callable[[], None]) -> list[str]:
     pickler = pickle.Pickler(data)
     pickler.dispatch_table = {socket.socket: pass_socket}
     pickler.dump(main)
-    code = f"import sys; sys.path[:] = {list(map(str, sys.path))!a}; import pickle, {__name__}; "
-    return [sys.executable, "-P", "-c", f"{code}pickle.loads({data.getvalue()!r})()"]
+    setup = f"import gc, sys; gc.disable(); sys.path[:] = {list(map(str, sys.path))!a}; import pickle, {__name__}"
+    start = f"main = pickle.loads({data.getvalue()!r}); gc.freeze(); gc.enable(); main()"
+    return [sys.executable, "-P", "-c", f"{setup}; {start}"]
 
 
 def _inherit_socket(fd: int) -> socket.socket:

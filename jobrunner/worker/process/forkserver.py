@@ -41,6 +41,7 @@ from jobrunner.worker.resources import MEMORY_SIGNAL
 if TYPE_CHECKING:
     from jobrunner.engine.runtime.job_code import JobCode
 
+JOB_MODULES = ("jobrunner.client.job",)  # The module that defines a `Job` needs them, but a dataset does not.
 _FORK_BACKOFF_S = 0.2
 _POLL_S = 5.0  # Fallback in case user code replaces the SIGCHLD handler that normally wakes the loop.
 _NUMPY_DISABLED = "NPY_DISABLE_CPU_FEATURES"
@@ -65,8 +66,8 @@ def start_fork_server(
 
     Call this before the process has an event loop or threads. With `one_job`, no spare fork server is started for later
     jobs. The server is a fresh interpreter unless `may_fork` is set: a fork starts sooner, but inherits this process's
-    hash seed and modules. `preload` names further modules to import. Raises SpecError if the installed pyarrow and
-    numpy are incompatible.
+    hash seed and modules. `preload` names modules to import instead of JOB_MODULES. Raises SpecError if the
+    installed pyarrow and numpy are incompatible.
     """
     _check_numpy()
     agent_end, server_end = socket.socketpair()
@@ -293,7 +294,6 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     import pyarrow
     import pyarrow.compute
 
-    import jobrunner
     import jobrunner.data.columns.arrow
     import jobrunner.data.formats.textual.text
     import jobrunner.data.formats.values.types
@@ -307,9 +307,8 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     from jobrunner.engine.shipping.loading.restore import SavedJob
     from jobrunner.protocol.worker import MapOutputs, Winners
 
-    assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.
     pyarrow.set_cpu_count(1)  # The default follows OMP_NUM_THREADS, and each thread needs its own buffers.
-    for name in preload:
+    for name in preload or JOB_MODULES:
         with contextlib.suppress(ImportError):  # The submitter reports missing optional dependencies.
             import_module(name)
     # Build the column from a numpy array, because pyarrow tries to import pandas when it is given a list.

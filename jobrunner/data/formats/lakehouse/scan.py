@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from msgspec.structs import replace
 
@@ -38,6 +37,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.spec.plan_values import InputFile
 from jobrunner.support.spec.scan_hints import ScanHints
+from jobrunner.support.system.imports import pc
 
 if TYPE_CHECKING:
     import numpy.typing as npt

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Sequence
 from typing import BinaryIO
 
 import pyarrow as pa
-import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from msgspec.structs import replace
 
@@ -35,6 +34,7 @@ from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.partition_columns import check_partition_names, path_columns, typed_value
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CorruptData, SpecError
+from jobrunner.support.system.imports import pc
 
 # In the footer, a JSON list of the columns with a NaN outside lists and maps. Parquet's own statistics ignore NaN.
 NAN_COLUMNS = b"jobrunner.nan_columns"

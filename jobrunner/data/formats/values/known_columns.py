@@ -12,13 +12,13 @@ from itertools import chain
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns import rows as row_values
 from jobrunner.data.columns.arrow import NoPythonValue, python_values, struct_of
 from jobrunner.data.columns.conversion import UnknownField, conform, first_failure
 from jobrunner.data.columns.types import ColumnTypeError, Family, family, is_list, path_below
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX
+from jobrunner.support.system.imports import pc
 
 NEW_COLUMN_FIX = 'schema_mode="merge" adds it to the table'
 _MAP_FIX = "schema_mode cannot add fields to the values of a map"

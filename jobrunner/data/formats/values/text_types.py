@@ -14,7 +14,6 @@ from decimal import Context, Decimal, Inexact, InvalidOperation
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import (
     Bytes,
@@ -27,6 +26,7 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.data.columns.conversion import CONVERSION_ERRORS, conform, first_failure
 from jobrunner.data.columns.rows import column_of, decode_arrow_schema, encode_arrow_schema
+from jobrunner.support.system.imports import pc
 
 _INFERRED = (  # The first that fits wins.
     pa.int64(),

@@ -130,7 +130,8 @@ class JobFingerprinter:
         digests: dict[str, str] = {}
         unread = list(names)
         for name in unread:
-            if name in digests or name in sys.stdlib_module_names or name in ("jobrunner", ""):
+            # Every dataset reaches msgspec through its operators. As for jobrunner, its version identifies it.
+            if name in digests or name in sys.stdlib_module_names or name in ("jobrunner", "msgspec", ""):
                 continue
             if name not in self._packages:
                 self._packages[name] = package_digest(name)

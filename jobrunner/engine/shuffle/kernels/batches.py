@@ -6,10 +6,10 @@ from itertools import pairwise
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import Integers, cast_bytes, number_column, numbers_of
 from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.system.imports import pc
 
 _DECODED_BYTES = 1 << 22  # Dictionary and run-end encoded arrays are decoded in steps of about this size.
 

@@ -21,7 +21,6 @@ from typing import Any
 import msgspec
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import (
     Bytes,
@@ -44,6 +43,7 @@ from jobrunner.engine.functions.keys import (
 )
 from jobrunner.engine.functions.pickling import RowPickler, layouts, load_rows
 from jobrunner.engine.functions.reducers import BadValue
+from jobrunner.support.system.imports import pc
 
 PICKLED = pa.large_binary()
 ENCODED = pa.binary()

@@ -9,7 +9,6 @@ from itertools import pairwise
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import Integers, aggregate, number_column, numbers_of
 from jobrunner.engine.functions.reducers import (
@@ -35,6 +34,7 @@ from jobrunner.engine.shuffle.kernels.columns import (
 )
 from jobrunner.engine.shuffle.kernels.key_counts import count_rows
 from jobrunner.engine.shuffle.kernels.sorting import sort_rows
+from jobrunner.support.system.imports import pc
 
 _DECODED_ROWS = 4_096
 _KERNELS: dict[type[BuiltinReducer], str] = {Sum: "sum", Count: "sum", Min: "min", Max: "max", Distinct: "min"}

@@ -16,7 +16,6 @@ from collections.abc import Sequence
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import (
     Bytes,
@@ -29,6 +28,7 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.engine.functions.keys import without_tags
 from jobrunner.engine.shuffle.kernels.columns import concat_rows, make_rows
+from jobrunner.support.system.imports import pc
 
 SHORT = 8  # Longest string, in bytes, that fits in one integer.
 

@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import Bytes, Integers, Words, binary_column, number_column, numbers_of
 from jobrunner.engine.functions.keys import fixed_width
 from jobrunner.engine.shuffle.kernels.columns import cells_of, make_rows, rows_bytes
 from jobrunner.engine.shuffle.kernels.partition import row_words
 from jobrunner.support.encoding.integers import divide_up
+from jobrunner.support.system.imports import pc
 
 _MASK = np.array([((1 << (8 * i)) - 1) << (64 - 8 * i) for i in range(9)], np.uint64)  # Keeps the first i bytes.
 _ROUNDS_MAX = 12  # After this many rounds, the tied keys are long or mostly equal, so Arrow sorts them whole.

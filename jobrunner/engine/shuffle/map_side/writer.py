@@ -11,7 +11,6 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import Integers, binary_scalar, number_column, offsets_of, pieces
 from jobrunner.engine.functions.keys import encode_key
@@ -66,6 +65,7 @@ from jobrunner.support.ids import AttemptId, Token
 from jobrunner.support.spec.notes import TallyFunction, empty_tally
 from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.files import make_directories
+from jobrunner.support.system.imports import pc
 
 
 class BlockSummary(msgspec.Struct, frozen=True):

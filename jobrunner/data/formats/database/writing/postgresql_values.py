@@ -9,7 +9,6 @@ from itertools import islice
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 import pyarrow.csv as pa_csv
 
 from jobrunner.data.columns.arrow import python_values, text_column
@@ -17,6 +16,7 @@ from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import Family, decimal_with, family, field_error, is_list, is_nested
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
+from jobrunner.support.system.imports import pc
 
 NAME_BYTES_MAX = 63  # The server truncates longer names.
 

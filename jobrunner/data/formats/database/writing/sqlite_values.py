@@ -11,13 +11,13 @@ from decimal import Decimal
 import msgspec
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import number_column, python_values, text_column
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import Family, decimal_with, family, field_error, is_nested
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
+from jobrunner.support.system.imports import pc
 
 NAME_BYTES_MAX = 1_000_000
 

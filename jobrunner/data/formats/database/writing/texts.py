@@ -9,11 +9,11 @@ from uuid import UUID
 import msgspec
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, from_numpy, python_values, text_column
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import Family, family, field_error, is_list, is_nested
+from jobrunner.support.system.imports import pc
 
 _DAYS = range(-719_162, 2_932_897)  # The years 1 to 9999, in days since 1970.
 _DAY_MICROSECONDS = 86_400_000_000

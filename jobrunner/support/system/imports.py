@@ -1,0 +1,59 @@
+"""Cheaper imports of large libraries, which take most of a small job's time."""
+
+import gc
+import importlib
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from jobrunner.support.system.gc_pause import gc_paused
+
+__all__ = ["LazyModule", "fast_imports", "pa", "pc"]
+
+_BLAS_SPIN = "OPENBLAS_THREAD_TIMEOUT"
+_BLAS_SPIN_LOG2_CYCLES = "22"  # About a millisecond. By default, each new thread spins for a tenth of a second.
+_PROMOTED_OBJECTS_MIN = 2_000
+
+
+@contextmanager
+def fast_imports() -> Iterator[None]:
+    """Import modules in the user's process without garbage collections, and without NumPy's idle threads spinning."""
+    is_only_thread = threading.active_count() == 1  # Changing the environment is not thread-safe.
+    shortens_spin = is_only_thread and "numpy" not in sys.modules and _BLAS_SPIN not in os.environ
+    if shortens_spin:
+        os.putenv(_BLAS_SPIN, _BLAS_SPIN_LOG2_CYCLES)
+    try:
+        with gc_paused(freezes=False):
+            young_objects = gc.get_count()[0]
+            yield
+            if gc.get_count()[0] - young_objects > _PROMOTED_OBJECTS_MIN and not gc.get_freeze_count():
+                gc.freeze()  # Together, these calls move all objects to the oldest generation without visiting them.
+                gc.unfreeze()
+    finally:
+        if shortens_spin:
+            os.unsetenv(_BLAS_SPIN)
+
+
+class LazyModule:
+    """A module that is imported on first use. After that, an attribute is as fast as a real module's."""
+
+    def __init__(self, name: str) -> None:
+        self._module_name = name
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # Introspection must not trigger the import.
+            raise AttributeError(name)
+        with fast_imports():
+            value = vars(self)[name] = getattr(importlib.import_module(self._module_name), name)
+        return value
+
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+    import pyarrow.compute as pc
+else:
+    pa = LazyModule("pyarrow")
+    pc = LazyModule("pyarrow.compute")  # It takes as long as pyarrow itself, and many plans need only schemas.
