@@ -12,6 +12,7 @@ import jobrunner
 from jobrunner.cli.help import JobCommand, write_section
 from jobrunner.cli.output.stdio import redirect_to_devnull
 from jobrunner.support.errors import INTERRUPTED, JobrunnerError, SpecError
+from jobrunner.support.failpoints import NAMES
 from jobrunner.support.system.files import name_in_errors
 from jobrunner.support.system.gc_pause import gc_paused
 
@@ -105,8 +106,6 @@ def _version(requested: bool) -> None:
 
 def _failpoints(requested: bool) -> None:
     if requested:
-        from jobrunner.support.failpoints import NAMES
-
         for name, description in NAMES.items():
             print(f"{name:<26} {description}")
         raise typer.Exit

@@ -13,6 +13,7 @@ from jobrunner.client.configuration import configured_options, with_defaults
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
+from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Each, First, Max, Min, Sum, refuse_field
 from jobrunner.engine.functions.total_order import TotalOrder
@@ -148,8 +149,6 @@ class Input:
     @classmethod
     def from_items(cls, items: Iterable[object], map: Callable[..., Any] | None = None) -> "Input":
         """Return an input whose records are the picklable `items`. `map` defaults to the job's. Raises SpecError."""
-        from jobrunner.data.formats.values.items import ITEMS_URL, Items
-
         return cls(ITEMS_URL, Items(items), map)
 
 

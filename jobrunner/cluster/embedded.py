@@ -33,7 +33,10 @@ from typing import TYPE_CHECKING, Self
 import msgspec
 
 from jobrunner.cluster import run_directory
+from jobrunner.cluster.addresses import BindAddress
+from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, create_cluster_dir
 from jobrunner.cluster.prefork import import_for_all, take_fork_server
+from jobrunner.cluster.web.access.run_link import run_link
 from jobrunner.engine.resume.retention import cache_store, expire
 from jobrunner.protocol.rpc.address import split_address
 from jobrunner.support.errors import JobrunnerError, Unavailable
@@ -48,7 +51,6 @@ from jobrunner.worker.process.forkserver import ForkServerHandle, open_stdio, st
 from jobrunner.worker.process.processes import replace_all_but, run_child
 
 if TYPE_CHECKING:
-    from jobrunner.cluster.directory import ClusterDir
     from jobrunner.cluster.ray.job import RayWorkers
 
 logger = logging.getLogger(__name__)
@@ -75,9 +77,7 @@ class EmbeddedCluster:
     Leaving the `with` block stops it and deletes its files, unless `keep` was called.
     """
 
-    def __init__(
-        self, directory: "ClusterDir", supervisor: socket.socket, pids: list[int], directory_lock: int
-    ) -> None:
+    def __init__(self, directory: ClusterDir, supervisor: socket.socket, pids: list[int], directory_lock: int) -> None:
         """Take ownership of `directory_lock`, the descriptor from `run_directory.hold`, which `stop` closes."""
         self.ray_workers: RayWorkers | None = None
         self._cluster = directory
@@ -107,8 +107,6 @@ class EmbeddedCluster:
     @property
     def is_deleted(self) -> bool:
         """True if the cluster directory has been deleted."""
-        from jobrunner.cluster.directory import CLUSTER_FILE
-
         return not (self.directory / CLUSTER_FILE).exists()
 
     @property
@@ -130,8 +128,6 @@ class EmbeddedCluster:
 
     def web_ui_line(self) -> str:
         """Return a message that explains how to open the web UI."""
-        from jobrunner.cluster.web.access.run_link import run_link
-
         section = self.settings.cluster
         if section.tls_ca:  # Browsers have no client certificate.
             return f"web UI: run `jobrunner ui --dir {shlex.quote(str(self.directory))}` on {section.host}"
@@ -266,8 +262,6 @@ class EmbeddedLauncher:
 
         `ray` is the address that `join_ray` has been given. Raises JobrunnerError, leaving no process running.
         """
-        from jobrunner.cluster.directory import create_cluster_dir
-
         path = Path(tempfile.mkdtemp(prefix=run_directory.PREFIX))
         directory_lock = run_directory.hold(path)
         try:
@@ -415,7 +409,6 @@ class _Supervisor:
 
     def _start(self, path: Path) -> None:
         from jobrunner.cluster.daemons import import_http
-        from jobrunner.cluster.directory import ClusterDir
 
         self._path = path
         run_directory.hold(path)  # Children inherit the lock, so the directory is in use while any of them is alive.
@@ -449,8 +442,7 @@ class _Supervisor:
             self._fork_server.close()  # The worker owns it now, and starts a new one after a restart.
             self._fork_server = None
 
-    def _master(self, directory: "ClusterDir", master_id: int) -> int:
-        from jobrunner.cluster.addresses import BindAddress
+    def _master(self, directory: ClusterDir, master_id: int) -> int:
         from jobrunner.cluster.daemons import run_logged, serve_master_of
 
         if self._fork_server is not None:
@@ -458,8 +450,7 @@ class _Supervisor:
         address = BindAddress(*directory.master(master_id).bound)
         return run_logged(lambda: serve_master_of(directory, master_id, address, handle_sigint=False))
 
-    def _worker(self, directory: "ClusterDir", number: int) -> int:
-        from jobrunner.cluster.addresses import BindAddress
+    def _worker(self, directory: ClusterDir, number: int) -> int:
         from jobrunner.cluster.daemons import run_logged, serve_worker_of
 
         fork_server = self._fork_server or start_fork_server(one_job=True, may_fork=self._forks_tasks)

@@ -6,6 +6,7 @@ import sys
 from jobrunner.commit import reader
 from jobrunner.commit.bad_records import kept_records
 from jobrunner.commit.reader import NoOutput, Output
+from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import is_table
 from jobrunner.data.storage.filesystem import storage_errors
@@ -44,8 +45,6 @@ def open_output(
         >>> list(jr.open_output("out"))
         [{'id': 1}]
     """
-    from jobrunner.data.formats.database.address import is_database_url
-
     url = os.fspath(url)
     if is_database_url(url):
         raise SpecError("the output is a table in a database; read it with read_database(url, table=...)")

@@ -23,6 +23,7 @@ from jobrunner.data.formats.lazy_imports import arrow, conversion, pa, row_value
 from jobrunner.data.formats.outputs import OutputFormat, StoredPart
 from jobrunner.data.formats.registry import BUILT_IN, is_built_in, manifest_entry, output_format, stored_format
 from jobrunner.data.formats.textual.lines import split_lines
+from jobrunner.data.storage.compression import decompressed_blocks
 from jobrunner.data.storage.filesystem import open_filesystem, open_input, storage_errors
 from jobrunner.data.storage.partition_columns import partition_types, path_columns, typed_values
 from jobrunner.data.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
@@ -128,8 +129,6 @@ class Output(msgspec.Struct, frozen=True):
 
     def blocks(self, part: Part) -> Iterator[bytes]:
         """Yield a part's decompressed bytes. Raises CorruptData after the last block if the part has changed."""
-        from jobrunner.data.storage.compression import decompressed_blocks  # Imports pyarrow.
-
         with self.open(part) as file:
             yield from decompressed_blocks(self._checked(part, file), part.name)
 
@@ -379,8 +378,6 @@ def _decompressing(filesystem: "fsspec.AbstractFileSystem", name: str) -> "pa.fs
     Arrow detects compression only from a .gz or .bz2 suffix, which hidden names lack.
     """
     import pyarrow.fs
-
-    from jobrunner.data.storage.compression import decompressed_blocks
 
     class DecompressingHandler(pyarrow.fs.FSSpecHandler):  # type: ignore[misc]
         def open_input_file(self, path: str) -> "pa.NativeFile":

@@ -4,6 +4,7 @@ from importlib import import_module
 
 from jobrunner.commit.committer import OutputCommitter
 from jobrunner.commit.directory.committer import DirectoryCommitter
+from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.storage.urls import refuse_password
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import CommitPlan
@@ -52,8 +53,6 @@ def committer_for(plan: CommitPlan) -> OutputCommitter:
 
 def committer_at(url: str) -> type[OutputCommitter]:
     """Return the committer that maintains the existing files at `url`. Raises SpecError or OSError."""
-    from jobrunner.data.formats.database.address import is_database_url
-
     refuse_password(url, "OUTPUT")
     if is_database_url(url):
         return committer_named(DATABASE)

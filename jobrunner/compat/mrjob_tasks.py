@@ -27,6 +27,7 @@ from mrjob.job import MRJob
 from jobrunner.compat.lines import BLOCK_BYTES, CombinedBlock, FieldSplit, groups_of, resized, runs_of, whole_lines
 from jobrunner.compat.workspace import Workspace
 from jobrunner.data.storage.filesystem import open_input
+from jobrunner.engine.runtime.user_code import with_progress
 from jobrunner.support.errors import Fatal, SpecError
 
 Pair = tuple[Any, Any]
@@ -236,8 +237,6 @@ class _FunctionRun:
         return _replaced(sys, stdout=self._text_stdout, stderr=self._text_stderr)
 
     def watch(self, items: Iterable[Item]) -> Iterator[Item]:
-        from jobrunner.engine.runtime.user_code import with_progress  # Submitters do not import the runtime.
-
         return with_progress(items, self._task.progress)
 
     def results(self, blocks: Iterator[bytes]) -> Iterator[Pair]:

@@ -18,6 +18,7 @@ import msgspec
 from jobrunner.data.columns.fields import as_row
 from jobrunner.dataset.plan import describe_clashes
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
+from jobrunner.engine.runtime.user_code import blame_record
 from jobrunner.support.errors import Fatal
 
 # Maps each field name to whether it certainly belongs to the dataset. A field is uncertain if it occurred only in
@@ -32,8 +33,6 @@ _MISSING = object()
 
 def blame(error: _Error, record: object) -> _Error:
     """Make the failure report show this record, and return the error."""
-    from jobrunner.engine.runtime.user_code import blame_record
-
     blame_record(error, record)
     return error
 

@@ -30,6 +30,7 @@ from jobrunner.dataset.fields import FieldStep, blame, known_fields
 from jobrunner.dataset.origins import read_ahead, sliced, task_cursor
 from jobrunner.dataset.plan import BatchFormat, Key, Projection
 from jobrunner.engine.functions.context import OutsideTask, SharedSplit, SplitInfo, task
+from jobrunner.engine.functions.pickling import RowPickler, class_order
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.traits import FunctionTraits, Gives, Takes
 from jobrunner.engine.functions.user_function import (
@@ -725,8 +726,6 @@ class ToPickles(Operator, frozen=True):
     """Emit each record as a line with its pickle in Base64. The first line also has the job id and `class_order()`."""
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, str]]:
-        from jobrunner.engine.functions.pickling import RowPickler, class_order
-
         header = msgspec.json.encode([task().job, *class_order()])
         lines = map(base64.b64encode, map(RowPickler().dump, items))
         first = (b"%b %b" % (header, line) for line in islice(lines, 1))

@@ -30,6 +30,7 @@ from jobrunner.cli.output.stdio import print_outcome, unescaped_output
 from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
 from jobrunner.client.launch.run import Launch, follow_on_cluster, run_job
 from jobrunner.data.formats.registry import is_database, is_table
+from jobrunner.engine.functions.context import is_built_in
 from jobrunner.protocol.run_options import LaunchOptions, RunOptions, SubmitOptions, select_options
 from jobrunner.protocol.run_report import describe_idle_run
 from jobrunner.protocol.status import JobStatus, limit_note_of
@@ -253,7 +254,6 @@ def _inline_output(started: RunStart, *, is_piped: bool) -> Iterator[None]:
 def _report_outcome(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_counters: bool = False) -> None:
     """Print the job's outcome or result. Raises TaskError or JobKilled, which determine the exit status."""
     from jobrunner.client.remote.handle import bad_input_lines, job_warnings, result_of, reuse_report
-    from jobrunner.engine.functions.context import is_built_in
 
     status = outcome.status
     for line in reuse_report(status):

@@ -18,8 +18,11 @@ from jobrunner.client.remote.handle import CLEAN_UP_S, JobHandle, add_resume_not
 from jobrunner.client.remote.upload import send
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.repeats import unless_repeated
+from jobrunner.cluster.run_directory import save_killed_runs
 from jobrunner.commit.registry import committer_for
 from jobrunner.engine.planner.request import JobRequest
+from jobrunner.engine.resume.retention import cache_store, expire
+from jobrunner.engine.resume.submitter.resumption import KeptWork
 from jobrunner.protocol.client import JobState, WorkRetention
 from jobrunner.protocol.status import JobStatus, WorkerState
 from jobrunner.protocol.values import ResourceRequest
@@ -30,7 +33,6 @@ if TYPE_CHECKING:
     from jobrunner.cluster.embedded import EmbeddedCluster
     from jobrunner.cluster.ray.job import RayWorkers
     from jobrunner.engine.planner.build import BuiltJob
-    from jobrunner.engine.resume.submitter.resumption import KeptWork
 
 logger = logging.getLogger(__name__)
 
@@ -56,12 +58,8 @@ def prepare_on_ray(request: JobRequest, settings: Settings, workers: "RayWorkers
     return built
 
 
-def _cached_work(settings: Settings, user: str, output: str) -> "KeptWork":
+def _cached_work(settings: Settings, user: str, output: str) -> KeptWork:
     """Return the finished work of this user's embedded runs, including those that were killed."""
-    from jobrunner.cluster.run_directory import save_killed_runs
-    from jobrunner.engine.resume.retention import cache_store, expire
-    from jobrunner.engine.resume.submitter.resumption import KeptWork
-
     save_killed_runs(settings.resume)
     expire(cache_store().url, settings.resume)
     return KeptWork([cache_store()])

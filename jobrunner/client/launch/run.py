@@ -25,9 +25,12 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 
 from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
+from jobrunner.client.launch.progress_lines import PlainDisplay
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.data.storage.traffic import traffic
+from jobrunner.engine.functions.context import IN_TASK
+from jobrunner.protocol.host import default_slots
 from jobrunner.protocol.run_options import (
     EXCLUDED_OPTIONS,
     LaunchOptions,
@@ -37,7 +40,9 @@ from jobrunner.protocol.run_options import (
     resolve_options,
     select_options,
 )
+from jobrunner.protocol.status import limit_note_of
 from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.gc_pause import skip_last_collection
 from jobrunner.support.system.hash_seed import has_hash_seed
@@ -111,7 +116,6 @@ def run_query(
     with fast_imports():
         from jobrunner.client.launch.inline import run_planned
     from jobrunner.client.submission.preparation import prepare
-    from jobrunner.protocol.host import default_slots
 
     launch = _python_launch(job, given)
     options = resolve_options(LaunchOptions, launch.options)
@@ -168,7 +172,6 @@ def open_cluster(given: LaunchOptions) -> "AbstractContextManager[Client]":
 def _python_launch(job: "JobDefinition", given: RunOptions) -> Launch:
     with fast_imports():
         from jobrunner.client.submission.preparation import make_request
-    from jobrunner.support.settings.loader import checked_settings
 
     connect = None
     if given.get("cluster") is not None:
@@ -188,8 +191,6 @@ def _python_progress(started: RunStart) -> AbstractContextManager[OnStatus | Non
 
     show = notebook_progress()
     if show is None and started.cluster is not None and started.cluster.ray_workers is not None:
-        from jobrunner.client.launch.progress_lines import PlainDisplay
-
         display = PlainDisplay(sys.stderr)  # A job on Ray may wait a long time, and a log is often its only display.
         display.write(started.cluster.web_ui_line())
         show = display.show
@@ -207,7 +208,6 @@ def follow_on_cluster(
 ) -> Outcome:
     """Wait for a job on a running cluster. A timeout (which raises Unavailable) or Ctrl-C leaves the job running."""
     from jobrunner.client.remote.handle import wait_for_end
-    from jobrunner.protocol.status import limit_note_of
 
     job = f"{handle.id} {cluster_options}".strip()
     try:
@@ -237,7 +237,6 @@ def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Out
 
 def _run_inline(launch: Launch, progress: Progress) -> Outcome:
     from jobrunner.client.launch.inline import run_in_process
-    from jobrunner.protocol.host import default_slots
 
     settings = launch.load_settings()
     request = launch.load_job()
@@ -293,8 +292,6 @@ def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple
         from jobrunner.cluster.embedded import prefork_embedded
     from jobrunner.cluster.idle_cluster import ClusterRecipe, keeper
     from jobrunner.cluster.prefork import next_inheritance
-    from jobrunner.engine.functions.context import IN_TASK
-    from jobrunner.protocol.host import default_slots
 
     ray = _ray_address(options)
 

@@ -24,6 +24,7 @@ from jobrunner.client.remote.sessions import Sessions
 from jobrunner.client.remote.upload import submit
 from jobrunner.client.submission.preparation import make_request
 from jobrunner.engine.graph.stages import JobDefinition
+from jobrunner.engine.resume.stores import WorkerStore
 from jobrunner.protocol.client import (
     FindJobs,
     GetClusterEvents,
@@ -44,6 +45,7 @@ from jobrunner.protocol.cluster import (
     RemoveMaster,
     SlotCount,
 )
+from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.tls import client_certificates
@@ -242,7 +244,6 @@ class Client:
 
     def _kept_work(self, user: str, output: str) -> "KeptWork":
         """Return the workers' stores of finished work, for resuming a job of this user and output."""
-        from jobrunner.engine.resume.stores import WorkerStore
         from jobrunner.engine.resume.submitter.resumption import KeptWork
 
         certificates = client_certificates(self.settings.cluster)
@@ -398,8 +399,6 @@ class Client:
         return Kv(self._sessions, self.settings.locks.ttl_ms)
 
     def _connect(self) -> "MasterClient":
-        from jobrunner.protocol.discovery import connect_masters  # Imports aiohttp, which is slow.
-
         return connect_masters(
             self.addresses, cluster_id=self._cluster_id, cluster_token=self._token, settings=self.settings
         )

@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from jobrunner.client.remote.notebook import notebook_progress, output_html
+from jobrunner.cluster.run_directory import is_temporary_output
 from jobrunner.commit.open_output import open_output
+from jobrunner.commit.registry import committer_at
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.urls import compression_of
 from jobrunner.protocol.client import (
@@ -319,8 +321,6 @@ def result_for_python(status: JobStatus, cluster: str, *, is_resumable: bool = T
     for line in reuse_report(status):
         logger.warning("resume: %s", line)
     if status.counters.get(BAD_RECORDS):
-        from jobrunner.cluster.run_directory import is_temporary_output
-
         for line in bad_input_lines(status, output_stays=not is_temporary_output(status.output)):
             logger.warning("%s", line)
     for warning in job_warnings(status):
@@ -467,7 +467,5 @@ def _delete_unseen_sentinel(status: JobStatus) -> None:
     is_denied = any(worker.path and status.output.startswith(worker.path) for worker in status.excluded)
     if not is_denied or status.error is None or status.error.kind != NO_ACCESS_ERROR:
         return
-    from jobrunner.commit.registry import committer_at
-
     with contextlib.suppress(OSError, JobrunnerError):
         committer_at(status.output).open_location(status.output).delete_lone_sentinel(status.id)

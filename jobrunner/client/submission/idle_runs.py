@@ -8,14 +8,15 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from jobrunner.protocol.client import JobState, SubmitJob
+from jobrunner.protocol.run_report import RunOutcome, RunReport
+from jobrunner.protocol.status import JobStatus, base_job_status
+from jobrunner.protocol.tally import JobTally
 from jobrunner.support.ids import Hash
 from jobrunner.support.spec.job_key import text_of
 
 if TYPE_CHECKING:
     from jobrunner.engine.planner.request import JobRequest
-    from jobrunner.protocol.client import SubmitJob
-    from jobrunner.protocol.run_report import RunReport
-    from jobrunner.protocol.status import JobStatus
 
 
 class IdleRun(Exception):
@@ -28,7 +29,6 @@ class IdleRun(Exception):
 
     def submission(self) -> "SubmitJob":
         """Return the message with which the masters record this run."""
-        from jobrunner.protocol.client import SubmitJob
         from jobrunner.protocol.secret_masking import mask_params
 
         request = self.request
@@ -48,20 +48,14 @@ class IdleRun(Exception):
             report=self.report,
         )
 
-    def status(self) -> "JobStatus":
+    def status(self) -> JobStatus:
         """Return the status that masters would show for this run."""
-        from jobrunner.protocol.client import JobState
-        from jobrunner.protocol.status import base_job_status
-        from jobrunner.protocol.tally import JobTally
-
         status = base_job_status(self.submission(), JobTally(), JobState.COMMITTED, [])
         return msgspec.structs.replace(status, finished_at=status.submitted_at, cleaned_up=True, report=self.report)
 
 
 def nothing_new(request: "JobRequest", output: str, table_version: int | None = None) -> IdleRun:
     """Return the exception for a run whose incremental input has no new files. `output` is canonical."""
-    from jobrunner.protocol.run_report import RunOutcome, RunReport
-
     report = RunReport(
         outcome=RunOutcome.NOTHING_NEW,
         job_id=text_of(request.key),

@@ -11,6 +11,7 @@ from jobrunner.commit.directory.checks import canonical_output
 from jobrunner.commit.object_store.paths import PROBE
 from jobrunner.commit.recovery import Leftover, OutputLocation
 from jobrunner.commit.registry import DATABASE, choose_committer, committer_named
+from jobrunner.data.formats.database.format import Database, output_url
 from jobrunner.data.formats.registry import is_database, is_table
 from jobrunner.data.storage.filesystem import use_config_dir
 from jobrunner.data.storage.urls import canonical_url, is_local, refuse_password, shown_url
@@ -45,8 +46,6 @@ def clean_up_leftovers(
             output = location_of(url, format)
             location: OutputLocation = TableLocation(output)
         elif is_database(format):
-            from jobrunner.data.formats.database.format import Database, output_url
-
             output = output_url(cast(Database, format), url)
             location = committer_named(DATABASE).open_location(output)
         else:

@@ -25,10 +25,14 @@ from typing import TYPE_CHECKING, Unpack, cast, get_args
 
 import msgspec
 
+from jobrunner.client.submission.job_keys import make_key
 from jobrunner.client.submission.pipes import pipe_name, store_pipe
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.trial import check_trial_output, trial_division
+from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.directory.paths import SUCCESS
+from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
+from jobrunner.commit.registry import DATABASE, TABLE, choose_committer, committer_named
 from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
 from jobrunner.data.formats.registry import is_database, is_table, is_transactional, require_extras
@@ -66,7 +70,6 @@ from jobrunner.support.system.clock import wall_ms
 from jobrunner.support.system.portability import machine_bytes
 
 if TYPE_CHECKING:
-    from jobrunner.commit.committer import OutputCommitter, OutputRequest
     from jobrunner.engine.planner.build import BuiltJob
     from jobrunner.engine.planner.plan import JobPlan
     from jobrunner.engine.resume.submitter.resumption import KeptWork, Resumption
@@ -111,8 +114,6 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
     )
     if options["job_id"] is None:
         return request
-    from jobrunner.client.submission.job_keys import make_key
-
     return msgspec.structs.replace(request, key=make_key(options["job_id"], request))
 
 
@@ -314,9 +315,6 @@ def _job_name(graph: JobGraph, given: str) -> str:
 
 def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[OutputCommitter], OutputRequest]":
     """Return the committer of a job's output, and the request to pass to it. Raises SpecError."""
-    from jobrunner.commit.committer import OutputRequest
-    from jobrunner.commit.registry import DATABASE, TABLE, choose_committer, committer_named
-
     graph = request.graph
     use_config_dir(settings.storage.config_dir)
     require_extras([graph.output_format])
@@ -380,8 +378,6 @@ def _check_table_is_alone(graph: JobGraph, settings: Settings) -> None:
 
 def _check_partitioning(graph: JobGraph, url: str) -> None:
     """Refuse to overwrite an output that is partitioned by other columns. The publisher checks partition values."""
-    from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
-
     try:
         with open_input(f"{url}/{SUCCESS}") as file:
             manifest = decode_manifest(file.read(), where=url)

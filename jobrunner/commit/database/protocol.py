@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from jobrunner.commit.database.merging import SqlMerge
 from jobrunner.commit.database.session import DatabaseSession, StagingArea
+from jobrunner.commit.database.sqlite import DirectoryStaging, SqliteSession
 from jobrunner.data.formats.database.address import EXTRAS, DatabaseAddress, DatabaseError, TableName, database_errors
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn, read_blocks
 from jobrunner.data.storage.filesystem import exists
@@ -57,8 +58,6 @@ def open_session(
     """Connect. `wait_s` limits the wait for each lock. With `may_create`, a missing SQLite file is created."""
     EXTRAS[address.kind].require("the format Database")
     if address.kind == "sqlite":
-        from jobrunner.commit.database.sqlite import SqliteSession
-
         return SqliteSession(address, table, wait_s=wait_s, may_create=may_create)
     from jobrunner.commit.database.postgresql import PostgresSession
 
@@ -69,8 +68,6 @@ def open_staging(address: DatabaseAddress, table: TableName, job: JobId, *, wait
     """Return a job's staging area, without any I/O."""
     EXTRAS[address.kind].require("the format Database")
     if address.kind == "sqlite":
-        from jobrunner.commit.database.sqlite import DirectoryStaging
-
         return DirectoryStaging(address, job)
     from jobrunner.commit.database.postgresql import PostgresSession, TableStaging
 

@@ -18,6 +18,7 @@ from jobrunner.commit.committer import (
 from jobrunner.commit.directory import staging
 from jobrunner.commit.directory.attempt import DirectoryAttempt, open_attempt
 from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy
+from jobrunner.commit.directory.maintenance import DirectoryLocation
 from jobrunner.commit.directory.paths import staging_paths, staging_paths_at
 from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
 from jobrunner.commit.manifest import record_of, report_of
@@ -91,8 +92,6 @@ class DirectoryCommitter(OutputCommitter):
 
     @classmethod
     def open_location(cls, url: str) -> "ManifestLocation":
-        from jobrunner.commit.directory.maintenance import DirectoryLocation
-
         return DirectoryLocation(canonical_url(url), PosixDisk())
 
     def write_sentinel(self) -> None:

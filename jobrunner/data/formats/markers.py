@@ -1,5 +1,6 @@
 """Sync markers, at which the byte ranges of a binary file start."""
 
+import hashlib
 from typing import BinaryIO
 
 _SEARCH_BYTES = 1 << 16
@@ -23,6 +24,4 @@ def sync_marker(first_block: bytes) -> bytes:
     A random marker would make the output of a job differ between runs. A constant marker would cause false split
     boundaries if a record contained another file of the same format.
     """
-    import hashlib  # Slow, and submitters do not need it here.
-
     return hashlib.sha256(first_block).digest()[:16]

@@ -23,6 +23,7 @@ from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
 from jobrunner.dataset.records.joins import KeyTypes, Kind, mixed_keys
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
+from jobrunner.engine.functions.pickling import RowPickler, load_rows
 from jobrunner.engine.functions.reducers import Collect, Count, First, Reducer, first_refused
 from jobrunner.engine.functions.timing import as_input
 from jobrunner.engine.functions.traits import FunctionTraits
@@ -130,8 +131,6 @@ class ByKeyThenOrder(Keyed, frozen=True):
     branch: int = 0
 
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
-        from jobrunner.engine.functions.pickling import RowPickler
-
         keys = KeyReader(self.key)
         orders = KeyReader(self.order)
         encode = sort_encoder(self.descending)
@@ -187,8 +186,6 @@ class MapGroups(operators.Apply, frozen=True):
 
 
 def _unpickled(values: Iterator[tuple[bytes, bytes]]) -> Iterator[list[object]]:
-    from jobrunner.engine.functions.pickling import load_rows
-
     while data := b"".join(map(itemgetter(1), islice(values, _CHUNK_RECORDS))):
         yield load_rows(data)
 

@@ -32,6 +32,7 @@ from jobrunner.dataset.plan import How, JoinSpec, Key, describe_clashes
 from jobrunner.dataset.records.field_notes import FIELDS_MAX, without_sent_fields
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
+from jobrunner.engine.functions.pickling import RowPickler, load_rows
 from jobrunner.support.errors import Fatal
 
 Kind = tuple[int, str]  # The position in a tuple key (-1 for a scalar key), and the type family of the value there.
@@ -450,8 +451,6 @@ class _RecordSpool:
     """A list that spills to disk. The first items are in `held`, and the rest are in a temporary file."""
 
     def __init__(self) -> None:
-        from jobrunner.engine.functions.pickling import RowPickler
-
         self.held: list[Match] = []
         self.has_file = False
         self._dump = RowPickler().dump
@@ -493,8 +492,6 @@ class _RecordSpool:
         return self._file
 
     def _chunks(self) -> Iterator[list[Match]]:
-        from jobrunner.engine.functions.pickling import load_rows
-
         yield self.held
         if self.has_file:
             file = self._write()

@@ -11,6 +11,7 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
+from jobrunner.commit.reader import NoOutput, open_output
 from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.metadata import metadata_of
 from jobrunner.data.columns.types import plain_schema, value_type
@@ -91,8 +92,6 @@ def has_rows(format: Csv, files: Sequence[InputFile], section: InputSection) -> 
 
 def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:
     """Return the schema that the manifests of empty job outputs record, or None."""
-    from jobrunner.commit.reader import NoOutput, open_output
-
     schemas = []
     for url in urls:
         with suppress(NoOutput, CorruptData):

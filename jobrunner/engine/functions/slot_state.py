@@ -13,6 +13,8 @@ from functools import lru_cache, partial
 from types import MemberDescriptorType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+import cloudpickle
+
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.rate_limit import CallLimits, CallSchedule, RateLimiter, Reservation
 
@@ -175,8 +177,6 @@ def _attributes(instance: object) -> dict[str, object]:
 
 def _digest(value: object) -> bytes:
     """Return a digest that shows whether a value was modified in place, or b"" if it cannot be pickled."""
-    import cloudpickle
-
     digest = hashlib.sha256()
     try:
         cloudpickle.dump(value, SimpleNamespace(write=digest.update))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import tempfile
 from collections.abc import Callable
 from typing import IO
 
@@ -47,8 +48,6 @@ class TableSpool:
     def add(self, table: pa.Table | pa.RecordBatch) -> int:
         """Store a table or record batch, and return its position. Raises OSError."""
         if self._file is None:
-            import tempfile
-
             self._file = tempfile.TemporaryFile(dir=self._workspace.directory())  # noqa: SIM115
         data = encode_table(table, self._compression)
         position = self._file.seek(self._end)
