@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -25,9 +25,7 @@ from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.engine.shipping.loop_variables import note_variables
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.error_policy import ErrorPolicy
-
-if TYPE_CHECKING:
-    import pyarrow as pa
+from jobrunner.support.system.imports import pa
 
 Field = str | Expression | None  # None stands for the whole record.
 Directions = bool | tuple[bool, ...]  # Whether a sort is descending, for all fields of its key or for each.
@@ -276,8 +274,6 @@ class Projection(msgspec.Struct, frozen=True, eq=False):
         return name
 
     def _outputs_of(self, field: "pa.Field") -> dict[str, Expression]:
-        import pyarrow as pa
-
         column = Column(field.name)
         if field.name in self.dropped:
             return {}

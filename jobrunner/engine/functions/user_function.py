@@ -31,6 +31,7 @@ from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.traits import FunctionTraits, has_slot_setup, is_async, is_stage_function, traits_of
 from jobrunner.support.errors import TaskError
 from jobrunner.support.spec.notes import FUNCTION_CHARS_MAX, FunctionLabel
+from jobrunner.support.system.imports import pa
 
 if TYPE_CHECKING:
     from jobrunner.engine.graph.stages import StageFunctions
@@ -259,8 +260,6 @@ def _tables(result: object, part: str = "") -> Iterable[Any]:
     """Return the result of a batch function as an iterable of at most one table."""
     if result is None:
         return ()
-    import pyarrow as pa
-
     if isinstance(result, pa.RecordBatch | pa.Table):
         return (result,)
     remedy = "return a single table; pa.concat_tables() combines several"
