@@ -187,7 +187,7 @@ assert rows.collect(masters=1) == [{"line": "a"}]
 assert "numpy" not in sys.modules
 rows.write_parquet("table", masters=1)
 assert jr.read_parquet("table").map(lambda row: row["line"]).collect(masters=1) == ["a"]
-assert "pyarrow.compute" not in sys.modules
+assert not {"pyarrow.compute", "pydantic"} & set(sys.modules)
 assert gc.isenabled() and os.system('test -z "$OPENBLAS_THREAD_TIMEOUT"') == 0
 """
     subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)

@@ -59,6 +59,8 @@ def checked_settings(settings: Settings | Mapping[str, object] | None, file: Pat
     """
     if not isinstance(settings, Settings):
         return load_settings(file, [f"{key}={value}" for key, value in (settings or {}).items()])
+    if settings == Settings():  # The defaults are valid, and the validator is slow to import.
+        return Settings()
     from jobrunner.support.settings.validator import validate
 
     return msgspec.convert(validate([SettingsSource("settings", msgspec.to_builtins(settings))]), Settings)
