@@ -13,12 +13,11 @@ import pytest
 import jobrunner as jr
 from jobrunner.client.submission.input_check import StoredFiles
 from jobrunner.client.submission.preparation import make_request, prepare
-from jobrunner.data.formats.inputs import ScanWork
+from jobrunner.data.formats.inputs import ScanWork, open_file_range
 from jobrunner.engine.planner import splits
 from jobrunner.engine.planner.splits import SplitRequest, Workload, plan_splits
 from jobrunner.support.settings.structs import InputSection, Settings
 from jobrunner.support.spec.plan_values import InputFile
-from tests.support.formats.format_io import record_lists
 
 ROWS = [{"id": number, "text": "line\nbreak"} for number in range(4_000)]
 
@@ -78,7 +77,12 @@ def _small_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def rows_by_task(dataset: Any) -> list[list[Any]]:
     request = make_request(dataset.map(dict).to_job("jsonl"), output="out")
     plan = prepare(request, Settings(), slots=lambda: 4).plan
-    return [list(chain(*record_lists(plan.sources[0], plan.inputs, ranges, {}))) for ranges in plan.splits]
+
+    def rows_of(file_range: Any) -> list[Any]:
+        reader = open_file_range(plan.sources[0], plan.inputs, file_range, {}, pytest.fail, batches=True)
+        return [row for batch in reader.batches() for row in batch.to_pylist()]
+
+    return [list(chain(*map(rows_of, ranges))) for ranges in plan.splits]
 
 
 @pytest.mark.usefixtures("_small_tasks")
