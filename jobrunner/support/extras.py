@@ -1,7 +1,7 @@
 """Optional dependencies, and the error that explains how to install them.
 
 The name jobrunner on PyPI belongs to an unrelated project. The suggested pip commands therefore list an extra's
-libraries instead of `jobrunner[extra]`.
+libraries instead of the extra itself.
 """
 
 import re

@@ -226,7 +226,8 @@ def damage(path: Path) -> None:
 
 
 def test_backup_restore_and_recover_report_as_json(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobrunner.cluster.recovery.wall_ms", lambda: NOW_MS + 60_000)
+    for module in ("cluster.recovery", "cli.commands.masters"):
+        monkeypatch.setattr(f"jobrunner.{module}.wall_ms", lambda: NOW_MS + 60_000)
     cluster = make(tmp_path / "c")
     shutil.rmtree(cluster.path / "master-2")
     file = str(tmp_path / "backup")
