@@ -17,7 +17,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CorruptData, SpecError
 
 _NO_OUTPUT = (*ABSENT, IsADirectoryError, PermissionError, CorruptData)  # Permissions may cover only the new output.
-_TABLE_FIX = 'write to the table itself, as with {}(mode="append"), or choose a directory outside it'
+_TABLE_FIX = 'write to the table itself, for example with {}(mode="append"), or choose a directory outside it'
 
 
 def refuse_nested(output: str) -> None:

@@ -78,7 +78,7 @@ PRINTED = {
     "near_duplicates.py": (3, ['{"id": 4, "text": "Jack and Jill went up the hill to fetch a pail of water"}']),
     "nightly_load.py": (
         2,
-        ["clean failed for 1 of 4 records (25%), as with ValueError: Invalid isoformat string: 'yesterday'"],
+        ["clean failed for 1 of 4 records (25%), for example with ValueError: Invalid isoformat string: 'yesterday'"],
     ),
     "pagerank.py": (4, ["home\t1.527", "books\t1.07", "about\t0.811", "orders\t0.593"]),
     "sales_report.py": (5, ["region,category,revenue,sales,mean", "north,books,4500,2,2250.0"]),

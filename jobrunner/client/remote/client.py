@@ -254,7 +254,8 @@ class Client:
             if worker.state != WorkerState.LOST
         ]
         jobs = self.jobs(user=user, states=[JobState.COMMITTED])
-        ran = (job for job in jobs if job.stages and not limit_note_of(job))  # Idle runs and trials do not count.
+        # Ignore runs that had nothing to do, and runs that were limited to the first records of each source.
+        ran = (job for job in jobs if job.stages and not limit_note_of(job))
         committed = (job for job in ran if job.output == output)
         return KeptWork(stores, max((parse_rfc3339(job.submitted_at) for job in committed), default=-1))
 

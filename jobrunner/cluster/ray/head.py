@@ -1,4 +1,4 @@
-"""Connecting to a running Ray, or starting and stopping a Ray head for a cluster."""
+"""Connecting to a running Ray cluster, or starting and stopping a Ray head node."""
 
 import importlib
 import logging
@@ -113,7 +113,7 @@ def _join(address: str, settings: Settings) -> str:
 
 
 def connect_for_job(address: str, settings: Settings) -> bool:
-    """Connect to Ray at `address`. By default, use the program's or the local Ray, or start one for this process.
+    """Connect to Ray at `address`. By default, reuse this process's connection, or join or start a local instance.
 
     Return True if this or an earlier call started the Ray instance. Raises SpecError or Unavailable.
     """
@@ -150,7 +150,7 @@ def is_connected_elsewhere(address: str) -> bool:
 
 
 def find_or_start(directory: Path, address: str, settings: Settings) -> tuple[str, int]:
-    """Connect to a running Ray or start one. Return its address and the new head's pid, or 0."""
+    """Connect to a running Ray instance or start one. Return its address and the new head's pid, or 0."""
     if running := _join(address, settings):
         return running, 0
     with _without_uv_hook():
@@ -245,7 +245,7 @@ def first_line(error: BaseException) -> str:
 
 
 def _create_token() -> None:
-    """Create this user's token in ~/.ray if Ray needs one. `ray.init()` does so for a new Ray, but not `ray start`."""
+    """Create this user's token in ~/.ray if Ray needs one. Unlike `ray.init()`, `ray start` does not create it."""
     import_ray()
     setup = importlib.import_module("ray._private.authentication.authentication_token_setup")
     try:
@@ -271,7 +271,7 @@ def _without_uv_hook() -> Iterator[None]:
 
 
 def _local_address() -> str:
-    """Return the address of the local Ray, which may have exited, or "" if this user has started none."""
+    """Return the address of the local Ray instance, which may have exited, or "" if this user has started none."""
     import_ray()
     utils = importlib.import_module("ray._private.utils")
     given = os.environ.get("RAY_ADDRESS", "")

@@ -30,7 +30,7 @@ _STOP_S = 25.0
 def join_ray(address: str, settings: Settings) -> Settings:
     """Connect to Ray if necessary, and return settings under which Ray's nodes can reach the masters.
 
-    `address` is host:port. If it is "", use the program's Ray connection or a local Ray, or else start Ray. Raises
+    `address` is host:port. If it is "", use this process's connection, or join or start Ray locally. Raises
     SpecError or Unavailable.
     """
     check_section(settings.ray)

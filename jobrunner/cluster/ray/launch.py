@@ -57,7 +57,7 @@ class RayStatus(msgspec.Struct, frozen=True):
 def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDir, list[str]]:
     """Start a cluster on Ray, or its missing parts. Once it accepts jobs, return it with any warnings.
 
-    `address` is the host:port of a running Ray. If empty, use the local Ray or start one, which `ray_down` stops. An
+    `address` is the host:port of a Ray cluster. If empty, use a local one or start one, which `ray_down` stops. An
     existing cluster keeps its settings. Raises SpecError or Unavailable.
     """
     directory = directory.absolute()

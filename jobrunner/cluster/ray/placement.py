@@ -78,14 +78,14 @@ def json_setting(section: RaySection, key: str) -> dict[str, Any]:
 
 
 def with_limits(settings: Settings, *, workers: int | None, slots: int | None) -> Settings:
-    """Return the settings with the options `workers` and `slots`, which are upper limits on Ray."""
+    """Apply the options `workers` and `slots` to the settings. On Ray, they are maximums rather than fixed counts."""
     ray = msgspec.structs.replace(settings.ray, workers_max=settings.ray.workers_max or workers or 0)
     worker = msgspec.structs.replace(settings.worker, slots=slots or settings.worker.slots)
     return msgspec.structs.replace(settings, ray=ray, worker=worker)
 
 
 def with_binding(settings: Settings, *, is_own_ray: bool) -> Settings:
-    """Resolve `ray.bind`. A Ray that someone else has started may get nodes on other machines at any time."""
+    """Resolve `ray.bind`. A Ray cluster that someone else started may gain nodes on other machines at any time."""
     if settings.ray.bind != "auto":
         return settings
     section = msgspec.structs.replace(settings.ray, bind="loopback" if is_own_ray else "node")

@@ -51,7 +51,7 @@ _NODES_S = 1.0  # The interval at which the nodes are listed.
 _CALL_S = 10.0
 _RETRY = Backoff(first_s=1.0, max_s=60.0)
 _FAILED_STARTS_MAX = 3
-_PLANNED_SLOTS = 16  # For a Ray that has no CPUs yet.
+_PLANNED_SLOTS = 16  # For a Ray cluster that has no CPUs yet.
 _MEMORY_BYTES_MIN = 512 << 20
 _REASON_CHARS_MAX = 1000
 
@@ -102,7 +102,7 @@ class ScalerActor:
 
 
 def planned_slots(settings: Settings, cpus: float) -> int:
-    """Return the number of slots for which a job is planned, on a Ray that now has `cpus` CPUs in total."""
+    """Return the number of slots for which a job is planned, on a Ray cluster that now has `cpus` CPUs in total."""
     slots = int(cpus) or _PLANNED_SLOTS
     return min(slots, settings.ray.workers_max * settings.worker.slots or slots)
 

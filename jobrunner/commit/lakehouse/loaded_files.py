@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 
 LOADED = f"{ROOT}/table/loaded"
 
-# The table stores the record's id and its newest segment as named versions.
+# The record's id and its newest segment's number are stored as named versions: integers in the table's metadata.
 _RECORD = "loaded.record"
 _SEGMENT = "loaded.segment"
 
@@ -66,9 +66,9 @@ class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
             return f"it had {self.bytes} bytes and has {file.bytes}"
         if file.etag and self.etag:
             if file.etag != self.etag:
-                return "it has another ETag"
+                return "its ETag has changed"
         elif file.mtime_ns != self.mtime_ns and -1 not in (file.mtime_ns, self.mtime_ns):
-            return "it has another modification time"
+            return "its modification time has changed"
         return ""
 
 
@@ -181,7 +181,7 @@ def check_not_loaded(target: LakehouseTarget, new_files: NewFiles | None, snapsh
     if segment == new_files.base:
         return
     if segment is None:
-        raise SpecError(f"{address} has lost its record of loaded files while the job ran")
+        raise SpecError(f"{address} lost its record of loaded files while the job was running")
     new_versions = {key: version for block in _decode_blocks(new_files.blocks) for key, version in block.items()}
     by_path = {path: version for key, version in new_versions.items() for path in (key, *version.links)}
     loaded = read_loaded_files(address, snapshot)
@@ -196,7 +196,7 @@ def check_not_loaded(target: LakehouseTarget, new_files: NewFiles | None, snapsh
 
 
 def _loaded_meanwhile(source: str, address: TableAddress) -> SpecError:
-    return SpecError(f"another job has loaded {source} into {address} while this one ran: run the job again")
+    return SpecError(f"another job loaded {source} into {address} while this one was running: run the job again")
 
 
 def write_segment(
@@ -301,7 +301,7 @@ class _RecordFiles:
         return segment
 
     def delete_unused(self, job: JobId) -> None:
-        """Delete the segments that can no longer be used. `job` must have its mark in this version of the table."""
+        """Delete the segments that can no longer be used. This table version must record the outcome of `job`."""
         if _record_id_of(job) != self.id:  # The job may have tried to start a record.
             unused = f"{LOADED}/{_record_id_of(job)}"
             for path in self._directory.files(unused):

@@ -146,7 +146,7 @@ def withdraw_begun(paths: StorePaths, store: ObjectStore, markers: list[str]) ->
 
     batches = map_urls(read, [path for path in markers if path.endswith(".begun")], urls=[paths.url])
     own = [staged for batch in batches for staged in batch if is_inside_output(paths, store, staged)]
-    pending = [staged for staged in own if staged.target != staged.source]  # Files staged in place may be committed.
+    pending = [staged for staged in own if staged.target != staged.source]  # The rest may already be committed.
     concurrently(paths.url, *(partial(store.withdraw, staged) for staged in pending))
 
 

@@ -71,7 +71,7 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
     if families == {Family.TEXT} and symbol == "+":
         return _concatenate(as_array(left), as_array(right))
     if Family.TEXT in families:
-        raise Mismatch('text can only be added to text; convert an operand, as with .cast("int64") or .cast("string")')
+        raise Mismatch('text can only be added to text; convert an operand with .cast("int64") or .cast("string")')
     return _calculate_times(symbol, left, right)
 
 

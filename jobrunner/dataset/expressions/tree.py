@@ -336,7 +336,7 @@ class Literal(Expression, frozen=True, eq=False):
         return f"lit({shown_value(self.value)})"
 
     def _shipped_constants(self) -> list[object]:
-        """Return the values that must reach tasks unchanged, even if they are paths into a shipped package."""
+        """Return the constants, so that code shipping can check them for paths inside a package sent to workers."""
         return [self.value]
 
 

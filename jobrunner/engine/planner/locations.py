@@ -19,7 +19,7 @@ _END = attrgetter("end")
 def hosts_of_split(ranges: Sequence[FileRange], extents: Extents) -> list[DataHost]:
     """Return the hosts that store most of a split, best first. Each has more than half as many bytes as the best.
 
-    A private host is returned alone, however little it stores, because it may be the only one that can run the task.
+    A host is private if other hosts may be unable to read its files. It is returned alone, however little it stores.
     """
     host_bytes: dict[DataHost, int] = {}
     for file_range in ranges:

@@ -1,4 +1,4 @@
-"""Counts of bad input. A counter has the job's total, and the notes have the counts of the first few files."""
+"""Counts of bad input. A counter holds the job's total, and `AttemptNotes` holds counts for the first few files."""
 
 from collections.abc import Iterator, Mapping
 
@@ -41,11 +41,11 @@ def too_many_bad_records(counters: Mapping[str, int], by_file: Mapping[str, int]
 
 
 def describe_calls(function: str, counts: CallCounts) -> str:
-    """Return a message such as `parse failed for 3 of 100 records (3%), as with ValueError: no date`."""
+    """Return a message such as `parse failed for 3 of 100 records (3%), for example with ValueError: no date`."""
     percent = 100 * counts.failed / max(1, counts.records)
     text = f"{function} failed for {counts.failed} of {counts.records} records ({percent:.4g}%)"
     if counts.reason:
-        return f"{text}, as with {counts.reason}"
+        return f"{text}, for example with {counts.reason}"
     return text
 
 

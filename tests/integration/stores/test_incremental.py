@@ -227,7 +227,7 @@ def test_late_run_fails_without_commit(site: Site) -> None:
     site.deliver(1)
     late = site.stage()
     site.load()
-    with pytest.raises(CommitRefused, match=r"another job has loaded .*/1\.json .* run the job again"):
+    with pytest.raises(CommitRefused, match=r"another job loaded .*/1\.json .* run the job again"):
         late.publish()
     assert late.abort() == "withdrawn"
     assert site.lake.version() == 0
@@ -597,7 +597,7 @@ def test_directory_may_move_behind_link(site: Site, tmp_path: Path, caplog: pyte
     landing.unlink()
     landing.symlink_to((tmp_path / "second").rename(tmp_path / "third"))
     site.load()
-    with pytest.raises(CommitRefused, match="another job has loaded"):
+    with pytest.raises(CommitRefused, match="another job loaded"):
         late.publish()
     landing.unlink()
     (tmp_path / "third").rename(landing)

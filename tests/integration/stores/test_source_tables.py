@@ -237,7 +237,7 @@ def test_of_two_runs_with_the_same_rows_one_commits(chain: Chain, tmp_path: Path
     other = Chain("delta", tmp_path, "other")
     other.load()
     first.finish()
-    with pytest.raises(CommitRefused, match="another job has loaded rows of"):
+    with pytest.raises(CommitRefused, match="another job loaded rows of"):
         second.publish()
     assert chain.load() == other.load() == [1, 1, 2, 2, 3]
 

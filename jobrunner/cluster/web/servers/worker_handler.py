@@ -83,7 +83,7 @@ class WorkerWebHandler:
         ]
 
     async def _generation(self, user: str) -> int:
-        """Return the generation of a user's tokens.
+        """Return the generation of a user's tokens, a number that increases each time they are revoked.
 
         If no master responds, fall back to the cached value: metrics matter most during an outage.
         """

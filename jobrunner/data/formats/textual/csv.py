@@ -34,7 +34,7 @@ from jobrunner.data.formats.textual.csv_schema import check_columns, infer_schem
 from jobrunner.data.formats.textual.lines import LineFormat, split_lines
 from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.data.formats.textual.text import (
-    NotingWriter,
+    TypeRecordingWriter,
     encode_text,
     format_text,
     recorded_types,
@@ -167,7 +167,7 @@ class Csv(CsvOptions, frozen=True):
 # --- output ----------------------------------------------------------------------------------------------------------
 
 
-class CsvWriter(NotingWriter):
+class CsvWriter(TypeRecordingWriter):
     """A writer of one CSV row per pair, without a header. A tuple, list or numpy vector spans several fields.
 
     All rows must have the same number of fields, or readers would misalign the columns.

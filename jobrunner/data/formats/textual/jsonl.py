@@ -56,7 +56,7 @@ from jobrunner.data.formats.schemas import declared_schema, is_described_schema,
 from jobrunner.data.formats.textual.json_documents import DocumentLines, is_document
 from jobrunner.data.formats.textual.lines import BLOCK_BYTES, BatchReader, LineFormat, LineReader, split_lines
 from jobrunner.data.formats.textual.sizes import text_table_size
-from jobrunner.data.formats.textual.text import NotingWriter, json_encoder, recorded_types, write_lines
+from jobrunner.data.formats.textual.text import TypeRecordingWriter, json_encoder, recorded_types, write_lines
 from jobrunner.data.storage.filesystem import read_exactly
 from jobrunner.data.storage.partition_columns import file_columns, typed_value
 from jobrunner.support.errors import SpecError
@@ -452,7 +452,7 @@ class TypedJsonReader(JsonReader, BatchReader):
         return column[0].as_py()
 
 
-class JsonWriter(NotingWriter):
+class JsonWriter(TypeRecordingWriter):
     """A writer of one JSON object per pair: {"key": ..., "value": ...}."""
 
     def __init__(self, file: BinaryIO) -> None:

@@ -129,7 +129,7 @@ class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
         return Text()._dataset_format(columns)
 
 
-class NotingWriter(ChunkedWriter):
+class TypeRecordingWriter(ChunkedWriter):
     """A writer that records key and value types, because its format loses them."""
 
     def __init__(self, stream: BinaryIO, notes: value_types.PairTypes) -> None:
@@ -163,7 +163,7 @@ def write_lines(stream: BinaryIO, lines: pa.Array) -> None:
 
 
 def recorded_types(part: StoredPart) -> list[Any]:
-    """Return the types that a NotingWriter recorded for a part. Raises SpecError if they are missing or ambiguous."""
+    """Return the types that a TypeRecordingWriter recorded for a part. Raises SpecError if they are missing or ambiguous."""
     if not part.types:
         raise part.unreadable("its manifest records no types; read it with arrow()")
     if value_types.MIXED in part.types:
@@ -176,7 +176,7 @@ def recorded_types(part: StoredPart) -> list[Any]:
     return part.types
 
 
-class TextWriter(NotingWriter):
+class TextWriter(TypeRecordingWriter):
     """A writer of one line `key<TAB>value` per pair."""
 
     def __init__(self, stream: BinaryIO) -> None:

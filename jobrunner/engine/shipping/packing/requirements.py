@@ -149,7 +149,7 @@ class RequirementsReader:
                 wanted = f"{supported.name}{supported.specifier}"
                 raise SpecError(
                     f"the requirements pin {supported.name} {version}, but jobrunner needs {wanted} for this job and "
-                    f"its other pins: change it, as with `uv add '{wanted}'`"
+                    f"its other pins: change it, for example with `uv add '{wanted}'`"
                 )
 
 
