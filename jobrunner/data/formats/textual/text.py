@@ -163,7 +163,7 @@ def write_lines(stream: BinaryIO, lines: pa.Array) -> None:
 
 
 def recorded_types(part: StoredPart) -> list[Any]:
-    """Return the types that a TypeRecordingWriter recorded for a part. Raises SpecError if they are missing or ambiguous."""
+    """Return the types that were recorded for a part. Raises SpecError if they are missing or ambiguous."""
     if not part.types:
         raise part.unreadable("its manifest records no types; read it with arrow()")
     if value_types.MIXED in part.types:
