@@ -44,6 +44,8 @@ from jobrunner.data.formats.textual.text import (
 from jobrunner.support.spec.column_types import ColumnType
 from jobrunner.support.spec.plan_values import InputFile
 
+_CRLF = "\r\n"  # Makes csv quote fields that contain \r or \n, both of which readers treat as line terminators.
+
 _WRITTEN_ROWS = 1 << 14
 _PLAIN_PLACES_MAX = 6  # A decimal with more places may be written with an exponent.
 _DATASET_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "date32"}  # Others are read as text.
@@ -176,7 +178,6 @@ class CsvWriter(TypeRecordingWriter):
     def __init__(self, file: BinaryIO, delimiter: str) -> None:
         self._width = 0
         super().__init__(file, value_types.PairTypes(cells=True))
-        self._special = re.compile(f'[{re.escape(delimiter)}"\\r\\n]')
         self._delimiter = delimiter
 
     def _form(self, key: Any, value: Any) -> list[str | None]:
@@ -187,14 +188,20 @@ class CsvWriter(TypeRecordingWriter):
         return fields
 
     def _write_chunk(self, forms: list[list[str | None]]) -> None:
-        lines = [self._delimiter.join(map(self._field, fields)) for fields in forms]
+        rows = _RowCollector()
+        csv.writer(rows, delimiter=self._delimiter, lineterminator=_CRLF).writerows(forms)
+        lines = [row.removesuffix(_CRLF) for row in rows]
+        for number, form in enumerate(forms):
+            if "" in form:
+                lines[number] = self._delimiter.join(map(self._field, form))
         self._file.write(encode_text("\n".join([*lines, ""])))
 
     def _field(self, text: str | None) -> str:
         """Format a field as csv does, but quote an empty string to distinguish it from None."""
         if text is None:
             return ""
-        if text and not self._special.search(text):
+        is_plain = text and not any(special in text for special in (self._delimiter, '"', "\r", "\n"))
+        if is_plain:
             return text
         return '"' + text.replace('"', '""') + '"'
 
@@ -295,6 +302,12 @@ def _written_fields(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[st
                 fields.append(quoted.replace('""', '"'))
             position = match.end() + 1
         yield fields
+
+
+class _RowCollector(list[str]):
+    """A file-like list that collects the rows written by csv."""
+
+    write = list.append
 
 
 def _fields(value: object) -> list[str | None]:
