@@ -27,22 +27,12 @@ from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, no_attribute
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
-from jobrunner.engine.functions.reducers import (
-    BuiltinReducer,
-    Reducer,
-)
+from jobrunner.engine.functions.reducers import BuiltinReducer, Reducer
 from jobrunner.engine.functions.traits import is_async, is_batch, is_stage_function
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.graph.limits import StepResources, check_call_limits, check_timeout, read_retry_delay
 from jobrunner.engine.shipping.loop_variables import note_variables
-from jobrunner.protocol.run_options import (
-    CheckOptions,
-    CollectOptions,
-    OutputMode,
-    TaskOptions,
-    WriteOptions,
-    choice,
-)
+from jobrunner.protocol.run_options import CheckOptions, CollectOptions, OutputMode, TaskOptions, WriteOptions, choice
 from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import public_call, public_methods
 from jobrunner.support.settings.structs import TextCompression

@@ -11,12 +11,7 @@ from typing import TYPE_CHECKING, Self, Unpack
 
 import msgspec
 
-from jobrunner.client.remote.cluster_connection import (
-    TOKEN_FILE,
-    ClusterConnection,
-    default_token,
-    with_ca_beside,
-)
+from jobrunner.client.remote.cluster_connection import TOKEN_FILE, ClusterConnection, default_token, with_ca_beside
 from jobrunner.client.remote.handle import JobHandle
 from jobrunner.client.remote.kv import Kv
 from jobrunner.client.remote.locks import Lock, OnDoubt, make_lock_handle

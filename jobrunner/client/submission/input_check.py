@@ -43,11 +43,7 @@ from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError
 from jobrunner.support.ids import JOB_ID_PATTERN
-from jobrunner.support.spec.plan_values import (
-    UNSIZED,
-    InputFile,
-    OpaqueSplit,
-)
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile, OpaqueSplit
 
 logger = logging.getLogger(__name__)
 

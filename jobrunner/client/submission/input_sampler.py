@@ -27,12 +27,7 @@ from jobrunner.engine.shuffle.map_side.buffer import chunks, counted_keys, unzip
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName
 from jobrunner.support.spec.params import Params
-from jobrunner.support.spec.plan_values import (
-    FileRange,
-    InputPlan,
-    PlannedInput,
-    file_bytes,
-)
+from jobrunner.support.spec.plan_values import FileRange, InputPlan, PlannedInput, file_bytes
 
 SAMPLES = 128  # The minimum. With more reducers, there is one sample for each reducer.
 SAMPLE_BYTES = 16_384

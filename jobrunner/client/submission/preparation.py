@@ -60,11 +60,7 @@ from jobrunner.support.errors import JobrunnerError, SpecError, Unknown
 from jobrunner.support.ids import new_job_id
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import refuse_read_outside
-from jobrunner.support.spec.plan_values import (
-    FileMode,
-    OpaqueSplit,
-    PlannedInput,
-)
+from jobrunner.support.spec.plan_values import FileMode, OpaqueSplit, PlannedInput
 from jobrunner.support.spelling import option
 from jobrunner.support.system.clock import wall_ms
 from jobrunner.support.system.portability import machine_bytes

@@ -14,12 +14,7 @@ from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.planner.splits import InputDivision
 from jobrunner.support.errors import JobrunnerError, SpecError
-from jobrunner.support.spec.plan_values import (
-    FileRange,
-    InputPlan,
-    OutputTarget,
-    PlannedInput,
-)
+from jobrunner.support.spec.plan_values import FileRange, InputPlan, OutputTarget, PlannedInput
 
 
 def check_trial_output(request: JobRequest, target: OutputTarget) -> None:

@@ -29,10 +29,7 @@ from jobrunner.dataset.operators import (
     Store,
     Ungroup,
 )
-from jobrunner.dataset.plan import (
-    CallSite,
-    ReadNode,
-)
+from jobrunner.dataset.plan import CallSite, ReadNode
 from jobrunner.dataset.records.field_notes import ReceiveFields, SendFields
 from jobrunner.dataset.records.grouping import ByOrder, ByValue
 from jobrunner.dataset.records.joins import BroadcastJoin, Join

@@ -15,13 +15,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.dataset import plan as nodes
-from jobrunner.dataset.expressions.tree import (
-    Column,
-    Expression,
-    can_fail,
-    conjuncts,
-    substitute,
-)
+from jobrunner.dataset.expressions.tree import Column, Expression, can_fail, conjuncts, substitute
 from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.hints import carried_column, implied_conditions, reads_only, source_hints
 from jobrunner.dataset.planning.schemas import ResolvedPlan

@@ -28,12 +28,7 @@ from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange
 from jobrunner.data.formats.tabular.widening import united_schema
 from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.dataset.expressions.tree import Expression, columns_in
-from jobrunner.dataset.scans.interface import (
-    CONSTANT_BYTES,
-    PrunedSource,
-    Scan,
-    UnreadableSourceError,
-)
+from jobrunner.dataset.scans.interface import CONSTANT_BYTES, PrunedSource, Scan, UnreadableSourceError
 from jobrunner.dataset.scans.pruning import may_match
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.spec.plan_values import InputFile

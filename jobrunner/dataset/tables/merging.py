@@ -35,13 +35,7 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import NO_CATEGORY_ORDER, ColumnTypeError, is_ordered_categorical
 from jobrunner.data.formats.lakehouse.formats import planned_output
-from jobrunner.data.formats.lakehouse.merging import (
-    INTERVALS_MAX,
-    TableFiles,
-    has_intervals,
-    ordered_bytes,
-    united,
-)
+from jobrunner.data.formats.lakehouse.merging import INTERVALS_MAX, TableFiles, has_intervals, ordered_bytes, united
 from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, read_scan, without_rows
 from jobrunner.data.formats.lakehouse.table import REWRITE_FIX, Footprint, Interval, KeyRanges
 from jobrunner.data.formats.merge_rule import MergeRule

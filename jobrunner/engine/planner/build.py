@@ -25,15 +25,7 @@ from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePla
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.planner.splits import InputDivision, Split, model_tasks
 from jobrunner.engine.planner.workloads import shuffles_before_models, workloads_of
-from jobrunner.protocol.client import (
-    Edge,
-    EdgeKind,
-    HostRules,
-    LargeBlob,
-    SubmitJob,
-    WorkRetention,
-    check_graph,
-)
+from jobrunner.protocol.client import Edge, EdgeKind, HostRules, LargeBlob, SubmitJob, WorkRetention, check_graph
 from jobrunner.protocol.secret_masking import mask_params
 from jobrunner.protocol.status import limit_note
 from jobrunner.protocol.values import DEFAULT_QUEUE, MAIN_OUTPUT, Priority, ResourceRequest, TaskKind

@@ -12,11 +12,7 @@ from jobrunner.master.state.resources import grow_memory
 from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord, estimate_start_ms
 from jobrunner.protocol.client import AttemptInfo, JobError
 from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, TaskKind
-from jobrunner.protocol.worker import (
-    AttemptFailure,
-    Denial,
-    Verdict,
-)
+from jobrunner.protocol.worker import AttemptFailure, Denial, Verdict
 from jobrunner.support.ids import SessionId
 
 

@@ -45,13 +45,7 @@ from jobrunner.protocol.cluster import (
 from jobrunner.protocol.locations import check_locations
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX, PAGE_BYTES
-from jobrunner.protocol.status import (
-    Changes,
-    GetChanges,
-    JobList,
-    JobStatus,
-    MasterInfo,
-)
+from jobrunner.protocol.status import Changes, GetChanges, JobList, JobStatus, MasterInfo
 from jobrunner.protocol.values import DEFAULT_QUEUE
 from jobrunner.support.errors import JobEnded, NotLeader, Refused, SessionEnded
 from jobrunner.support.ids import Hash, JobId, SessionId

@@ -25,14 +25,7 @@ from jobrunner.engine.functions.rate_limit import RATE_MAX, RATE_MIN
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.tasks import check_stages
 from jobrunner.protocol import worker as worker_protocol
-from jobrunner.protocol.client import (
-    GetAttempts,
-    KillJob,
-    ListJobs,
-    PutBlob,
-    SubmitJob,
-    SubmitWithBlobs,
-)
+from jobrunner.protocol.client import GetAttempts, KillJob, ListJobs, PutBlob, SubmitJob, SubmitWithBlobs
 from jobrunner.protocol.cluster import AddMaster, DrainWorker, ScaleWorkers
 from jobrunner.protocol.rpc.address import parse_host_port
 from jobrunner.protocol.run_report import RunReport

@@ -29,15 +29,7 @@ import msgspec
 
 from jobrunner.protocol.rpc.channel import Role
 from jobrunner.protocol.rpc.connection import Connection
-from jobrunner.protocol.rpc.dialer import (
-    ClusterSession,
-    Decode,
-    Dialer,
-    OnPush,
-    connect,
-    fetch,
-    jittered,
-)
+from jobrunner.protocol.rpc.dialer import ClusterSession, Decode, Dialer, OnPush, connect, fetch, jittered
 from jobrunner.protocol.rpc.tls import client_certificates
 from jobrunner.protocol.rpc.transfer import BlobId, BlobRequest, download, post
 from jobrunner.support.backoff import Backoff

@@ -20,13 +20,7 @@ from jobrunner.data.formats.detection import require_magic
 from jobrunner.data.formats.inputs import ByteRange, ReadContext, record_share
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, conversion, pa, pq, value_texts
 from jobrunner.data.formats.options import check_choice
-from jobrunner.data.formats.outputs import (
-    BadOutput,
-    ReadBatches,
-    RecordWriter,
-    RowWriter,
-    refuse_input_options,
-)
+from jobrunner.data.formats.outputs import BadOutput, ReadBatches, RecordWriter, RowWriter, refuse_input_options
 from jobrunner.data.formats.tabular.columnar import ColumnarReader, ColumnFormat
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, UncertainTime
 from jobrunner.data.formats.tabular.parquet_groups import (

@@ -22,13 +22,7 @@ from jobrunner.engine.functions.random_numbers import advance_generators
 from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.functions.user_function import function_name
 from jobrunner.engine.graph.stages import JobGraph
-from jobrunner.engine.shipping.bundle import (
-    Bundle,
-    JobFunctions,
-    ModuleSource,
-    pack_code,
-    pickle_code,
-)
+from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, ModuleSource, pack_code, pickle_code
 from jobrunner.engine.shipping.distributions import versions_of
 from jobrunner.engine.shipping.loading.importing import is_installed
 from jobrunner.engine.shipping.packing.compared_paths import compares_paths_in

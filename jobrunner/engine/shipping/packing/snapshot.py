@@ -24,15 +24,7 @@ from enum import Enum, EnumType
 from functools import lru_cache, partial
 from itertools import accumulate
 from pathlib import PosixPath
-from types import (
-    CellType,
-    CodeType,
-    FrameType,
-    FunctionType,
-    GetSetDescriptorType,
-    MemberDescriptorType,
-    ModuleType,
-)
+from types import CellType, CodeType, FrameType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 
 import cloudpickle

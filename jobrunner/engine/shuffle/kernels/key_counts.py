@@ -17,15 +17,7 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import (
-    Bytes,
-    Integers,
-    Words,
-    aggregate,
-    binary_column,
-    binary_scalar,
-    number_column,
-)
+from jobrunner.data.columns.arrow import Bytes, Integers, Words, aggregate, binary_column, binary_scalar, number_column
 from jobrunner.engine.functions.keys import without_tags
 from jobrunner.engine.shuffle.kernels.columns import concat_rows, make_rows
 from jobrunner.support.system.imports import pc

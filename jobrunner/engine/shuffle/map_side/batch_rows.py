@@ -14,12 +14,7 @@ from jobrunner.data.columns.arrow import NoPythonValue, cast_bytes, numbers_of, 
 from jobrunner.engine.functions.keys import encode_ints, fixed_width
 from jobrunner.engine.functions.reducers import BuiltinReducer, Mean, Std, Sum, TopK
 from jobrunner.engine.functions.user_function import BadPair
-from jobrunner.engine.shuffle.kernels.columns import (
-    KeyColumns,
-    encode_values,
-    key_columns,
-    make_rows,
-)
+from jobrunner.engine.shuffle.kernels.columns import KeyColumns, encode_values, key_columns, make_rows
 from jobrunner.engine.shuffle.kernels.fold import fold_rows, gather_rows, vectorises, with_first_originals
 from jobrunner.engine.shuffle.kernels.key_counts import TextCounter, add_prefix, common_first_byte, count_rows
 from jobrunner.engine.shuffle.map_side.buffer import partial_column, partial_numbers

@@ -29,12 +29,7 @@ from jobrunner.engine.shuffle.kernels.columns import KeyColumns, compose, concat
 from jobrunner.engine.shuffle.kernels.fold import fold_rows, gather_rows, with_first_originals
 from jobrunner.engine.shuffle.kernels.groups import NO_KEY, GroupIterator, sorted_values
 from jobrunner.engine.shuffle.kernels.key_counts import count_rows
-from jobrunner.engine.shuffle.map_side.batch_rows import (
-    CountedKeys,
-    column_keys,
-    distinct_values,
-    rows_of,
-)
+from jobrunner.engine.shuffle.map_side.batch_rows import CountedKeys, column_keys, distinct_values, rows_of
 from jobrunner.engine.shuffle.map_side.buffer import DistinctBuffer, GroupBuffer, KeyOnlyBuffer, PairBuffer
 from jobrunner.engine.shuffle.timing import phase
 from jobrunner.support.errors import TaskError
