@@ -18,6 +18,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.dataset.tables import joins
 from jobrunner.dataset.tables.batches import row_bytes
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.runtime import user_code
@@ -204,8 +205,10 @@ def test_side_that_only_seemed_small_is_not_held(how: str, source: Source, monke
     right = source(k=[1] * 500 + [None, 3, 2, 3], r=[f"{n:0200}" for n in range(504)])
     expected = collect(left.join(right, "k", how=how, broadcast=True))
     monkeypatch.setattr("jobrunner.dataset.planning.on_tables.HELD_BYTES_MAX", 0)
-    monkeypatch.setattr("jobrunner.dataset.tables.joins._whole", Mock(side_effect=AssertionError))
+    in_passes = Mock(wraps=joins._joined_in_passes)
+    monkeypatch.setattr(joins, "_joined_in_passes", in_passes)
     assert collect(left.join(right, "k", how=how), settings=SPILLING) == expected
+    assert in_passes.called
 
 
 @pytest.mark.parametrize(
