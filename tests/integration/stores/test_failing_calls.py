@@ -23,7 +23,6 @@ import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
 import jobrunner as jr
-from jobrunner.commit.reader import NoOutput
 from jobrunner.data.storage.capabilities import open_store, probe
 from tests.support.stores.proxy import Fault, proxy_before
 from tests.support.stores.servers import StoreServer
@@ -118,7 +117,8 @@ def reader(url: str) -> Run:
     def read() -> object:
         try:
             output = jr.open_output(url)
-        except NoOutput:
+        except jr.SpecError as error:
+            assert "no committed output" in str(error)
             return None
         return output.manifest.commit, sorted(map(repr, output))
 
