@@ -118,7 +118,8 @@ def reader(url: str) -> Run:
         try:
             output = jr.open_output(url)
         except jr.SpecError as error:
-            assert "no committed output" in str(error)
+            if "no committed output" not in str(error):
+                raise
             return None
         return output.manifest.commit, sorted(map(repr, output))
 
