@@ -4,7 +4,6 @@ How many tasks an input gets:
 
     `mappers` is given                          that many tasks, shared by the inputs
     a class with `setup_slot()`                 ten for each slot, so that an interruption loses little work
-    a plain function with `timeout=`            likewise, so that a few slow records leave no slot idle
     items, Files(), or an async function        a multiple of the slots, however small the input
     a dataset's Parquet files                   a multiple of the slots, if each task still gets enough to read
     less than a split for each slot             one for each slot, if each gets enough to read; files count as work

@@ -37,12 +37,10 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
                 user_functions(source.map) or stage.name in before_expensive | before_python
             )
             is_per_record = not (is_batch(source.map) or is_stage_function(source.map))
-            is_parser = _is_parser(source.map, job_timeout_s=graph.timeout_s)
-            is_expensive = is_parser or stage.name in before_expensive or _is_expensive(source.map)
             workload = Workload(
                 format=format,
-                fills_slots=has_unsized_work or is_expensive,
-                prefers_small_splits=is_parser or stage.name in before_models or _keeps_model(source.map),
+                fills_slots=has_unsized_work or stage.name in before_expensive or _is_expensive(source.map),
+                prefers_small_splits=stage.name in before_models or _keeps_model(source.map),
                 prefers_large_splits=combines_batches or writes_partitions,
                 shuffles_every_pair=is_per_record and _reduces_uncombined(stage.functions),
                 needs_whole_files=needs_whole_files and not is_fused(source.map),
@@ -84,14 +82,6 @@ def _calls_python(function: object) -> bool:
 def _is_expensive(function: object) -> bool:
     """Return True for an async map function, and for a class with `setup_slot()`."""
     return any(is_async(called) or has_slot_setup(called) for called in user_functions(function))
-
-
-def _is_parser(function: object, *, job_timeout_s: float) -> bool:
-    """Return True for plain functions with `timeout=`. Their calls vary in length, and extra tasks repeat no setup."""
-    traits = traits_of(function)
-    has_timeout = bool(job_timeout_s) or any(policy.timeout_s for policy in traits.policies)
-    has_setup = any(isinstance(called, type) or hasattr(called, "setup") for called in user_functions(function))
-    return has_timeout and not has_setup and not traits.stops_early
 
 
 def _keeps_model(function: object) -> bool:

@@ -118,17 +118,3 @@ def test_tasks_share_row_groups(group_rows: int, first: int) -> None:
 def test_tasks_share_row_group_of_table() -> None:
     pytest.importorskip("deltalake").write_deltalake("table", pa.Table.from_pylist(ROWS))
     assert rows_by_task(jr.read_delta("table")) == [ROWS[start : start + 1_000] for start in range(0, 4_000, 1_000)]
-
-
-def test_function_with_timeout_gets_ten_tasks_for_each_slot(tmp_path: Path) -> None:
-    def tasks(job: jr.Job, **options: Path) -> int:
-        request = make_request(job, output=tmp_path / "out", **options)
-        return len(prepare(request, Settings(), slots=lambda: 4).plan.splits)
-
-    paths = tmp_path / "paths.txt"
-    paths.write_text("".join(f"{number:05}.pdf\n" for number in range(1_000)))
-    lines = jr.read_text(paths)
-    assert tasks(lines.map(len).to_job("jsonl")) == 1
-    assert tasks(lines.map(len, timeout=30).to_job("jsonl")) == 40
-    assert tasks(jr.Job(map=str.split, timeout=30), input=paths) == 40
-    assert tasks(lines.map(len, timeout=30).limit(3).to_job("jsonl")) == 1
