@@ -14,7 +14,7 @@ from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.data.formats.registry import input_format, is_built_in, is_database
 from jobrunner.data.formats.values.arrow_data import ArrowData
 from jobrunner.data.formats.values.items import Items
-from jobrunner.data.storage.urls import compression_of, is_local, local_path
+from jobrunner.data.storage.urls import compression_of, is_local, is_object_store, local_path
 from jobrunner.dataset.plan import Node, ReadNode, reads_of, topological
 from jobrunner.dataset.planning.estimates import RECORDS_MAX
 from jobrunner.dataset.planning.schemas import ResolvedPlan
@@ -28,6 +28,7 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile, PlannedInput
 SMALL_BYTES_MAX = 32 << 20  # One CPU processes this much in about the time that a cluster takes to start.
 _LARGE = SMALL_BYTES_MAX + 1
 _FILE_BYTES = 8 << 10  # Opening a file takes about as long as processing this many bytes.
+_OBJECT_BYTES = 32 << 10  # The same for an object store, whose requests take more CPU time and hold the GIL.
 _COMPRESSION_RATIO = 4
 _TABLE_SPEEDUP = 12  # Columnar data may be this many times larger before a new cluster is faster.
 _ROW_BYTES = 4
@@ -100,4 +101,5 @@ def _input_bytes(planned: PlannedInput) -> int:
     if planned.bytes == UNSIZED:
         return _LARGE
     ratio = _COMPRESSION_RATIO if compression_of(planned.url) else 1
-    return _FILE_BYTES + max(planned.data_bytes, ratio * planned.bytes)
+    opening_bytes = _OBJECT_BYTES if is_object_store(planned.url) else _FILE_BYTES
+    return opening_bytes + max(planned.data_bytes, ratio * planned.bytes)

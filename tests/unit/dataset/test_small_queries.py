@@ -19,10 +19,12 @@ import pytest
 import jobrunner as jr
 from jobrunner.client.launch import run
 from jobrunner.dataset import results
+from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, unscanned_bytes
 from jobrunner.engine.functions.context import IN_TASK
 from jobrunner.engine.functions.pickling import register_classes
 from jobrunner.engine.runtime import job_code
 from jobrunner.engine.runtime.map_task import run_map
+from jobrunner.support.spec.plan_values import InputFile
 
 
 class ClusterStarted(Exception):
@@ -186,3 +188,10 @@ def test_file_that_a_script_leaves_open_is_flushed(tmp_path: Path) -> None:
     code = "import jobrunner as jr; out = open('out', 'w'); f = lambda: 0; print(jr.from_items([1]).count(), file=out)"
     subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
     assert (tmp_path / "out").read_text() == "1\n"
+
+
+def test_thousands_of_tiny_files_are_small_only_if_they_are_local() -> None:
+    job = jr.Job(map=str.split)
+    local = unscanned_bytes(job, [InputFile("/lake/a.json", 100, -1)] * 2_000)
+    remote = unscanned_bytes(job, [InputFile("s3://lake/a.json", 100, -1)] * 2_000)
+    assert local < SMALL_BYTES_MAX < remote
