@@ -45,10 +45,10 @@ class KeptRecords(Output, frozen=True, kw_only=True):
         for manifest in self.manifests:
             # The files do not contain the job's id, because a resumed run copies files from an earlier run.
             job_id = text_of(manifest.key) or manifest.job
-            blank = dict.fromkeys(_TYPES) | {"job_id": job_id, "is_cut": False}
+            defaults = dict.fromkeys(_TYPES) | {"job_id": job_id, "is_cut": False}
             for part in manifest.bad_records:
                 for line in split_lines(self.blocks(part)):
-                    yield blank | json.loads(line)
+                    yield defaults | json.loads(line)
 
     def _batch_reader(self) -> "pa.RecordBatchReader":
         schema = pa.schema(_TYPES)

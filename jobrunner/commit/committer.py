@@ -87,10 +87,10 @@ class OutputCommitter(ABC):
     @classmethod
     @abstractmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
-        """Return the job that has committed this key to the output, or None. Raises SpecError or OSError.
+        """Return the commit with this key (a `job_id`) at the output, or None. Raises SpecError or OSError.
 
         Unless `request.needs_lock` is set, first finish any commit with this key that the masters have decided on, even
-        if its cluster is still running.
+        if that job's cluster is still running.
         """
 
     def check_resumable(self, earlier: Iterable[JobId]) -> None:  # noqa: B027 - only appends need it
@@ -142,8 +142,8 @@ class OutputCommitter(ABC):
 
         Must be called only after CommitJob is applied. Raises CommitRefused for a permanent error or one that persists
         for `publish_attempts_max` tries, and CorruptData if a winner's file is missing or has the wrong size. Raises
-        StageGone instead if this host cannot see the job's storage. If another job has committed the same key, that is
-        a permanent error, which the atomic operation itself must detect.
+        StageGone instead if this host cannot see the job's storage. It is a permanent error if another job has
+        committed the same key, and the atomic operation itself must detect this.
         """
 
     @abstractmethod
@@ -193,7 +193,7 @@ def retract_job(committer: OutputCommitter, plan: CommitPlan) -> tuple[CommitOut
     key = plan.output.key
     if outcome == CommitOutcome.WITHDRAWN and key is None:
         return outcome, None
-    # Only the retraction makes the answer final. Before it, a paused publisher could still commit after this read.
+    # Read the commit only after the retraction. Until then, a paused publisher could still commit.
     commit = committer.stored_commit()
     if commit is None:
         return outcome, None

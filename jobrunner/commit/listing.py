@@ -1,4 +1,4 @@
-"""File listings, which keep the names of an attempt's files out of the masters' log if it writes many.
+"""File listings, which keep file names out of the masters' log when an attempt writes many files.
 
     seal ──► summarize ──► the listing, staged next to the files ──────────────────┐
                       └──► one OutputFile for each output ──► log ──► Winners ──► expand ──► all files
@@ -17,13 +17,13 @@ from jobrunner.protocol.worker import Winner
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import CorruptData
 
-LISTING = "_files.jr"  # In the attempt's directory. No staged file has this name, because all have a part number.
+LISTING = "_files.jr"  # In the attempt's directory. Staged files cannot collide with it: they have a part number.
 
 _decoder = msgspec.json.Decoder(list[OutputFile])
 
 
 def summarize(files: list[OutputFile], store_listing: Callable[[bytes], None]) -> list[OutputFile]:
-    """Return the files to report for an attempt. If it may have many, store their listing and return summaries."""
+    """Return what an attempt reports: its files, or summaries if an output is partitioned or has several files."""
     has_one_file_per_output = len({file.output for file in files}) == len(files)
     if has_one_file_per_output and not any("=" in file.file for file in files):
         return files

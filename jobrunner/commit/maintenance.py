@@ -38,7 +38,7 @@ class OutputGarbage:
     def deletable(self, running: Container[str]) -> list[Leftover]:
         """Return the leftovers that neither `recover` nor the `running` jobs need."""
         needed = {leftover.job for leftover in self.leftovers if leftover.is_decided or leftover.job in running}
-        # Unfinished uploads do not identify their job, so they all stay while any job might need them.
+        # Unfinished uploads have no job id, so they can be deleted only if no job is needed.
         return [leftover for leftover in self.leftovers if leftover.job not in needed and (leftover.job or not needed)]
 
     def delete(self, leftover: Leftover) -> None:

@@ -149,13 +149,13 @@ def _input_entry(planned: plan_values.PlannedInput) -> InputEntry:
 
 def record_of(plan: plan_values.CommitPlan, winners: Winners) -> CommitRecord:
     """Return the commit record for a plan and its winners. Raises CorruptData if the winners conflict."""
-    kept = _without_columnless_parts(winners.winners, plan.output.formats)
-    check_files(kept, where=f"the winners of {plan.job}")
+    filtered_winners = _without_columnless_parts(winners.winners, plan.output.formats)
+    check_files(filtered_winners, where=f"the winners of {plan.job}")
     return CommitRecord(
         job=plan.job,
         output=plan.output.url,
         mode=plan.output.mode,
-        winners=sorted(kept, key=lambda winner: winner.partition),
+        winners=sorted(filtered_winners, key=lambda winner: winner.partition),
         counters=winners.counters,
         inputs=list(map(_input_entry, plan.inputs)),
         commit=plan.output.commit,
@@ -169,7 +169,7 @@ def record_of(plan: plan_values.CommitPlan, winners: Winners) -> CommitRecord:
 
 
 def report_of(record: CommitRecord) -> RunReport:
-    """Return the report that a job has once its record is published."""
+    """Return the job's final report, which is valid once the record is published."""
     files = (file for winner in record.winners for file in winner.files)
     rows = sum(file.records for file in files if file.output not in RESERVED_OUTPUTS)
     return make_report(record.job, record.key, record.output, record.counters, rows_written=rows)
@@ -194,16 +194,16 @@ def refuse_same_key(record: CommitRecord, current: Manifest | None) -> None:
 def _without_columnless_parts(winners: Sequence[Winner], formats: Sequence[plan_values.FormatEntry]) -> list[Winner]:
     """Omit the parts of an output that has neither records nor a schema, unless the job writes pairs.
 
-    Such parts have the placeholder columns `key` and `value`, because most readers refuse a file without columns.
+    Such parts have the placeholder columns `key` and `value`, because most readers reject a file without columns.
     """
-    empty = {entry.output for entry in formats if not entry.expects_pairs}
+    empty_outputs = {entry.output for entry in formats if not entry.expects_pairs}
     for winner in winners:
-        empty -= {file.output for file in winner.files if file.records or file.schema != NO_PAIRS}
-    kept = []
+        empty_outputs -= {file.output for file in winner.files if file.records or file.schema != NO_PAIRS}
+    filtered_winners = []
     for winner in winners:
-        files = [file for file in winner.files if file.output not in empty]
-        kept.append(msgspec.structs.replace(winner, files=files))
-    return kept
+        files = [file for file in winner.files if file.output not in empty_outputs]
+        filtered_winners.append(msgspec.structs.replace(winner, files=files))
+    return filtered_winners
 
 
 def with_all_files(record: CommitRecord, read_listing: Callable[[Winner], bytes]) -> CommitRecord:
@@ -231,11 +231,11 @@ def refuse_dropped_partitions(record: CommitRecord, old: Iterable[Part]) -> None
     """Raise CommitRefused if overwriting would drop old partitions. The record must list all its files."""
     if record.mode != "overwrite":
         return
-    before = partitions_of((part.output, part.name) for part in old)
-    if not before:
+    old_partitions = partitions_of((part.output, part.name) for part in old)
+    if not old_partitions:
         return
-    after = partitions_of((file.output, file.file) for winner in record.winners for file in winner.files)
-    dropped = [name for key, name in before.items() if key not in after]
+    new_partitions = partitions_of((file.output, file.file) for winner in record.winners for file in winner.files)
+    dropped = [name for key, name in old_partitions.items() if key not in new_partitions]
     if dropped:
         raise CommitRefused(describe_dropped(shown_url(record.output), dropped), url=record.output)
 
@@ -308,10 +308,10 @@ def _row_schemas(record: CommitRecord) -> list[RowSchema]:
         if not types:
             columns[output] = header
             continue
-        known = columns.get(output, {})
-        if not known and WHOLE_ROW not in header:
-            known = dict.fromkeys(header, "null")  # The header determines the order of the columns.
-        columns[output] = merge_text_types(known, json.loads(types))
+        known_types = columns.get(output, {})
+        if not known_types and WHOLE_ROW not in header:
+            known_types = dict.fromkeys(header, "null")  # The header determines the order of the columns.
+        columns[output] = merge_text_types(known_types, json.loads(types))
     return [RowSchema(output, encode_schema(types)) for output, types in sorted(columns.items())]
 
 

@@ -16,7 +16,7 @@ from jobrunner.data.storage.listing import list_names
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CorruptData, SpecError
 
-_NO_OUTPUT = (*ABSENT, IsADirectoryError, PermissionError, CorruptData)  # Permissions may cover only the new output.
+_NO_OUTPUT = (*ABSENT, IsADirectoryError, PermissionError, CorruptData)  # The user may have no access to the ancestors.
 _TABLE_FIX = 'write to the table itself, for example with {}(mode="append"), or choose a directory outside it'
 
 
@@ -29,9 +29,9 @@ def refuse_nested(output: str) -> None:
         ancestors += [parent, parent]
         checks += [partial(_describe_output, parent), partial(_describe_table, parent, child)]
         parent, _, child = parent.rpartition("/")
-    for ancestor, owner in zip(ancestors, concurrently(output, *checks), strict=True):
-        if owner:
-            raise SpecError(f"output: {shown_url(output)} is inside {shown_url(ancestor)}, {owner}")
+    for ancestor, description in zip(ancestors, concurrently(output, *checks), strict=True):
+        if description:
+            raise SpecError(f"output: {shown_url(output)} is inside {shown_url(ancestor)}, {description}")
 
 
 def _describe_output(url: str) -> str:

@@ -15,7 +15,7 @@ from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT
 from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import public_call
 
-# An audit event for reads that Python's own audit events miss. A resumed job does not reuse a task that raises it.
+# An audit event for reads that Python's own audit events miss. A resumed job reruns any task that raised this event.
 _UNOBSERVED = "jobrunner.unobserved_output"
 
 
@@ -28,8 +28,8 @@ def open_output(
     Args:
         url: The path or URL of the directory, or the identifier of an Iceberg table.
         name: Selects one of a job's named outputs. "bad_records" selects the records that `on_error="keep"` has kept,
-            for a table those of all its jobs. Each is a dict with `job_id`, `function`, `file`, `byte`, `line`,
-            `reason`, `record` and `is_cut`.
+            which for a table includes those of all jobs. Each is a dict with `job_id`, `function`, `file`, `byte`,
+            `line`, `reason`, `record` and `is_cut`.
         format: Needed for a custom format that no entry point registers, and as `Iceberg(catalog=...)` for an
             identifier outside the default catalog.
 

@@ -130,17 +130,17 @@ class Output(msgspec.Struct, frozen=True):
     def blocks(self, part: Part) -> Iterator[bytes]:
         """Yield a part's decompressed bytes. Raises CorruptData after the last block if the part has changed."""
         with self.open(part) as file:
-            yield from decompressed_blocks(self._checked(part, file), part.name)
+            yield from decompressed_blocks(self._verified_chunks(part, file), part.name)
 
     @contextlib.contextmanager
     def _open_checked(self, part: Part) -> Iterator[BinaryIO]:
         with self.open(part) as file:
-            for _ in self._checked(part, file):
+            for _ in self._verified_chunks(part, file):
                 pass
             file.seek(0)
             yield file
 
-    def _checked(self, part: Part, file: BinaryIO) -> Iterator[bytes]:
+    def _verified_chunks(self, part: Part, file: BinaryIO) -> Iterator[bytes]:
         size = crc = 0
         while data := file.read(_READ_BYTES):
             size += len(data)
@@ -179,7 +179,7 @@ class Output(msgspec.Struct, frozen=True):
             return output_format("jsonl")
         return format
 
-    def _stored(self, part: Part, columns: dict[str, ColumnType]) -> StoredPart:
+    def _stored_part(self, part: Part, columns: dict[str, ColumnType]) -> StoredPart:
         file = InputFile(self.path(part), part.bytes, -1)
         opener = partial(self._open_checked, part)
         return StoredPart(
@@ -188,14 +188,15 @@ class Output(msgspec.Struct, frozen=True):
 
     def _records(self, format: OutputFormat, part: Part) -> Iterator[object]:
         if part.records:
-            return format._read_back(self._stored(part, {}))
+            return format._read_back(self._stored_part(part, {}))
         return self._verify_empty(part)
 
     def _rows(self, format: OutputFormat, part: Part, columns: dict[str, ColumnType]) -> Iterator[object]:
         if not part.records:
             return self._verify_empty(part)
-        blank = dict.fromkeys(columns) | _partition_values(part, columns)
-        return (blank | row if type(row) is dict else row for row in format._read_rows(self._stored(part, columns)))
+        defaults = dict.fromkeys(columns) | _partition_values(part, columns)
+        rows = format._read_rows(self._stored_part(part, columns))
+        return (defaults | row if type(row) is dict else row for row in rows)
 
     def _verify_empty(self, part: Part) -> Iterator[object]:
         with self._open_checked(part):
@@ -333,7 +334,7 @@ def open_output(
     except OSError as error:
         raise SpecError(f"{shown_url(output)} cannot be read: {shown_url(error.strerror or str(error))}") from error
     manifest = decode_manifest(data, where=shown_url(success))
-    _check_kept_files(output, manifest)
+    _check_files_exist(output, manifest)
     if is_local(output):
         _check_links(output, manifest)
     names = manifest.outputs
@@ -348,25 +349,25 @@ def _check_links(output: str, manifest: Manifest) -> None:
     """Raise CorruptData if a symbolic link leads from a local output's parts to a file outside it."""
     paths = {part.path or part.name for part in manifest.files}
     for path in paths | directories_of(paths):
-        full = f"{output}/{path}"
-        if os.path.islink(full) and not os.path.realpath(full).startswith(f"{output}/"):
-            raise CorruptData(f"{full} is a link to a file outside the output: replace it with a copy", url=full)
+        url = f"{output}/{path}"
+        if os.path.islink(url) and not os.path.realpath(url).startswith(f"{output}/"):
+            raise CorruptData(f"{url} is a link to a file outside the output: replace it with a copy", url=url)
 
 
-def _check_kept_files(output: str, manifest: Manifest) -> None:
-    """Raise CorruptData if files of a `manifest` output are missing. Needs only one listing.
+def _check_files_exist(output: str, manifest: Manifest) -> None:
+    """Raise CorruptData if an output of the `manifest` committer lacks files. Needs only one listing.
 
     This can happen if a stale publisher wrote _SUCCESS after the job failed (see object_store/publish.py).
     """
-    kept = {part.path for part in manifest.files if part.path}
-    if not kept or is_local(output):
+    listed = {part.path for part in manifest.files if part.path}
+    if not listed or is_local(output):
         return
     from jobrunner.data.storage.capabilities import open_store
 
     store, path = open_store(output)
     with storage_errors(f"{output} cannot be read", brief=True):
         files = store.list_files(f"{path}/{ROOT}/{manifest.job}")
-    missing = kept - {file.removeprefix(f"{path}/") for file in files}
+    missing = listed - {file.removeprefix(f"{path}/") for file in files}
     if missing:
         message = f"{shown_url(output)}: {len(missing)} of {len(manifest.files)} files that _SUCCESS lists are missing"
         raise CorruptData(f"{message}; {manifest.job} failed, or they were deleted", url=output)
@@ -464,8 +465,8 @@ def verify_output(url: str) -> VerifyReport:
     except CorruptData as error:
         return VerifyReport(path, problems=[error.message])
     problems = list(_manifest_problems(manifest))
-    examples = {part.output: part for part in manifest.files}
-    has_lines = {output: _has_line_per_record(manifest, part) for output, part in examples.items()}
+    part_by_output = {part.output: part for part in manifest.files}
+    has_lines = {output: _has_line_per_record(manifest, part) for output, part in part_by_output.items()}
     for part in manifest.files:
         problems += part_problems(path, part, counts_lines=has_lines[part.output])
     listed = {part.name for part in manifest.all_parts if not part.path}
@@ -521,13 +522,13 @@ def _manifest_problems(manifest: Manifest) -> Iterator[str]:
         if times > 1:
             yield f"{name} is listed {times} times"
     if manifest.row_schemas and any("/" in part.name for part in manifest.all_parts):
-        return  # A task without rows writes no file to partitions and named outputs.
+        return  # In a partitioned or named output, a task without rows writes no file.
     for partition in sorted(set(range(max(winners, default=-1) + 1)) - winners.keys()):
         yield f"partition {partition} has no part"
 
 
 def _is_recorded_text(format: OutputFormat, manifest: Manifest, part: Part) -> bool:
-    """Return whether a part has this built-in text format. Only the manifest knows its options, such as a delimiter."""
+    """Return whether a part has this built-in text format, whose options must then be taken from the manifest."""
     entry = manifest.format_of(part.output)
     if entry is None or not (format.is_text and is_built_in(format)):
         return False
@@ -556,13 +557,13 @@ def _has_line_per_record(manifest: Manifest, part: Part) -> bool:
 
 
 def part_problems(path: str, part: Part, *, counts_lines: bool) -> Iterator[str]:
-    full = f"{path}/{part.path or part.name}"
+    full_path = f"{path}/{part.path or part.name}"
     try:
-        if is_local(full) and not stat.S_ISREG(os.lstat(full).st_mode):
+        if is_local(full_path) and not stat.S_ISREG(os.lstat(full_path).st_mode):
             yield f"{part.name} is not a file"
             return
         size = lines = crc = 0
-        with open_input(full) as file:
+        with open_input(full_path) as file:
             while data := file.read(_READ_BYTES):
                 size += len(data)
                 lines += data.count(b"\n")

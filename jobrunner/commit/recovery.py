@@ -35,8 +35,8 @@ class RecoveryResult(msgspec.Struct, frozen=True):
 class Leftover(msgspec.Struct, frozen=True):
     """One job's files that are not part of an output, or unfinished uploads, which have no job id.
 
-    `is_decided` means that only `recover` may remove the files, because the job can still be published or holds the
-    output that it replaces. `path` is their location, for display.
+    `is_decided` means that only `recover` may remove the files, because the job can still be published or the files
+    include the replaced output. `path` is the location of the files, for display.
     """
 
     job: JobId
@@ -57,7 +57,7 @@ class OutputLocation(Protocol):
         ...
 
     def delete_if_over(self, job: JobId) -> bool:
-        """Delete a job's leftovers and return True if they prove that the job has ended, on whichever cluster."""
+        """If a job's leftovers prove that it has ended, on any cluster, delete them and return True."""
         ...
 
     def recover(self) -> list[RecoveryResult]:

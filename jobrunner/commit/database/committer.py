@@ -187,7 +187,7 @@ class DatabaseAttempt(AttemptFiles):
             self._sink.close()
         job = self._job
         size = _staging_request(job, lambda: job.staging().size(self._token))
-        if size != sum(file.bytes for file in files):  # If detected later, the loss would fail the whole job.
+        if size != sum(file.bytes for file in files):  # At the commit, lost rows would fail the whole job.
             raise StorageFailed(f"{job.staging().location} has lost rows, as after a crash", url=job.address.url)
         self._is_sealed = True
         failpoint("database.attempt.written")

@@ -21,21 +21,21 @@ class DatabaseLocation:
         address = self._address
         if not is_created(address):
             return {}
-        wanted = self._table and resolve_table(address, self._table)
+        table = self._table and resolve_table(address, self._table)
         with opened(address, TableName("", JOBS), "list the jobs") as session:
-            schemas = [schema for schema in session.schemas_with_jobs() if wanted is None or schema == wanted.schema]
+            schemas = [schema for schema in session.schemas_with_jobs() if table is None or schema == table.schema]
         jobs = {}
         for schema in schemas:
             with opened(address, TableName(schema, JOBS), "list the jobs") as session:
-                staged = session.staged_jobs()
-                if wanted is None:
+                staged_jobs = session.staged_jobs()
+                if table is None:
                     rows = session.execute("SELECT job, table_name, state FROM {jobs}")
                 else:
                     rows = session.execute(
-                        "SELECT job, table_name, state FROM {jobs} WHERE table_name = $1", wanted.name
+                        "SELECT job, table_name, state FROM {jobs} WHERE table_name = $1", table.name
                     )
             for id, name, state in rows:
-                if state != JobRowState.COMMITTED or id in staged:
+                if state != JobRowState.COMMITTED or id in staged_jobs:
                     jobs[id] = (DatabaseJob(address, TableName(schema, name), id, OutputSection()), state)
         return dict(sorted(jobs.items()))
 

@@ -33,58 +33,58 @@ class SqlMerge:
         self._session = session
         self._rule = rule
         self._columns = columns
-        self._stored = [column for column in columns if column.name != rule.delete_if]
-        self._values = [quoted(column.name) for column in self._stored if column.name not in rule.on]
+        self._stored_columns = [column for column in columns if column.name != rule.delete_if]
+        self._value_names = [quoted(column.name) for column in self._stored_columns if column.name not in rule.on]
         self._keys = key_terms(session, rule)
         self._matches = " AND ".join(f"stored.{term} = given.{term}" for term in self._keys)
-        self._rows = session.temporary.sql
+        self._new_rows = session.temporary.sql
 
     def apply(self, blocks: Iterable[RowBlock]) -> MergeSteps[int]:
         """Change the table, and return the row counts. Raises SpecError, and the driver's errors."""
         session = self._session
-        selected = names(self._stored)
+        selected = names(self._stored_columns)
         if self._rule.delete_if is not None:
             selected += f", false AS {quoted(self._rule.delete_if)}"
-        session.run(f"CREATE TABLE {self._rows} AS SELECT {selected} FROM {session.table.sql} LIMIT 0")
+        session.run(f"CREATE TABLE {self._new_rows} AS SELECT {selected} FROM {session.table.sql} LIMIT 0")
         session.insert(session.temporary, self._columns, blocks)
-        session.run(f"ANALYZE {self._rows}")
+        session.run(f"ANALYZE {self._new_rows}")
         self._deduplicate()
         self._check_spellings()
         failpoint("database.merge.decided")
         counts = session.change(self._statements())
-        session.run(f"DROP TABLE {self._rows}")
+        session.run(f"DROP TABLE {self._new_rows}")
         return counts
 
     def _deduplicate(self) -> None:
         """Leave one new row for each key. Raises SpecError if the choice would depend on their order."""
         session = self._session
-        key = self._key("given")
+        key = self._key_sql("given")
         key_as_text = ", ".join(f"min(CAST(given.{term} AS text))" for term in self._keys)
         repeated = session.run(
-            f"SELECT {key_as_text} FROM {self._rows} AS given GROUP BY {key} HAVING count(*) > 1 LIMIT 1"
+            f"SELECT {key_as_text} FROM {self._new_rows} AS given GROUP BY {key} HAVING count(*) > 1 LIMIT 1"
         )
         if not repeated:
             return
         if self._rule.sequence_by is None:
             fix = 'name the column that decides with sequence_by="column", or remove the duplicates with distinct()'
-            raise SpecError(f"the key {self._shown(repeated[0])} occurs twice in the new rows; {fix}")
+            raise SpecError(f"the key {self._key_text(repeated[0])} occurs twice in the new rows; {fix}")
         row_id = session.row_id
         ranked = f"""(
             SELECT {row_id} AS own, first_value({row_id}) OVER by_key AS winner, rank() OVER by_key AS place
-            FROM {self._rows} AS given
-            WINDOW by_key AS (PARTITION BY {key} ORDER BY {self._sequence("given")} DESC NULLS LAST)) AS ranked"""
+            FROM {self._new_rows} AS given
+            WINDOW by_key AS (PARTITION BY {key} ORDER BY {self._sequence_sql("given")} DESC NULLS LAST)) AS ranked"""
         tied = session.run(f"""
-            SELECT {key_as_text} FROM {self._rows} AS given JOIN {ranked} ON given.{row_id} = ranked.own
-                JOIN {self._rows} AS best ON best.{row_id} = ranked.winner
+            SELECT {key_as_text} FROM {self._new_rows} AS given JOIN {ranked} ON given.{row_id} = ranked.own
+                JOIN {self._new_rows} AS best ON best.{row_id} = ranked.winner
             WHERE ranked.place = 1 AND ranked.own <> ranked.winner
-                AND ({self._differs_from("best")} OR {self._deletes("given")} <> {self._deletes("best")})
+                AND ({self._differs_from("best")} OR {self._deletion_sql("given")} <> {self._deletion_sql("best")})
             GROUP BY {key} LIMIT 1""")
         if tied:
             raise SpecError(
-                f"two new rows with the key {self._shown(tied[0])} tie in {self._rule.sequence_by!r}, but differ; "
+                f"two new rows with the key {self._key_text(tied[0])} tie in {self._rule.sequence_by!r}, but differ; "
                 "remove one, or choose a sequence_by that tells them apart"
             )
-        session.run(f"DELETE FROM {self._rows} WHERE {row_id} IN (SELECT own FROM {ranked} WHERE own <> winner)")
+        session.run(f"DELETE FROM {self._new_rows} WHERE {row_id} IN (SELECT own FROM {ranked} WHERE own <> winner)")
 
     def _check_spellings(self) -> None:
         """Raise SpecError if a key seems new only because the table stores its time or UUID in another text format."""
@@ -98,58 +98,58 @@ class SqlMerge:
         key_as_text = ", ".join(f"CAST({term} AS text)" for term in self._keys)
         unmatched = session.run(f"""
             SELECT {key_as_text} FROM {table} WHERE ({canonical}) IN (
-                SELECT {canonical} FROM {self._rows} AS given
+                SELECT {canonical} FROM {self._new_rows} AS given
                 WHERE NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {self._matches}))
             LIMIT 1""")
         if unmatched:
             raise SpecError(
-                f"{session.table} has the key {self._shown(unmatched[0])}, and a new row has that value in another "
+                f"{session.table} has the key {self._key_text(unmatched[0])}, and a new row has that value in another "
                 "spelling, which would not match; convert the new values to the table's spelling"
             )
 
     def _statements(self) -> MergeSteps[str]:
         table = self._session.indexed_rows()
-        deletes = self._deletes("given")
+        deletes = self._deletion_sql("given")
         wins = self._matches
         if self._rule.sequence_by is not None:
-            old = self._sequence("stored")
-            wins += f" AND ({old} IS NULL OR {self._sequence('given')} >= {old})"
+            stored_sequence = self._sequence_sql("stored")
+            wins += f" AND ({stored_sequence} IS NULL OR {self._sequence_sql('given')} >= {stored_sequence})"
         delete = ""
         if self._rule.delete_if is not None:
             delete = f"""
                 DELETE FROM {table} WHERE ({", ".join(self._keys)}) IN (
-                    SELECT {self._key("given")} FROM {self._rows} AS given, {table} AS stored
+                    SELECT {self._key_sql("given")} FROM {self._new_rows} AS given, {table} AS stored
                     WHERE {wins} AND {deletes})"""
         update = ""
-        if self._values:
+        if self._value_names:
             update = f"""
-                UPDATE {table} AS stored SET {", ".join(f"{name} = given.{name}" for name in self._values)}
-                FROM {self._rows} AS given WHERE {wins} AND NOT {deletes} AND {self._differs_from("stored")}"""
+                UPDATE {table} AS stored SET {", ".join(f"{name} = given.{name}" for name in self._value_names)}
+                FROM {self._new_rows} AS given WHERE {wins} AND NOT {deletes} AND {self._differs_from("stored")}"""
         # The sort finds all missing rows before the first is inserted. Otherwise a plan for an empty table might scan
         # the growing table once for each row.
         insert = f"""
-            INSERT INTO {self._session.table.sql} ({names(self._stored)})
+            INSERT INTO {self._session.table.sql} ({names(self._stored_columns)})
             WITH _jobrunner_missing AS MATERIALIZED (
-                SELECT {names(self._stored)} FROM {self._rows} AS given
+                SELECT {names(self._stored_columns)} FROM {self._new_rows} AS given
                 WHERE NOT {deletes} AND NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {self._matches}))
             SELECT * FROM _jobrunner_missing ORDER BY {", ".join(self._keys)}"""
         return MergeSteps(delete=delete, update=update, insert=insert)
 
-    def _key(self, row: str) -> str:
+    def _key_sql(self, row: str) -> str:
         return ", ".join(f"{row}.{term}" for term in self._keys)
 
-    def _shown(self, key: Sequence[str]) -> str:
+    def _key_text(self, key: Sequence[str]) -> str:
         return ", ".join(f"{name}={text:.100}" for name, text in zip(self._rule.on, key, strict=True))
 
-    def _sequence(self, row: str) -> str:
+    def _sequence_sql(self, row: str) -> str:
         (column,) = (column for column in self._columns if column.name == self._rule.sequence_by)
         return self._session.sort_term(f"{row}.{quoted(column.name)}", column)
 
-    def _deletes(self, row: str) -> str:
+    def _deletion_sql(self, row: str) -> str:
         if self._rule.delete_if is None:
             return "(1 = 0)"
         return f"coalesce({row}.{quoted(self._rule.delete_if)}, 1 = 0)"
 
     def _differs_from(self, row: str) -> str:
-        given = [f"given.{name}" for name in self._values]
-        return self._session.difference(given, [f"{row}.{name}" for name in self._values])
+        given = [f"given.{name}" for name in self._value_names]
+        return self._session.difference(given, [f"{row}.{name}" for name in self._value_names])

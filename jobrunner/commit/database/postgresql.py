@@ -33,7 +33,7 @@ from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 
 _CHUNK_BYTES = 1 << 22
-_STAGING = f"{OWN_PREFIX}staging_"
+_STAGING_PREFIX = f"{OWN_PREFIX}staging_"
 # Two sessions that create the same table may get any of these errors, even with IF NOT EXISTS.
 _CREATE_CONFLICTS = (psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable, psycopg.errors.DuplicateObject)
 
@@ -81,11 +81,11 @@ _WITH_DESCENDANTS = """
 WITH RECURSIVE family AS (
     SELECT to_regclass($1)::oid AS member UNION SELECT inhrelid FROM pg_inherits JOIN family ON inhparent = member
 )"""
-_CASCADING = f"""{_WITH_DESCENDANTS}
+_CASCADING_TABLES = f"""{_WITH_DESCENDANTS}
 SELECT conrelid::regclass::text FROM pg_constraint JOIN family ON confrelid = member
 WHERE conrelid <> to_regclass($1) AND confdeltype NOT IN ('a', 'r')"""
 # A partition may be published under the name of an ancestor.
-_WITHOUT_IDENTITY = f"""{_WITH_DESCENDANTS}
+_WITHOUT_REPLICA_IDENTITY = f"""{_WITH_DESCENDANTS}
 SELECT member::regclass::text, pubname
 FROM family JOIN pg_class own ON own.oid = member, pg_publication JOIN pg_publication_tables USING (pubname)
 WHERE pubdelete AND relkind = 'r' AND relreplident <> 'f' AND pg_get_replica_identity_index(member) IS NULL
@@ -100,7 +100,7 @@ SELECT pubname FROM pg_publication_namespace JOIN pg_publication p ON p.oid = pn
 WHERE nspname = $1"""
 _SCHEMA_PUBLICATIONS_VERSION = 150_000
 _SUBSCRIBERS = "SELECT slot_name FROM pg_replication_slots WHERE database = current_database() AND plugin = 'pgoutput'"
-_END_STALLED = """
+_TERMINATE_STALLED = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 WHERE datname = current_database() AND usename = session_user AND application_name = $1 AND wait_event_type = 'Client'
     AND xact_start < clock_timestamp() - make_interval(secs => $2)"""
@@ -135,8 +135,8 @@ class PostgresSession(DatabaseSession):
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
         # All settings are local, because a pool such as PgBouncer gives the session to others afterwards.
-        # A publisher that has waited for a lock must see what its holder committed, hence READ COMMITTED. Without a
-        # synchronous commit, a crash of the server could lose rows after the job has reported success.
+        # A publisher that has waited for a lock must see what the lock's holder committed, hence READ COMMITTED.
+        # Without a synchronous commit, a crash of the server could lose rows after the job has reported success.
         settings = f"""
             SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
             SET LOCAL application_name = '{self._name}';
@@ -157,7 +157,8 @@ class PostgresSession(DatabaseSession):
 
     def staged_jobs(self) -> set[str]:
         query = "SELECT tablename FROM pg_tables WHERE schemaname = $1 AND starts_with(tablename, $2)"
-        return {name.removeprefix(_STAGING) for (name,) in self.execute(query, self.table.schema, _STAGING)}
+        rows = self.execute(query, self.table.schema, _STAGING_PREFIX)
+        return {name.removeprefix(_STAGING_PREFIX) for (name,) in rows}
 
     def staging(self, job: JobId) -> "TableStaging":
         return TableStaging(self.table.schema, job, lambda: contextlib.nullcontext(self))
@@ -181,7 +182,7 @@ class PostgresSession(DatabaseSession):
         return tuple(TargetColumn(*row) for row in self.execute(_COLUMNS, self.table.sql))
 
     def check_writable(self, target: DatabaseTarget) -> None:
-        deletes = target.mode == "overwrite"
+        is_overwrite = target.mode == "overwrite"
         [(is_table, has_policies, may_insert, may_delete, may_merge)] = self.execute(_TABLE_PERMISSIONS, self.table.sql)
         if not is_table:
             raise SpecError(f"{self.table} is a view or another kind of relation; name a table")
@@ -193,12 +194,12 @@ class PostgresSession(DatabaseSession):
             raise SpecError(f"a merge needs the privileges SELECT and UPDATE on {self.table}, and TEMPORARY")
         if target.merge and (rules := self.execute(_RULES, self.table.sql, bool(target.merge.delete_if))):
             raise SpecError(f"{self.table} has the rule {rules[0][0]}, which a merge cannot apply; make it a trigger")
-        if (deletes or (target.merge and target.merge.delete_if)) and not may_delete:
+        if (is_overwrite or (target.merge and target.merge.delete_if)) and not may_delete:
             raise SpecError(f"the role lacks the privilege DELETE on {self.table}")
-        if deletes and (others := self.execute(_CASCADING, self.table.sql)):
-            raise self.cascade_error(others[0][0])
-        if deletes and (unidentified := self.execute(_WITHOUT_IDENTITY, self.table.sql)):
-            [(member, publication)] = unidentified
+        if is_overwrite and (dependents := self.execute(_CASCADING_TABLES, self.table.sql)):
+            raise self.cascade_error(dependents[0][0])
+        if is_overwrite and (without_identity := self.execute(_WITHOUT_REPLICA_IDENTITY, self.table.sql)):
+            [(member, publication)] = without_identity
             raise SpecError(
                 f"{self.table} cannot be overwritten, because the publication {publication} needs a replica identity "
                 "to delete rows; add a primary key on both sides, or, unless it has a type that subscribers cannot "
@@ -291,7 +292,7 @@ class PostgresSession(DatabaseSession):
 
     def end_stalled(self) -> None:
         """Roll back the transactions of paused processes that work on this table."""
-        self.execute(_END_STALLED, self._name, self._wait_s)
+        self.execute(_TERMINATE_STALLED, self._name, self._wait_s)
 
 
 class TableStaging:
@@ -299,7 +300,7 @@ class TableStaging:
 
     def __init__(self, schema: str, job: JobId, connect: Callable[[], AbstractContextManager[PostgresSession]]) -> None:
         self._connect = connect
-        self._name = TableName(schema, _STAGING + job)
+        self._name = TableName(schema, _STAGING_PREFIX + job)
         self._sql = self._name.sql
         self.location = str(self._name)
 
@@ -315,7 +316,7 @@ class TableStaging:
         columns = "token bigint, position integer, data bytea NOT NULL, PRIMARY KEY (token, position)"
         with self._session() as session, session.transaction():
             session.run(f"CREATE UNLOGGED TABLE IF NOT EXISTS {self._sql} ({columns})")
-            session.run(f"ALTER TABLE {self._sql} ALTER data SET STORAGE EXTERNAL")  # It is compressed already.
+            session.run(f"ALTER TABLE {self._sql} ALTER data SET STORAGE EXTERNAL")  # The data is compressed already.
 
     def exists(self) -> bool:
         with self._session() as session:
@@ -327,7 +328,7 @@ class TableStaging:
         return _ChunkSink(lambda position, data: send(lambda: self.put(token, position, data)))
 
     def put(self, token: int, position: int, data: bytes) -> bool:
-        """Add a chunk. Return False if it exists, as it may after a request whose response was lost."""
+        """Add a chunk. Return False if it already exists, for example because a request was retried."""
         statement = f"INSERT INTO {self._sql} VALUES ($1, $2, $3) ON CONFLICT DO NOTHING RETURNING true"
         with self._session() as session, session.transaction():
             is_new = bool(session.run(statement, token, position, data))

@@ -42,8 +42,8 @@ T = TypeVar("T")
 WAIT_S = 600.0  # The longest wait for a lock.
 
 _LOCK_TIMEOUT = "55P03"
-_COPIED_COLUMN = re.compile(r'COPY .*, line \d+, column (.+?): "')
-_LEAVE_RUNNING = "UPDATE {jobs} SET state = $2 WHERE job = $1 AND state = 'running'"
+_COLUMN_IN_COPY_ERROR = re.compile(r'COPY .*, line \d+, column (.+?): "')
+_SET_FINAL_STATE = "UPDATE {jobs} SET state = $2 WHERE job = $1 AND state = 'running'"
 
 
 class JobRowState(StrEnum):
@@ -104,7 +104,7 @@ def has_jobs_table(session: DatabaseSession) -> bool:
 
 
 def commit_of_key(session: DatabaseSession, key: str) -> Commit | None:
-    """Return the job that has committed a key to the table. Return None if the table has been dropped."""
+    """Return the table's commit with this key, or None if there is none or the table has been dropped."""
     if not has_jobs_table(session) or session.columns() is None:
         return None
     query = "SELECT record FROM {jobs} WHERE table_name = $1 AND job_key = $2"
@@ -135,15 +135,15 @@ class DatabaseJob:
         """Call `run` with the seconds that it may wait for a lock, and repeat it after transient errors."""
         pause_s = self._settings.retry_ms / 1000
         # The lock timeout doubles, so that two slow but live publishers cannot keep ending each other's transactions.
-        waits = Backoff(first_s=pause_s, max_s=WAIT_S)
+        lock_timeouts = Backoff(first_s=pause_s, max_s=WAIT_S)
         for attempt in range(1, self._settings.publish_attempts_max):
             try:
-                return self._try(action, run, waits.pause_s(attempt))
+                return self._try(action, run, lock_timeouts.pause_s(attempt))
             except DatabaseError as error:
                 if not error.fields["is_transient"]:
                     raise
             time.sleep(pause_s)
-        return self._try(action, run, waits.pause_s(self._settings.publish_attempts_max))
+        return self._try(action, run, lock_timeouts.pause_s(self._settings.publish_attempts_max))
 
     def _try(self, action: str, run: Callable[[float], T], wait_s: float) -> T:
         with database_errors(self.address, f"{action} {self.table}"):
@@ -160,7 +160,7 @@ class DatabaseJob:
     # --- the state ---
 
     def begin(self) -> None:
-        """Add the job's row and then its staging area, so that `gc` finds whatever a crash leaves."""
+        """Add the job's row and then its staging area, so that `gc` can find the staging area after a crash."""
 
         def run(wait_s: float) -> None:
             with self._session(wait_s, may_create=True) as session:
@@ -210,7 +210,7 @@ class DatabaseJob:
                 # Change the state first, to hold the row's lock for the whole transaction. A second publisher waits
                 # here and then matches no row, as does a retry after a COMMIT whose response was lost. Neither adds the
                 # rows again.
-                if not session.execute(f"{_LEAVE_RUNNING} RETURNING job", self.job, JobRowState.COMMITTED.value):
+                if not session.execute(f"{_SET_FINAL_STATE} RETURNING job", self.job, JobRowState.COMMITTED.value):
                     if self._state(session) != JobRowState.COMMITTED:
                         raise self._refusal(f"job {self.job} was aborted, and nothing was published")
                     return self._own_commit(session)
@@ -241,27 +241,27 @@ class DatabaseJob:
         sizes = staging.sizes()
         for winner in parts:
             if sizes.get(winner.token) != winner.files[0].bytes:
-                raise self._loss(winner)
-        with_rows = [winner for winner in parts if winner.files[0].records]
-        columns = self._columns_of(staging, with_rows or parts)
+                raise self._lost_rows_error(winner)
+        nonempty_parts = [winner for winner in parts if winner.files[0].records]
+        columns = self._columns_of(staging, nonempty_parts or parts)
         # Lock before reading the columns, so that ALTER TABLE cannot slip in between the check and the insert. An
-        # overwrite also excludes writers: its DELETE would miss their uncommitted rows, and the table would keep both.
+        # overwrite also excludes writers: its DELETE would miss their uncommitted rows, which would stay in the table.
         # A merge excludes them too, or it could insert a key that another transaction is inserting.
         existing = session.lock(excludes_writers=target.mode in ("overwrite", "merge"))
-        stored = [column for column in columns if target.stores(column.name)]
-        self._record(session, commit, is_new_table=existing is None)
+        stored_columns = [column for column in columns if target.stores(column.name)]
+        self._store_commit(session, commit, is_new_table=existing is None)
         if existing is None:
-            self._create(session, target, stored)
+            self._create(session, target, stored_columns)
         else:
-            self._check_table(target, stored, existing)
+            self._check_table(target, stored_columns, existing)
             session.check_writable(target)
             if target.mode == "overwrite":
                 session.execute("DELETE FROM {table}")  # After TRUNCATE, older snapshots would see an empty table.
                 if session.has_rows():
                     raise self._refusal("a trigger or a rule has kept rows from DELETE; append, or disable it")
-        if not with_rows:
+        if not nonempty_parts:
             return commit
-        blocks = (block for winner in with_rows for block in self._blocks(staging, winner, columns))
+        blocks = (block for winner in nonempty_parts for block in self._blocks(staging, winner, columns))
         if target.merge is None:
             session.insert(self.table, columns, blocks)
             return commit
@@ -271,7 +271,7 @@ class DatabaseJob:
         session.execute("UPDATE {jobs} SET record = $2 WHERE job = $1", self.job, msgspec.json.encode(merged).decode())
         return merged
 
-    def _record(self, session: DatabaseSession, commit: Commit, *, is_new_table: bool) -> None:
+    def _store_commit(self, session: DatabaseSession, commit: Commit, *, is_new_table: bool) -> None:
         """Store the commit in the job's row. The unique index excludes a concurrent job with the same key."""
         if is_new_table:  # The rows of earlier jobs were dropped with the table.
             session.execute("UPDATE {jobs} SET job_key = NULL WHERE table_name = $1 AND job_key <> ''", self.table.name)
@@ -330,12 +330,12 @@ class DatabaseJob:
                 rows += block.rows
                 yield block
         except msgspec.DecodeError:
-            raise self._loss(winner) from None
+            raise self._lost_rows_error(winner) from None
         # The transaction is still open, so this error also rolls back the blocks that have been inserted.
         if (rows, f"crc32:{checksum:08x}") != (file.records, file.checksum):
-            raise self._loss(winner)
+            raise self._lost_rows_error(winner)
 
-    def _loss(self, winner: Winner) -> CommitRefused:
+    def _lost_rows_error(self, winner: Winner) -> CommitRefused:
         rows = f"the {winner.files[0].records} staged rows of partition {winner.partition}"
         return self._refusal(f"{rows} are lost or damaged, as after a crash of the server; run the job again")
 
@@ -350,7 +350,7 @@ class DatabaseJob:
         def run(wait_s: float) -> bool:
             with self._session(wait_s) as session:
                 if self._state(session) == JobRowState.RUNNING:
-                    session.execute(_LEAVE_RUNNING, self.job, JobRowState.ABORTED.value)
+                    session.execute(_SET_FINAL_STATE, self.job, JobRowState.ABORTED.value)
                 # Read the state again. The update may have waited for a publisher's lock, and lost to its commit.
                 return self._state(session) == JobRowState.COMMITTED
 
@@ -381,6 +381,6 @@ class DatabaseJob:
 def _failing_column(error: SpecError) -> str:
     """Return a suffix such as " (column price)" for a rejected value, since PostgreSQL's message omits the column."""
     diagnostic = getattr(error.__cause__, "diag", None)
-    if match := _COPIED_COLUMN.search(getattr(diagnostic, "context", None) or ""):
+    if match := _COLUMN_IN_COPY_ERROR.search(getattr(diagnostic, "context", None) or ""):
         return f" (column {match[1]})"
     return ""

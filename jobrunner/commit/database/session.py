@@ -30,7 +30,7 @@ CREATE TABLE IF NOT EXISTS {jobs} (
 
 
 class MergeSteps(NamedTuple, Generic[T]):
-    """The statements of a merge, or their row counts. Each step may free unique values for the next."""
+    """The statements of a merge, or their row counts. Each step may release unique keys that the next one needs."""
 
     delete: T
     update: T
@@ -139,7 +139,7 @@ class DatabaseSession(ABC):
 
     @abstractmethod
     def sort_term(self, value: str, column: TargetColumn) -> str:
-        """Return SQL that orders the values of a column as a dataset does, with null for NaN."""
+        """Return SQL that orders the values of a column as a dataset does, and treats NaN as null."""
 
     def canonical_term(self, value: str, column: TargetColumn) -> str:
         """Return SQL that normalizes a value with several text formats, such as a UUID or a timestamp."""

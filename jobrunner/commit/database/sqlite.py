@@ -32,12 +32,12 @@ from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 
 _CHUNK_BYTES = 1 << 20
-_INFIX = "-jobrunner-"
+_STAGING_INFIX = "-jobrunner-"
 # The text forms in which jobrunner writes UUIDs and times.
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d|(\d{4}-\d\d-\d\d )?\d\d:\d\d:\d\d(\.\d+)?(\+00:00)?")
 _RELATION_TYPE = "SELECT type FROM sqlite_master WHERE name = $1 COLLATE NOCASE AND type IN ('table', 'view')"
-_CASCADING = """
+_CASCADING_TABLES = """
 SELECT other.name FROM sqlite_master AS other, pragma_foreign_key_list(other.name) AS key
 WHERE other.type = 'table' AND key."table" = $1 COLLATE NOCASE AND other.name <> $1 COLLATE NOCASE
     AND key.on_delete NOT IN ('NO ACTION', 'RESTRICT')"""
@@ -76,7 +76,7 @@ class SqliteSession(DatabaseSession):
             yield
 
     def staged_jobs(self) -> set[str]:
-        directory, prefix = os.path.split(self._address.path + _INFIX)
+        directory, prefix = os.path.split(self._address.path + _STAGING_INFIX)
         return {name.removeprefix(prefix) for name in os.listdir(directory) if name.startswith(prefix)}
 
     def staging(self, job: JobId) -> "DirectoryStaging":
@@ -99,11 +99,11 @@ class SqliteSession(DatabaseSession):
         return tuple(columns) or None
 
     def check_writable(self, target: DatabaseTarget) -> None:
-        deletes = target.mode == "overwrite"
+        is_overwrite = target.mode == "overwrite"
         if self.execute(_RELATION_TYPE, self.table.name) == [("view",)]:
             raise SpecError(f"{self.table} is a view; name a table")
-        if deletes and (others := self.execute(_CASCADING, self.table.name)):
-            raise self.cascade_error(others[0][0])
+        if is_overwrite and (dependents := self.execute(_CASCADING_TABLES, self.table.name)):
+            raise self.cascade_error(dependents[0][0])
 
     def check_replication(self) -> None:
         pass
@@ -179,7 +179,7 @@ class DirectoryStaging:
     """A directory next to the database, with a file for each part."""
 
     def __init__(self, address: DatabaseAddress, job: JobId) -> None:
-        self.location = address.path + _INFIX + job
+        self.location = address.path + _STAGING_INFIX + job
 
     def create(self) -> None:
         with contextlib.suppress(FileExistsError):

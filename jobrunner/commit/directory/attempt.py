@@ -131,8 +131,8 @@ def finishing_in_background() -> Iterator[Callable[[OutputWriter], None]]:
     def has_room(file: OutputWriter) -> bool:
         if file.path:
             return len(pending) < _SYNCS_MAX
-        held_bytes = sum(size for _, size in pending)
-        return len(pending) < REQUESTS_MAX and held_bytes + file.bytes <= _UPLOAD_BYTES_MAX
+        pending_bytes = sum(size for _, size in pending)
+        return len(pending) < REQUESTS_MAX and pending_bytes + file.bytes <= _UPLOAD_BYTES_MAX
 
     def finish(file: OutputWriter) -> None:
         while pending and not has_room(file):
@@ -161,7 +161,7 @@ class AttemptFiles(ABC):
     def seal(self) -> list[OutputFile]:
         """Close all files, making them durable but not yet visible. Raises OSError or StageGone.
 
-        The result goes into the masters' log, so many files should be summarized (see `listing.py`).
+        The result goes into the masters' log, so a long list of files should be summarized (see `listing.py`).
         """
 
     def _finish_files(self, url: str = "/") -> list[OutputFile]:

@@ -121,11 +121,11 @@ def _check_glob(output: str, path: str, url: str) -> None:
     """Reject an output that an input pattern definitely matches. Other overlaps would require a listing."""
     path = os.path.abspath(path)
     prefix = _fixed_prefix(path)
-    fixed = os.path.realpath(prefix)
-    pattern = os.path.join(fixed, os.path.relpath(path, prefix))
-    if _is_inside(fixed, output) or fixed == output:
+    real_prefix = os.path.realpath(prefix)
+    pattern = os.path.join(real_prefix, os.path.relpath(path, prefix))
+    if _is_inside(real_prefix, output) or real_prefix == output:
         raise SpecError(f"output: the input {url} is inside {output}")
-    if fnmatch.fnmatchcase(output, pattern) or ("**" in path and _is_inside(output, fixed)):
+    if fnmatch.fnmatchcase(output, pattern) or ("**" in path and _is_inside(output, real_prefix)):
         raise SpecError(f"output: {output} matches the input {url}: the next run would read it")
 
 

@@ -64,9 +64,9 @@ class DirectoryCommitter(OutputCommitter):
             self.paths = staging_paths(plan.output.url, plan.job)
         self._plan = plan
         self._disk = disk or PosixDisk()
-        self._tested = None
+        self._tested_devices = None
         if disk is None:
-            self._tested = _tested_devices
+            self._tested_devices = _tested_devices
         self._retry = RetryPolicy(plan.output_settings.publish_attempts_max, plan.output_settings.retry_ms, sleep)
 
     @classmethod
@@ -127,7 +127,7 @@ class DirectoryCommitter(OutputCommitter):
             disk.remove_tree(probe)
 
     def set_up(self) -> None:
-        action = partial(staging.set_up, self.paths, self._disk, self._tested)
+        action = partial(staging.set_up, self.paths, self._disk, self._tested_devices)
         self.prove_access()
         with refusals_need_access(self):
             self._retry.run(action, step="set up", url=self.paths.output)

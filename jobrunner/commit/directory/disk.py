@@ -63,7 +63,7 @@ class FileSink:
         """Wrap a descriptor. `path` appears in errors, so that users can tell which disk is full."""
         self._descriptor = descriptor
         self.path = path
-        self._written = self._sync_begun = 0  # In bytes.
+        self._written = self._written_at_last_sync = 0  # In bytes.
         self._thread: ThreadPoolExecutor | None = None
         self._last_sync: Future[None] | None = None  # The most recent background sync.
 
@@ -73,12 +73,12 @@ class FileSink:
             while rest:  # A write may be short.
                 rest = rest[os.write(self._descriptor, rest) :]
         self._written += len(data)
-        is_due = self._written - self._sync_begun >= BACKGROUND_SYNC_BYTES
+        is_due = self._written - self._written_at_last_sync >= BACKGROUND_SYNC_BYTES
         if is_due and (self._last_sync is None or self._last_sync.done()):
             self._wait_for_thread()
             self._thread = self._thread or ThreadPoolExecutor(1, "sync")
             self._last_sync = self._thread.submit(os.fsync, self._descriptor)
-            self._sync_begun = self._written
+            self._written_at_last_sync = self._written
 
     def sync(self) -> None:
         with name_in_errors(self.path):
@@ -226,9 +226,9 @@ def make_parents(disk: Disk, path: str, list_some: Callable[[str], list[str]]) -
     while disk.stat(path) is None:
         missing.append(path)
         path = os.path.dirname(path)
-    below: list[str] = []
-    while path != os.path.dirname(path) and _holds_only(list_some, path, below):
-        below = [os.path.basename(path)]
+    expected_names: list[str] = []
+    while path != os.path.dirname(path) and _holds_only(list_some, path, expected_names):
+        expected_names = [os.path.basename(path)]
         path = os.path.dirname(path)
         _sync_if_allowed(disk, path)
     for path in reversed(missing):
@@ -282,14 +282,14 @@ class RetryPolicy(msgspec.Struct, frozen=True):
 
     def run(self, action: Callable[[], T], *, step: str, url: str) -> T:
         """Call the idempotent `action`, with retries. Raises CommitRefused for a permanent or persistent OSError."""
-        for tried in range(1, self.tries_max + 1):
+        for tries in range(1, self.tries_max + 1):
             try:
                 return action()
             except OSError as error:
-                if error.errno in PERMANENT_ERRORS or tried == self.tries_max:
+                if error.errno in PERMANENT_ERRORS or tries == self.tries_max:
                     message = f"cannot {step} {url}: {_describe(error)}: {error.filename or url}"
-                    if tried > 1:
-                        message += f" (tried {tried} times)"
+                    if tries > 1:
+                        message += f" (tried {tries} times)"
                     raise CommitRefused(message, url=url) from error
             self.sleep(self.retry_ms / 1000)
         raise AssertionError("tries_max is at least 1")

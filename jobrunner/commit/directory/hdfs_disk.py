@@ -4,7 +4,7 @@ The differences, and how they are handled:
 
 - A rename onto an existing directory may move the source into it, report success without effect, or report failure
   after succeeding. Each rename is therefore verified, and undone if it moved into a directory (storage/hdfs.py).
-- A rename cannot overwrite a file. COMMIT.json and _SUCCESS are deterministic, so the first copy can stay.
+- A rename cannot overwrite a file. COMMIT.json and _SUCCESS are deterministic, so an existing copy is kept.
 - mkdir creates missing parents, so a stale attempt can leave an empty staging directory, which `jobrunner gc` deletes.
   It cannot be published, because it has no `final`, which only the job's setup creates.
 - A closed file is as durable as the store guarantees, so there is nothing to sync.

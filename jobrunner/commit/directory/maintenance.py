@@ -165,13 +165,13 @@ def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> Recover
     # As in the publisher, read `final` before the output, because the job's own cluster may be publishing right now.
     instance = find_instance(paths, disk)
     was_published = instance is not None and disk.stat(instance.final) is None
-    current = inspect_output(paths.output, disk).job
-    if was_published and current != paths.job:
+    current_job = inspect_output(paths.output, disk).job
+    if was_published and current_job != paths.job:
         clean_up(paths, disk)
         return RecoveryResult(paths.job, paths.output, RecoveryOutcome.PUBLISHED, "and replaced or removed since")
-    refused = refuse_older(record, current, output=paths.output, staging=paths.staging)
-    if refused is not None:
-        return refused
+    refusal = refuse_older(record, current_job, output=paths.output, staging=paths.staging)
+    if refusal is not None:
+        return refusal
     try:  # Publish next to the staging directory, not at the recorded path: mount points may differ between hosts.
         retry.run(Publisher(paths, record, disk).publish, step="publish", url=paths.output)
     except CommitRefused as error:

@@ -11,7 +11,7 @@
     <parent>/.<name>.jr-<job>-check/             the sentinel: an empty directory created by the submitter
 
 Globs such as `lake/**/*.parquet` descend into the staging directory. A staged file therefore gets its part name only
-just before publication, and a replaced file loses it just after. At all other times no such glob matches it.
+just before publication, and a replaced file gets a hidden name just after, so such globs never match them otherwise.
 
 Seeing the sentinel proves that a host shares the submitter's storage. If `<parent>` does not exist yet, the sentinel
 goes in its nearest existing ancestor, because directories created by the submitter might not be writable by workers.
@@ -32,7 +32,8 @@ from jobrunner.support.ids import JOB_ID_PATTERN, JobId, parse_job_id
 SUCCESS = "_SUCCESS"
 PLACEHOLDER = "nothing-was-replaced"  # Occupies old/output if there was no output to move there.
 HIDDEN_SUFFIX = ".jr"
-# Replaces the slash in staged names. Only partition values may contain it, so staged names cannot collide.
+# Replaces the slash in staged names. Part names may contain this character only in partition directories, which
+# `hidden_name` hashes, so staged names cannot collide.
 _SEPARATOR = "~"
 NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
 
@@ -74,10 +75,10 @@ class StagingPaths(msgspec.Struct, frozen=True):
     def sentinels(self) -> Iterator[str]:
         """Yield the possible sentinel paths, nearest to the output first."""
         name = f"{posixpath.basename(self.staging)}-check"
-        below = self.output
-        while (directory := posixpath.dirname(below)) != below:
+        child = self.output
+        while (directory := posixpath.dirname(child)) != child:
             yield posixpath.join(directory, name)
-            below = directory
+            child = directory
 
     @property
     def set_aside(self) -> str:
@@ -152,9 +153,10 @@ def is_part_name(name: str) -> bool:
         visible = components[1:]
     else:
         visible = components
-    plain = [file, *(directory for directory in directories[:1] if "=" not in directory)]
-    is_plain = "\0" not in name and _SEPARATOR not in "".join(plain) and all("=" in level for level in directories[1:])
-    return is_plain and all(component and component[0] not in "._" for component in visible)
+    non_partition_components = [file, *(directory for directory in directories[:1] if "=" not in directory)]
+    has_bad_character = "\0" in name or _SEPARATOR in "".join(non_partition_components)
+    is_well_formed = not has_bad_character and all("=" in level for level in directories[1:])
+    return is_well_formed and all(component and component[0] not in "._" for component in visible)
 
 
 def is_inside(path: str) -> bool:

@@ -138,8 +138,8 @@ class Publisher:
                 if self._publish_once():
                     break
             except FileNotFoundError:
-                # Another process may have published or retracted the job, and taken the staging directory away. The
-                # next round finds out which.
+                # Another process may have published or retracted the job, and removed the staging directory. The next
+                # round finds out what happened.
                 continue
         else:
             raise OSError(errno.EAGAIN, "the output keeps changing", self._paths.output)
@@ -312,7 +312,6 @@ class Publisher:
             raise CommitRefused(message, url=self._paths.output)
 
     def _make_temporary(self) -> str:
-        """Create a temporary directory to be renamed into place."""
         path = os.path.join(self._paths.temporary, uuid.uuid4().hex)
         self._disk.mkdir(path)
         return path

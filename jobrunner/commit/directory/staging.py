@@ -1,7 +1,7 @@
 """Setup and cleanup of a job's staging directory. Runs in worker processes.
 
 Each function may run repeatedly, concurrently with itself, or long after the job has finished. A mount may disappear
-between any two operations, so deletions are based only on successful listings, never on a path being absent.
+between any two operations, so a deletion is based only on a successful listing, never on the absence of a path.
 """
 
 import contextlib
@@ -67,7 +67,7 @@ def set_up(paths: StagingPaths, disk: Disk, tested: set[int | None] | None = Non
     disk.make_parents(paths.parent)
     mkdir_if_missing(disk, paths.staging)
     try:
-        _fill(paths, disk, tested)
+        _create_subdirectories(paths, disk, tested)
     except FileNotFoundError as error:  # Do not retry, since that would recreate the directory after cleanup.
         raise staging_gone(paths, disk) from error
     disk.sync_directory(paths.parent)
@@ -95,7 +95,8 @@ def find_instance(paths: StagingPaths, disk: Disk) -> InstanceDirectory | None:
         names = disk.list(paths.commit)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    if len(names) > 1:  # Some stores move a second setup's directory into this one; its instance is a level deeper.
+    # Some stores move a second setup's directory into `commit`. Only the real instance contains `old`.
+    if len(names) > 1:
         names = [name for name in names if disk.stat(os.path.join(paths.commit, name, "old")) is not None]
     if len(names) != 1:
         return None
@@ -128,8 +129,8 @@ def clean_up(paths: StagingPaths, disk: Disk) -> bool:
 def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
     """Restore the old output from an unpublished job's trash. Return True if the trash shows an unpublished job.
 
-    `final` exists until the rename that publishes it. If it is gone, the old output stays replaced, regardless of what
-    has since happened to the new one. If the output path is occupied, the old output is restored next to it.
+    `final` exists until the rename that publishes it. If `final` is gone, the old output is not restored, whatever has
+    since happened to the new one. If the output path is occupied, the old output is restored next to it.
 
     Raises FileNotFoundError if the trash is missing or changes concurrently. Otherwise the trash is safe to delete.
     """
@@ -193,7 +194,7 @@ def _hide_files(directory: str, disk: Disk) -> None:
 
 
 def _hide_entry(path: str, disk: Disk) -> list[str]:
-    """Hide a file, or return the paths in a directory."""
+    """If `path` is a file, hide it and return []. If it is a directory, return the paths of its entries."""
     directory, name = os.path.split(path)
     is_hidden = name.startswith("_") and name.endswith(HIDDEN_SUFFIX)
     if is_hidden or name in (SUCCESS, PLACEHOLDER):
@@ -218,7 +219,7 @@ def move_to_trash(paths: StagingPaths, disk: Disk) -> bool:
         return True
 
 
-def _fill(paths: StagingPaths, disk: Disk, tested: set[int | None]) -> None:
+def _create_subdirectories(paths: StagingPaths, disk: Disk, tested_devices: set[int | None]) -> None:
     parent = disk.stat(paths.parent)
     staging = disk.stat(paths.staging)
     if parent is not None and staging is not None and parent.st_dev != staging.st_dev:
@@ -227,25 +228,25 @@ def _fill(paths: StagingPaths, disk: Disk, tested: set[int | None]) -> None:
     mkdir_if_missing(disk, paths.temporary)
     _make_instance(paths, disk)
     device = staging.st_dev if staging is not None else None
-    if device not in tested:
+    if device not in tested_devices:
         _test_renames(paths, disk)
-        tested.add(device)
+        tested_devices.add(device)
     disk.sync_directory(paths.commit)
     disk.sync_directory(paths.staging)
 
 
 def _make_instance(paths: StagingPaths, disk: Disk) -> None:
     """Create `commit/<instance>/` with final/ and old/ in one rename. Only the first setup succeeds."""
-    # A setup that wakes up after the job's cleanup recreates the staging directory. With a fixed name, it would hand a
-    # paused publisher an empty `final` to publish, and a free old/output to move the committed output into.
+    # A setup that wakes up after the job's cleanup recreates the staging directory. Without a unique name, it would
+    # give a paused publisher an empty `final` to publish, and a free old/output to move the committed output into.
     unique_name = uuid.uuid4().hex
-    top = os.path.join(paths.temporary, unique_name)
-    instance = InstanceDirectory(os.path.join(top, unique_name))
-    for path in (top, instance.path, instance.final, os.path.dirname(instance.old)):
+    new_commit = os.path.join(paths.temporary, unique_name)
+    instance = InstanceDirectory(os.path.join(new_commit, unique_name))
+    for path in (new_commit, instance.path, instance.final, os.path.dirname(instance.old)):
         disk.mkdir(path)
     disk.sync_directory(instance.path)
-    if not rename_unless_occupied(disk, top, paths.commit):
-        disk.remove_tree(top)
+    if not rename_unless_occupied(disk, new_commit, paths.commit):
+        disk.remove_tree(new_commit)
 
 
 def _test_renames(paths: StagingPaths, disk: Disk) -> None:
@@ -253,7 +254,7 @@ def _test_renames(paths: StagingPaths, disk: Disk) -> None:
     probe = os.path.join(paths.temporary, uuid.uuid4().hex)
     disk.mkdir(probe)
     disk.mkdir(os.path.join(probe, "probe"))
-    before = disk.list(paths.commit)
-    if rename_unless_occupied(disk, probe, paths.commit) or disk.list(paths.commit) != before:
+    names_before = disk.list(paths.commit)
+    if rename_unless_occupied(disk, probe, paths.commit) or disk.list(paths.commit) != names_before:
         raise CommitRefused(f"{paths.parent}: a rename there replaces a directory that is not empty", url=paths.output)
     disk.remove_tree(probe)

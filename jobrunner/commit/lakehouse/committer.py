@@ -114,14 +114,14 @@ class LakehouseCommitter(OutputCommitter):
             read_version=version if overwrites_input else None,
             schema_mode=format.schema_mode,
         )
-        derived = None
+        derived_schema = None
         if request.schema:
-            derived = row_values.decode_arrow_schema(request.schema)
-        declared = format.row_schema()
+            derived_schema = row_values.decode_arrow_schema(request.schema)
+        declared_schema = format.row_schema()
         rule = format._merge_rule()
-        if rule is not None and declared is not None:
-            declared = rule.stored_schema(declared)
-        target = plan_layout(target, declared=declared, derived=derived)
+        if rule is not None and declared_schema is not None:
+            declared_schema = rule.stored_schema(declared_schema)
+        target = plan_layout(target, declared=declared_schema, derived=derived_schema)
         if target.rows is not None:
             check_creatable(address, written_layout(target, ()))
         merge_files = b""
@@ -203,7 +203,7 @@ class LakehouseCommitter(OutputCommitter):
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> "LakehouseAttempt":
         job = self._job
-        if is_local(self._directory.url):  # If the mount is missing, the claim must not create its directories.
+        if is_local(self._directory.url):  # If the mount is missing, `claim` must not create directories.
             job.check_gate()
         claim = f"{job.staging}/attempts/{token}"
         is_new = self._directory.claim(claim)
@@ -282,7 +282,7 @@ class LakehouseAttempt(AttemptFiles):
         files = self._finish_files(self._job.directory.url)
         self._job.directory.sync_names(self._paths)
         files = summarize(files, lambda data: self._job.directory.put(self._job.listing_path(self._token), data))
-        self._job.check_gate()  # Cleanup may be over, in which case nobody else deletes the files.
+        self._job.check_gate()  # If cleanup has finished, this attempt must delete its own files.
         self._is_sealed = True
         failpoint("table.attempt.written")
         return files
@@ -312,7 +312,7 @@ def _snapshot_read_by_job(latest: TableSnapshot, request: OutputRequest) -> Tabl
 
 
 def _input_locations(request: OutputRequest) -> Iterator[str]:
-    """Yield the directories of the tables that the job reads, which identify them however they were named."""
+    """Yield the directories of the tables that the job reads. Unlike names, directories identify tables uniquely."""
     for url, format in request.sources:
         if isinstance(format._underlying, LakehouseFormat):
             snapshot = planned_snapshot(format._underlying._address(url))

@@ -56,7 +56,7 @@ logger = logging.getLogger(__name__)
 _SMALL_BYTES = 32 << 20
 _FILE_BYTES = 64 << 20  # Larger files would make each merge rewrite more rows.
 _ROW_GROUP_BYTES = 32 << 20  # Measured in memory, before compression.
-_LIMITS = {
+_UNSUPPORTED_FEATURES = {
     "delta": "deletion vectors, or paths in a spelling that deltalake cannot remove",
     "iceberg": "a partitioning by a float, a dropped column or an unknown transform",
 }
@@ -121,47 +121,47 @@ class _Compaction:
         id = new_job_id(wall_ms(), secrets.randbits(80))
         self._job = TableJob(self._directory, address, id, OutputSection())
         self._written: list[tuple[DataFile, list[ScanFile]]] = []  # Each new file, with the files it replaces.
-        self._sent: set[str] = set()  # The files of all attempted commits, since a failed commit may still apply.
+        self._sent_paths: set[str] = set()  # The files of all attempted commits, since a failed commit may still apply.
         self._transactions: list[UUID] = []
         self._change = TableChange("append", [])  # The change that was tried last.
 
     def run(self) -> CompactionReport:
         scan = self._snapshot.scan()
         partitions = self._snapshot.compactable_files()
-        if unsupported := len(scan.files) - len(partitions):
-            limits = _LIMITS[self._address.kind]
-            logger.warning("%s: another engine must compact %d files with %s", self._address, unsupported, limits)
-        groups = list(_groups(scan.files, partitions))
-        copied = replace(scan, files=[file for files in groups for file in files])
+        if skipped := len(scan.files) - len(partitions):
+            features = _UNSUPPORTED_FEATURES[self._address.kind]
+            logger.warning("%s: another engine must compact %d files with %s", self._address, skipped, features)
+        groups = list(_file_groups(scan.files, partitions))
+        files_to_copy = replace(scan, files=[file for files in groups for file in files])
         # Once corrupt data is rewritten, `verify` can no longer detect it.
-        if problems := file_problems(self._directory.url, copied):
+        if problems := file_problems(self._directory.url, files_to_copy):
             raise CorruptData(f"cannot compact {self._address}: {problems[0]}", url=self._directory.url)
         try:
             for files in groups:
-                new = self._write(replace(scan, files=files), partitions[files[0].url])
-                self._written.append((new, files))
+                new_file = self._write(replace(scan, files=files), partitions[files[0].url])
+                self._written.append((new_file, files))
             if self._written:
                 self._job.transact(self._commit, JobOutcome.COMMITTED)
         finally:
             with suppress(OSError):
-                self._directory.delete(*(set(self._job.written_files()) - self._sent))
+                self._directory.delete(*(set(self._job.written_files()) - self._sent_paths))
                 self._job.prune()
         if len(self._transactions) > 1:
             load_snapshot(self._address).delete_unapplied(self._job.job, self._transactions)
-        removed = len(self._change.removed)
-        if removed < sum(len(files) for _, files in self._written):
+        removed_count = len(self._change.removed)
+        if removed_count < sum(len(files) for _, files in self._written):
             logger.warning("another writer has changed %s, so small files may remain", self._address)
-        kept = len(scan.files) - removed
-        return CompactionReport(files_removed=removed, files_added=len(self._change.added), files_kept=kept)
+        kept_count = len(scan.files) - removed_count
+        return CompactionReport(files_removed=removed_count, files_added=len(self._change.added), files_kept=kept_count)
 
     def _write(self, scan: SnapshotScan, partition: FilePartition) -> DataFile:
-        floats = [field.name for field in self._schema if contains_type(field.type, pa.types.is_floating)]
+        float_columns = [field.name for field in self._schema if contains_type(field.type, pa.types.is_floating)]
         path = f"{self._job.data}/{partition.directory}compacted-{len(self._written):05d}.parquet"
         layout = TableLayout(encode_schema(self._schema), partition=())
         target = LakehouseTarget(self._address, "append", partition=(), layout=layout)
         with closing(OutputWriter(self._directory.open_new(path), path)) as file:
             with closing(DataFileWriter(cast(BinaryIO, file), self._schema, target, _codec(scan.files))) as writer:
-                for batch in read_scan(scan.select(floats)) if floats else ():
+                for batch in read_scan(scan.select(float_columns)) if float_columns else ():
                     writer.note_nan(batch)
                 for batch in _row_groups(read_scan(scan)):
                     columns = [conform(batch[field.name], field.type, field.name) for field in self._schema]
@@ -170,8 +170,8 @@ class _Compaction:
             file.finish()
         self._directory.sync_names([path])
         parent, name = os.path.split(f"{self._directory.url}/{path}")
-        new = inspect_file(parent, name, self._address.kind, layout, size=file.bytes, records=file.records)
-        return replace(new, path=path, partition=partition.values, spec_id=partition.spec_id)
+        new_file = inspect_file(parent, name, self._address.kind, layout, size=file.bytes, records=file.records)
+        return replace(new_file, path=path, partition=partition.values, spec_id=partition.spec_id)
 
     def _commit(self, snapshot: TableSnapshot | None, mark: JobMark) -> None:
         if snapshot is None or (snapshot.table_id, snapshot.location) != (self._snapshot.table_id, self._directory.url):
@@ -180,12 +180,12 @@ class _Compaction:
             raise SpecError(f"the columns of {self._address} changed during the compaction: run it again")
         # If another writer has removed a file or deleted rows from it, our copy would bring those rows back.
         live = {file.url: file for file in snapshot.scan().files}
-        valid = [(new, files) for new, files in self._written if all(live.get(file.url) == file for file in files)]
-        added = [new for new, _ in valid if new.footer.num_rows]
-        removed = [file.url for _, files in valid for file in files]
+        unchanged = [(new, files) for new, files in self._written if all(live.get(file.url) == file for file in files)]
+        added = [new for new, _ in unchanged if new.footer.num_rows]
+        removed = [file.url for _, files in unchanged for file in files]
         self._change = TableChange("append", added, removed, changes_rows=False)
         if removed:
-            self._sent.update(file.path for file in added)
+            self._sent_paths.update(file.path for file in added)
             self._transactions.append(mark.transaction)
             snapshot.commit(mark, self._change)
 
@@ -197,7 +197,7 @@ def _codec(files: Iterable[ScanFile]) -> Compression:
     return cast(Compression, codec) if codec in get_args(Compression) else "snappy"
 
 
-def _groups(files: Iterable[ScanFile], partitions: Mapping[str, FilePartition]) -> Iterator[list[ScanFile]]:
+def _file_groups(files: Iterable[ScanFile], partitions: Mapping[str, FilePartition]) -> Iterator[list[ScanFile]]:
     """Yield the files to combine. Order is preserved, so that min/max statistics on sorted keys stay selective."""
     groups: dict[FilePartition, list[ScanFile]] = {}
     sizes: dict[FilePartition, int] = {}

@@ -39,7 +39,7 @@ class TableDirectory(Protocol):
 
     def open_new(self, path: str) -> WritableFile: ...
     def sync_names(self, paths: Iterable[str]) -> None:
-        """Make the directory entries of files from `open_new` durable."""
+        """Sync the directory entries of files that were created with `open_new`."""
         ...
 
     def files(self, directory: str) -> list[str]:
@@ -84,7 +84,7 @@ class _LocalDirectory:
         return self._disk.read(f"{self.url}/{path}")
 
     def put(self, path: str, data: bytes) -> None:
-        self._create(path, lambda full: write_atomically(full, data))
+        self._create(path, lambda full_path: write_atomically(full_path, data))
         self.sync_names([path])
 
     def put_new(self, path: str, data: bytes) -> None:
@@ -104,15 +104,15 @@ class _LocalDirectory:
     def _create(self, path: str, create: Callable[[str], T]) -> T:
         """Create a file and its parents. Retry if another job prunes the empty parents concurrently."""
         self._refuse_links(os.path.dirname(path))
-        full = f"{self.url}/{path}"
+        full_path = f"{self.url}/{path}"
         for _ in range(_CREATE_TRIES):
             with contextlib.suppress(FileNotFoundError):
-                return create(full)
+                return create(full_path)
             with contextlib.suppress(FileNotFoundError):
                 if not os.path.isdir(self.url):
                     self._disk.make_parents(self.url)
-                os.makedirs(os.path.dirname(full), exist_ok=True)
-        return create(full)
+                os.makedirs(os.path.dirname(full_path), exist_ok=True)
+        return create(full_path)
 
     def sync_names(self, paths: Iterable[str]) -> None:
         for directory in sorted({parent for path in paths for parent in _parents(path)}, reverse=True):
@@ -137,8 +137,8 @@ class _LocalDirectory:
 
     def prune(self, directory: str) -> None:
         self._refuse_links(directory)
-        inside = [root for root, _, _ in os.walk(f"{self.url}/{directory}", topdown=False)]
-        for path in (*inside, *(f"{self.url}/{parent}" for parent in _parents(directory))):
+        subdirectories = [root for root, _, _ in os.walk(f"{self.url}/{directory}", topdown=False)]
+        for path in (*subdirectories, *(f"{self.url}/{parent}" for parent in _parents(directory))):
             with contextlib.suppress(OSError):
                 os.rmdir(path)
 
@@ -195,8 +195,8 @@ class _StoreDirectory:
         pass
 
     def files(self, directory: str) -> list[str]:
-        below = f"{self._root}/{directory}".rstrip("/")
-        return [path.removeprefix(f"{self._root}/") for path in self._store.list_files(below)]
+        prefix = f"{self._root}/{directory}".rstrip("/")
+        return [path.removeprefix(f"{self._root}/") for path in self._store.list_files(prefix)]
 
     def names(self, directory: str) -> list[str]:
         relative = (path.removeprefix(f"{directory}/") for path in self.files(directory))

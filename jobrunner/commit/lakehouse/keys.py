@@ -1,8 +1,8 @@
-"""The keys of the jobs that a table has committed.
+"""The keys (`job_id` values) of the jobs that have committed to a table.
 
 The transaction that adds a job's rows also stores a named version (an integer in the table's metadata) for its key, so
-a key is never committed twice or forgotten. The integer is the low bits of the job's id, which locate the job's
-manifest.
+a key is never committed twice or forgotten. The integer holds the low bits of the job's id, which suffice to find the
+job's manifest.
 """
 
 import hashlib

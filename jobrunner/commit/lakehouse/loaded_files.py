@@ -44,12 +44,12 @@ logger = logging.getLogger(__name__)
 LOADED = f"{ROOT}/table/loaded"
 
 # The record's id and its newest segment's number are stored as named versions: integers in the table's metadata.
-_RECORD = "loaded.record"
-_SEGMENT = "loaded.segment"
+_RECORD_ID_NAME = "loaded.record"
+_SEGMENT_NUMBER_NAME = "loaded.segment"
 
 _RANDOM_BITS = 36
 _BLOCK_FILES = 10_000
-_GROWTH = 2
+_GROWTH_FACTOR = 2
 _DIGEST_BYTES = 32
 _READS_MAX = 20  # Each commit by another job may force a reader to start again.
 
@@ -58,7 +58,7 @@ class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
     bytes: int
     mtime_ns: int
     etag: str
-    links: tuple[str, ...] = ()  # The paths as written, if they lead to the file through symbolic links.
+    links: tuple[str, ...] = ()  # The unresolved paths that lead to the file through symbolic links.
 
     def change_in(self, file: "InputFile | FileVersion") -> str:
         """Describe how a file differs from this version, or return "". Unavailable metadata is ignored."""
@@ -108,11 +108,11 @@ def file_key(url: str) -> str:
 
 
 def encode_files(files: Iterable[InputFile], *, base: int | None, links: Mapping[str, set[str]] = {}) -> NewFiles:
-    """Encode files for a job's plan. `base` is the `LoadedFiles.segment` against which they were found to be new."""
+    """Encode files for a job's plan. `base` is the record's newest segment at planning time."""
     versions = {}
     for file in files:
-        written = tuple(sorted(links.get(file.url, ())))
-        versions[file_key(file.url)] = FileVersion(file.bytes, file.mtime_ns, file.etag, written)
+        link_paths = tuple(sorted(links.get(file.url, ())))
+        versions[file_key(file.url)] = FileVersion(file.bytes, file.mtime_ns, file.etag, link_paths)
     return NewFiles(blocks=tuple(_encode_blocks(iter(versions.items()))), count=len(versions), base=base)
 
 
@@ -143,7 +143,7 @@ class LoadedFiles(msgspec.Struct, frozen=True):
     commit: tuple[JobId, int] | None = None  # The `_Segment.commit` of the newest segment.
 
     def __iter__(self) -> Iterator[Mapping[str, FileVersion]]:
-        """Yield the versions of the loaded files by `file_key`, a limited number at a time."""
+        """Yield the blocks one at a time. Each maps a `file_key` to the version that was loaded."""
         return _decode_blocks(self.blocks)
 
 
@@ -160,7 +160,7 @@ def read_loaded_files(address: TableAddress, snapshot: TableSnapshot | None) -> 
                 # A concurrent job may have absorbed and deleted a segment while we read. The record is damaged only if
                 # the table still points to the same newest segment.
                 snapshot = open_table(address).load()
-                if snapshot is not None and snapshot.version_of(_SEGMENT) == record.segment:
+                if snapshot is not None and snapshot.version_of(_SEGMENT_NUMBER_NAME) == record.segment:
                     raise _damaged(address, error) from None
     raise SpecError(f"{address}: other jobs keep replacing its record of loaded files: run the job again")
 
@@ -177,7 +177,7 @@ def check_not_loaded(target: LakehouseTarget, new_files: NewFiles | None, snapsh
     if new_files is None or snapshot is None or target.mode == "overwrite":
         return
     address = target.address
-    segment = snapshot.version_of(_SEGMENT)
+    segment = snapshot.version_of(_SEGMENT_NUMBER_NAME)
     if segment == new_files.base:
         return
     if segment is None:
@@ -221,7 +221,7 @@ def write_segment(
             newest = record.read_segment(record.segment)
             older = newest.links()
             tables = newest.tables | tables
-        while older and older[-1].files <= _GROWTH * files:
+        while older and older[-1].files <= _GROWTH_FACTOR * files:
             absorbed = record.read_segment(older.pop().number)
             blocks = absorbed.blocks + blocks
             files += absorbed.files
@@ -232,12 +232,12 @@ def write_segment(
     segment = _Segment(number=number, files=files, blocks=blocks, older=older, tables=tables, commit=(job, base))
     data = msgspec.msgpack.encode(segment)
     open_directory(location).put(f"{LOADED}/{record_id}/{number}", hashlib.sha256(data).digest() + data)
-    return {_RECORD: record_id, _SEGMENT: number}
+    return {_RECORD_ID_NAME: record_id, _SEGMENT_NUMBER_NAME: number}
 
 
 def record_positions(new_files: NewFiles, snapshot: TableSnapshot | None, mark: JobMark) -> None:
     """Commit the positions reached in source tables, adding no rows. Do nothing if the record has changed."""
-    if snapshot is not None and snapshot.version_of(_SEGMENT) == new_files.base:
+    if snapshot is not None and snapshot.version_of(_SEGMENT_NUMBER_NAME) == new_files.base:
         snapshot.layout("append")  # Refuses a table that we must not write.
         versions = write_segment(snapshot.location, snapshot, mark.job, new_files, replaces=False)
         snapshot.commit(mark, TableChange("append", [], versions=versions))
@@ -267,8 +267,8 @@ class _RecordFiles:
     """The segment files that one version of a table refers to. Methods raise _DamagedRecordError and OSError."""
 
     def __init__(self, snapshot: TableSnapshot) -> None:
-        self.id = snapshot.version_of(_RECORD)
-        self.segment = snapshot.version_of(_SEGMENT)
+        self.id = snapshot.version_of(_RECORD_ID_NAME)
+        self.segment = snapshot.version_of(_SEGMENT_NUMBER_NAME)
         self._directory = open_directory(snapshot.location)
         # Another engine may drop the named versions. This file shows that the table once had a record.
         self._marker = f"{LOADED}/table-{hashlib.sha256(snapshot.table_id.encode()).hexdigest()[:32]}"
@@ -276,7 +276,7 @@ class _RecordFiles:
     def read(self) -> LoadedFiles:
         if self.segment is None:
             if self.id is not None or self._directory.exists(self._marker):
-                raise _DamagedRecordError(f"its metadata no longer has jobrunner.{_SEGMENT}")
+                raise _DamagedRecordError(f"its metadata no longer has jobrunner.{_SEGMENT_NUMBER_NAME}")
             return LoadedFiles()
         newest = self.read_segment(self.segment)
         segments = [*(self.read_segment(link.number) for link in newest.older), newest]
@@ -285,7 +285,7 @@ class _RecordFiles:
 
     def read_segment(self, number: int) -> _Segment:
         if self.id is None:
-            raise _DamagedRecordError(f"its metadata no longer has jobrunner.{_RECORD}")
+            raise _DamagedRecordError(f"its metadata no longer has jobrunner.{_RECORD_ID_NAME}")
         path = f"{LOADED}/{self.id}/{number}"
         shown = f"{shown_url(self._directory.url)}/{path}"
         try:
@@ -303,19 +303,20 @@ class _RecordFiles:
     def delete_unused(self, job: JobId) -> None:
         """Delete the segments that can no longer be used. This table version must record the outcome of `job`."""
         if _record_id_of(job) != self.id:  # The job may have tried to start a record.
-            unused = f"{LOADED}/{_record_id_of(job)}"
-            for path in self._directory.files(unused):
+            unused_record = f"{LOADED}/{_record_id_of(job)}"
+            for path in self._directory.files(unused_record):
                 self._directory.delete(path)
-            self._directory.prune(unused)
+            self._directory.prune(unused_record)
         if self.segment is None:
             return
         if not self._directory.exists(self._marker):
             self._directory.put(self._marker, b"This table has a record of loaded files.\n")
         try:
-            used = {link.number for link in self.read_segment(self.segment).links()}
+            used_segments = {link.number for link in self.read_segment(self.segment).links()}
         except _DamagedRecordError:  # A later job has replaced the segment, or the next job reports the damage.
             return
         for name in self._directory.names(f"{LOADED}/{self.id}"):
             # A segment of a later generation may belong to a publisher that has written it and is about to commit.
-            if name.isdecimal() and int(name) not in used and _generation_of(int(name)) <= _generation_of(self.segment):
+            is_unused = name.isdecimal() and int(name) not in used_segments
+            if is_unused and _generation_of(int(name)) <= _generation_of(self.segment):
                 self._directory.delete(f"{LOADED}/{self.id}/{name}")

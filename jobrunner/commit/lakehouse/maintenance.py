@@ -74,10 +74,10 @@ def find_table(url: str) -> TableAddress | None:
         return None
     directory = open_directory(url)
     sentinels = (path for path in directory.files(STAGING) if path.endswith("/SUBMITTED"))
-    submitted = (_submitted_address(directory, sentinel) for sentinel in sentinels)
-    stored = stored_address(url) or next(filter(None, submitted), None)
-    if stored is not None and stored.kind == "iceberg":
-        return stored
+    sentinel_addresses = (_submitted_address(directory, sentinel) for sentinel in sentinels)
+    address_on_record = stored_address(url) or next(filter(None, sentinel_addresses), None)
+    if address_on_record is not None and address_on_record.kind == "iceberg":
+        return address_on_record
     return TableAddress("delta", url)
 
 
@@ -134,19 +134,19 @@ class TableLocation:
     def discard(self, job: JobId) -> None:
         if self.delete_if_over(job):
             return
-        abandoned = self._job(job)
-        if abandoned.record() is None or not self._directory.exists(abandoned.gate):
-            abandoned.clean_up()
+        table_job = self._job(job)
+        if table_job.record() is None or not self._directory.exists(table_job.gate):
+            table_job.clean_up()
 
     def delete_if_over(self, job: JobId) -> bool:
         staging = f"{STAGING}/{job}"
         if not self._directory.files(staging):
             self._directory.prune(staging)  # Unlike a cleanup, this cannot stop a job that is being submitted.
             return True
-        staged = self._job(job)
-        if not staged.is_committed():
+        table_job = self._job(job)
+        if not table_job.is_committed():
             return False
-        staged.clean_up()
+        table_job.clean_up()
         return True
 
     def delete_lone_sentinel(self, job: JobId) -> None:
@@ -160,7 +160,7 @@ class TableLocation:
         """Finish the decided commits of jobs with this key, unless the table no longer accepts them."""
         for name in sorted(filter(_JOB_ID.fullmatch, self._directory.names(STAGING))):
             job = TableJob(self._directory, address, JobId(name), OutputSection())
-            # A damaged job cannot be finished, and the table's own check of the key makes another run safe.
+            # A damaged job cannot be finished. Running it again is safe, because every commit checks the key.
             with contextlib.suppress(CorruptData, StageGone):
                 stored = job.record()
                 # Without its gate, a job is being retracted, and its cluster may still need the sentinel.
@@ -168,7 +168,7 @@ class TableLocation:
                     self._recover(job)
 
     def find_commit(self, address: TableAddress, key: str) -> Commit | None:
-        """Return the job that has committed a key to the table. Raises SpecError, StorageFailed or OSError."""
+        """Return the table's commit with this key, or None. Raises SpecError, StorageFailed or OSError."""
         with table_errors("read", address):
             snapshot = planned_snapshot(address)
             if snapshot is None:
@@ -236,7 +236,7 @@ def _lost_report(url: str, key: str) -> RunReport:
 
 
 def _why_unpublishable(job: TableJob, stored: TableRecord | None) -> str:
-    """Return why `recover` cannot publish a job, or "". `gc` may delete the job in that case."""
+    """Return why `recover` cannot publish a job, or "" if it can. `gc` may delete a job that cannot be published."""
     if stored is None or not job.directory.exists(job.gate):
         return "it is not being published"
     with table_errors("read", job.address):
@@ -251,11 +251,8 @@ def _why_unpublishable(job: TableJob, stored: TableRecord | None) -> str:
             return f"{error.message}; `jobrunner gc --delete` deletes the files of this run"
     # An operator may run `recover` days after the cluster was lost. Finishing an overwrite then would silently discard
     # rows that have been written since.
-    if (
-        stored.target.mode in OVERWRITING
-        and snapshot is not None
-        and not snapshot.is_unchanged_since(stored.version, job.job)
-    ):
+    is_overwrite = stored.target.mode in OVERWRITING
+    if is_overwrite and snapshot is not None and not snapshot.is_unchanged_since(stored.version, job.job):
         return f"{job.address} has newer commits, which the job would overwrite; `jobrunner gc --delete` abandons it"
     return ""
 

@@ -89,19 +89,19 @@ def check_merge(target: LakehouseTarget, footprint: Footprint, snapshot: TableSn
     from jobrunner.data.formats.lakehouse.merging import table_files
 
     with table_errors("look for the changes of other writers in", target.address):
-        before = _deletions_at_submission(target)
-        current = table_files(snapshot, target.merge.on)
-    after = {file.url: _deletions_of(file) for file in current.scan.files}
-    ending = "while the job ran, and merging would lose that change: run the job again"
+        old_deletions = _deletions_at_submission(target)
+        current_files = table_files(snapshot, target.merge.on)
+    new_deletions = {file.url: _deletions_of(file) for file in current_files.scan.files}
+    message_suffix = "while the job ran, and merging would lose that change: run the job again"
     # If another writer has deleted rows from a file that we replace, our copy would bring them back. A file that we
     # keep matters too: a new row was dropped in favor of a row in that file, which may now be gone.
     for url in (*footprint.replaced, *footprint.kept):
-        if after.get(url) != before[url]:
-            raise SpecError(f"another writer changed rows of {target.address} in {shown_url(url)} {ending}")
+        if new_deletions.get(url) != old_deletions[url]:
+            raise SpecError(f"another writer changed rows of {target.address} in {shown_url(url)} {message_suffix}")
     # The tasks never searched a file that was added since. If it holds one of our keys, the table would get it twice.
-    for number in current.candidates(footprint.keys):
-        url = current.scan.files[number].url
-        if before.get(url) != after[url]:
+    for number in current_files.candidates(footprint.keys):
+        url = current_files.scan.files[number].url
+        if old_deletions.get(url) != new_deletions[url]:
             raise SpecError(
                 f"another writer added {shown_url(url)} to {target.address} while the job ran, and its rows may have "
                 "the same keys: run the job again"

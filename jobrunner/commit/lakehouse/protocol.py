@@ -9,12 +9,12 @@ After any error, a process reloads the table and checks again, which is also how
 
 An error never proves that a commit was not applied, or will not be: a gateway may have sent the request twice. So no
 file that a transaction refers to is deleted before the table has the job's mark. The commit of the mark "aborted" is
-called the fence. A catalog may reject the fence too, so each transaction records a state that determines the outcome in
-that case:
+called the fence. The gate is the file GATE, which exists while the job may start a transaction. A catalog may reject
+the fence too, so each transaction records a state that determines the outcome in that case:
 
-    ended      nothing can happen     the job fails, and its files are deleted
-    rejected   a copy may be applied  the job fails, and keeps its files
-    open       it may be applied      the outcome is unknown
+    ended      it can never be applied            the job fails, and its files are deleted
+    rejected   a duplicate may still be applied   the job fails, and keeps its files
+    open       it may still be applied            the outcome is unknown
 """
 
 import contextlib
@@ -155,8 +155,8 @@ class TableJob:
 
     def written_files(self) -> list[str]:
         """Return the files of all attempts."""
-        data, kept = map_urls(self.directory.files, (self.data, self.kept), urls=[self.directory.url])
-        return data + kept
+        data_files, bad_record_files = map_urls(self.directory.files, (self.data, self.kept), urls=[self.directory.url])
+        return data_files + bad_record_files
 
     def prune(self) -> None:
         """Remove the empty directories and unfinished uploads of all attempts."""
@@ -259,8 +259,8 @@ class TableJob:
             versions = {**key_versions(self.job, record.key), **self._write_loaded_files(target, record, snapshot)}
             change = TableChange(target.mode, files, footprint.replaced, new_layout=new_layout, versions=versions)
             # Announce the transaction, and only then check the gate again. An abort does the reverse: it deletes the
-            # gate and then reads the announcements. So either we stop here, or it knows that it must fence us. The
-            # first check alone would let a paused publisher commit files that cleanup has since deleted.
+            # gate and then reads the announcements. So either this publisher stops here, or the abort commits a fence.
+            # The first check alone would let a paused publisher commit files that cleanup has since deleted.
             with self._open_transaction(mark.transaction, write_record):
                 self._refuse_if_aborted()
                 failpoint("table.publish.before")
@@ -398,13 +398,13 @@ class TableJob:
             try:
                 # Look for the mark before every try. A commit whose response was lost has raised an error although it
                 # was applied, and repeating it would append the rows twice.
-                snapshot, marked = loading.result() if loading and error is None else self._load()
-                if snapshot is not None and marked:
+                snapshot, marked_outcome = loading.result() if loading and error is None else self._load()
+                if snapshot is not None and marked_outcome:
                     # Cleanup has already run, so it missed the files of these transactions.
                     if transactions and not self.directory.exists(self.sentinel):
                         snapshot.delete_unapplied(self.job, transactions)
                         self._delete_staging()
-                    return marked
+                    return marked_outcome
                 version = _version_of(snapshot)
                 if isinstance(error, JobrunnerError):  # No other process has left a mark, so the refusal is final.
                     break
@@ -467,7 +467,7 @@ class TableJob:
                     f"{self.address} was renamed, dropped or replaced during the commit: give it its name back, or "
                     f"if it is gone, delete {shown_url(self.directory.url)}/{self.record_path}"
                 )
-            self._record_state(mark.transaction, TransactionState.ENDED)  # A fence itself needs no fence.
+            self._record_state(mark.transaction, TransactionState.ENDED)  # A late fence is harmless.
             failpoint("table.abort.before")
             table = open_table(self.address)
             try:
@@ -485,9 +485,9 @@ class TableJob:
         states = set(self._recorded_states().values())
         needs_fence = TransactionState.OPEN in states or (TransactionState.REJECTED in states and not accepts_rejection)
         try:
-            # A publisher that has passed the gate can be stopped only by the table. An empty commit takes the version
-            # that it was going to write, so it must load the table again, and finds the mark. If it wins instead, the
-            # job is committed after all.
+            # A publisher that has passed the gate can be stopped only by the table. The fence takes the version that
+            # the publisher was going to write, so the publisher reloads the table and finds the mark. If the publisher
+            # wins the race instead, the job is committed after all.
             outcome = self.transact(fence, JobOutcome.ABORTED)
         except CommitRefused:
             if needs_fence:
@@ -518,14 +518,14 @@ class TableJob:
             outcome = self.abort_unless_committed()
         failpoint("table.cleanup.settled")
         list_staging = partial(self.directory.files, self.staging)
-        *_, staged = concurrently(url, self._delete_unapplied, self._delete_unlisted, self.prune, list_staging)
+        *_, staging_files = concurrently(url, self._delete_unapplied, self._delete_unlisted, self.prune, list_staging)
         failpoint("table.cleanup.deleted")
         # Delete the catalog's sentinel first, since `gc` finds it only through the staging files. The manifest of a
         # committed job is enough to prove access.
         if outcome == JobOutcome.COMMITTED:
             self._delete_catalog_sentinel()
         if outcome == JobOutcome.COMMITTED and is_object_store(url):  # If this fails, the next job cleans up.
-            self.directory.delete(*staged)
+            self.directory.delete(*staging_files)
         else:
             self._delete_staging()
         self._delete_catalog_sentinel()
@@ -565,10 +565,10 @@ class TableJob:
 
     def committed_manifest(self) -> TableManifest | None:
         """Return the job's manifest if it has committed, even if its publisher died before writing the manifest."""
-        unfinished = self.record()  # Read first, because cleanup writes the manifest before it deletes the record.
+        pending = self.record()  # Read first, because cleanup writes the manifest before it deletes the record.
         stored = read_json(self.directory, self.manifest_path, TableManifest)
-        if stored is None and unfinished is not None and self._mark() == JobOutcome.COMMITTED:
-            return TableManifest(self._manifest(unfinished.record), time.time_ns() // 1_000_000)
+        if stored is None and pending is not None and self._mark() == JobOutcome.COMMITTED:
+            return TableManifest(self._manifest(pending.record), time.time_ns() // 1_000_000)
         return stored
 
     def unlisted_files(self) -> list[str]:
@@ -576,10 +576,10 @@ class TableJob:
         read_manifest = partial(read_json, self.directory, self.manifest_path, TableManifest)
         stored, written = concurrently(self.directory.url, read_manifest, self.written_files)
         if stored:
-            kept = {part.path for part in stored.manifest.files}
+            listed = {part.path for part in stored.manifest.files}
         else:
-            kept = set()
-        return [path for path in written if path not in kept]
+            listed = set()
+        return [path for path in written if path not in listed]
 
     def _has_lost_manifest(self) -> bool:
         """Return True if the job is committed although somebody has deleted its manifest."""

@@ -4,7 +4,7 @@
                                              <n>.begun    sealed.json
 
 To release a file is to move it to its final path. Only publishers do that, so a losing attempt's files never become
-visible.
+visible. To withdraw a file is to abort its upload or delete its staged object, so that it can never be released.
 """
 
 import threading
@@ -31,8 +31,8 @@ JOB = "jr-job"
 TOKEN = "jr-token"
 
 _encode = msgspec.json.Encoder(order="deterministic").encode
-_begun = msgspec.json.Decoder(list[StagedObject])
-_sealed = msgspec.json.Decoder(dict[str, StagedObject])
+_begun_decoder = msgspec.json.Decoder(list[StagedObject])
+_sealed_decoder = msgspec.json.Decoder(dict[str, StagedObject])
 
 
 class StoreAttempt(AttemptFiles):
@@ -45,11 +45,10 @@ class StoreAttempt(AttemptFiles):
         self._identity = {"partition": partition, "attempt": attempt, "token": token}
         self._sinks: dict[str, ObjectSink] = {}
         self._begun: list[StagedObject] = []
-        self._recorded = 0  # The number of uploads that are listed in `.begun` files.
-        self._recording = threading.Lock()
+        self._recorded_count = 0  # The number of uploads that are listed in `.begun` files.
+        self._record_lock = threading.Lock()
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
-        """Create a file in the named output."""
         assert not self._is_sealed and is_part_name(file_name), file_name
         writer = OutputWriter(DeferredSink(lambda: self._begin(file_name)), file_name)
         self._writers[file_name] = (output, writer)
@@ -71,20 +70,19 @@ class StoreAttempt(AttemptFiles):
         The uploads that begin while a `.begun` file is being written are recorded together in the next file.
         """
         self._begun.append(staged)
-        needed = len(self._begun)
-        with self._recording:
-            if self._recorded < needed:
-                batch = self._begun[self._recorded :]
-                end = self._recorded + len(batch)
+        begun_count = len(self._begun)
+        with self._record_lock:
+            if self._recorded_count < begun_count:
+                batch = self._begun[self._recorded_count :]
+                end = self._recorded_count + len(batch)
                 self._store.put(f"{self._paths.attempt(**self._identity)}/{end}.begun", _encode(batch))
-                self._recorded = end
+                self._recorded_count = end
 
     def seal(self) -> list[OutputFile]:
         """Close all files and make them durable. Any publisher can release them afterwards. Raises OSError."""
         files = self._finish_files(self._paths.url)
-        files = summarize(
-            files, lambda data: self._store.put(f"{self._paths.attempt(**self._identity)}/{LISTING}", data)
-        )
+        listing_path = f"{self._paths.attempt(**self._identity)}/{LISTING}"
+        files = summarize(files, lambda data: self._store.put(listing_path, data))
         staged = {name: sink.staged for name, sink in self._sinks.items()}
         self._store.put(self._paths.sealed(**self._identity), _encode(staged))
         self._is_sealed = True
@@ -128,11 +126,11 @@ def is_inside_output(paths: StorePaths, store: ObjectStore, staged: StagedObject
     """Return whether a staged object's paths are inside the output. They are untrusted, as others may write there."""
     is_upload = staged.source != staged.target and (store.kind == "multipart" or scheme_of(paths.url) == "s3")
     if is_upload:
-        named = [staged.target]
+        named_paths = [staged.target]
     else:
-        named = [staged.target, staged.source]
+        named_paths = [staged.target, staged.source]
     prefix = f"{paths.output}/"
-    return all(path.startswith(prefix) and is_inside(path.removeprefix(prefix)) for path in named)
+    return all(path.startswith(prefix) and is_inside(path.removeprefix(prefix)) for path in named_paths)
 
 
 def withdraw_begun(paths: StorePaths, store: ObjectStore, markers: list[str]) -> None:
@@ -140,13 +138,14 @@ def withdraw_begun(paths: StorePaths, store: ObjectStore, markers: list[str]) ->
 
     def read(path: str) -> list[StagedObject]:
         try:
-            return _begun.decode(store.read(path)[0])
+            return _begun_decoder.decode(store.read(path)[0])
         except (FileNotFoundError, msgspec.MsgspecError):
             return []
 
     batches = map_urls(read, [path for path in markers if path.endswith(".begun")], urls=[paths.url])
-    own = [staged for batch in batches for staged in batch if is_inside_output(paths, store, staged)]
-    pending = [staged for staged in own if staged.target != staged.source]  # The rest may already be committed.
+    inside_output = [staged for batch in batches for staged in batch if is_inside_output(paths, store, staged)]
+    # A file that was written in place may already be committed.
+    pending = [staged for staged in inside_output if staged.target != staged.source]
     concurrently(paths.url, *(partial(store.withdraw, staged) for staged in pending))
 
 
@@ -161,7 +160,7 @@ def read_sealed(
 ) -> dict[str, StagedObject]:
     """Return an attempt's staged files by name. Raises FileNotFoundError if it is unsealed or was cleaned up."""
     path = paths.sealed(partition=partition, attempt=attempt, token=token)
-    sealed = _sealed.decode(store.read(path)[0])
+    sealed = _sealed_decoder.decode(store.read(path)[0])
     if not all(is_inside_output(paths, store, staged) for staged in sealed.values()):
         raise CorruptData(f"{path} names a file outside the output", url=path)
     return sealed

@@ -191,14 +191,13 @@ def _check_inputs(output: str, inputs: Iterable[str]) -> None:
         if source == output:
             raise SpecError(f"output: {shown_url(output)} is also an input")
         if output.startswith(f"{source}/") or _matches(output, source):
-            inside = f"{shown_url(output)} is inside the input {shown_url(url)}"
-            raise SpecError(f"output: {inside}: the next run would read it")
+            problem = f"{shown_url(output)} is inside the input {shown_url(url)}"
+            raise SpecError(f"output: {problem}: the next run would read it")
         if source.startswith(f"{output}/"):
             raise SpecError(f"output: the input {shown_url(url)} is inside {shown_url(output)}")
 
 
 def _matches(output: str, pattern: str) -> bool:
-    """Return True if a glob matches an output or its files."""
     if not glob.has_magic(pattern):
         return False
     return fnmatch.fnmatchcase(output, pattern) or fnmatch.fnmatchcase(f"{output}/part", pattern)

@@ -47,7 +47,7 @@ class ObjectStoreCommitter(OutputCommitter):
         self.store = store
         self._plan = plan
         self._retry = RetryPolicy(plan.output_settings.publish_attempts_max, plan.output_settings.retry_ms, sleep)
-        self._shown = shown_url(output.url)
+        self._shown_url = shown_url(output.url)
 
     @classmethod
     def supports(cls, url: str) -> bool:
@@ -87,7 +87,7 @@ class ObjectStoreCommitter(OutputCommitter):
         paths = self.paths
         store = self.store
         if store.head(paths.sentinel) is None and inspect_store_output(paths, store).job != paths.job:
-            raise StageGone(f"{self._shown} is not in the store that the submitter saw", url=paths.url)
+            raise StageGone(f"{self._shown_url} is not in the store that the submitter saw", url=paths.url)
 
     def check_writable(self, *, thorough: bool) -> None:
         if thorough:
@@ -98,7 +98,7 @@ class ObjectStoreCommitter(OutputCommitter):
     def set_up(self) -> None:
         action = partial(set_up_store, self.paths, self.store, self._plan.output, self.prove_access)
         with refusals_need_access(self):
-            self._retry.run(action, step="set up", url=self._shown)
+            self._retry.run(action, step="set up", url=self._shown_url)
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> StoreAttempt:
         return open_store_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)
@@ -110,7 +110,7 @@ class ObjectStoreCommitter(OutputCommitter):
         record = record_of(self._plan, winners)
         publisher = StorePublisher(self.paths, record, self.store)
         with refusals_need_access(self):
-            self._retry.run(publisher.publish, step="publish", url=self._shown)
+            self._retry.run(publisher.publish, step="publish", url=self._shown_url)
         return report_of(record)
 
     def stored_commit(self) -> Commit | None:
@@ -121,14 +121,14 @@ class ObjectStoreCommitter(OutputCommitter):
             self.prove_access()
             return retract_store(self.paths, self.store, can_swap=self._plan.output.can_swap)
 
-        if self._retry.run_mandatory(action, step="retract", url=self._shown):
+        if self._retry.run_mandatory(action, step="retract", url=self._shown_url):
             return CommitOutcome.PUBLISHED
         return CommitOutcome.WITHDRAWN
 
     def clean_up(self) -> bool:
-        once = RetryPolicy(tries_max=1, retry_ms=0)  # Each request has its own retries, and the submitter waits.
-        return once.run_mandatory(
-            lambda: clean_up_store(self.paths, self.store), step="clean up after", url=self._shown
+        single_try = RetryPolicy(tries_max=1, retry_ms=0)  # Each request has its own retries, and the submitter waits.
+        return single_try.run_mandatory(
+            lambda: clean_up_store(self.paths, self.store), step="clean up after", url=self._shown_url
         )
 
 

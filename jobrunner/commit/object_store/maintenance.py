@@ -94,8 +94,8 @@ class StoreLocation(msgspec.Struct, frozen=True):
                 with contextlib.suppress(FileNotFoundError):  # Its own cluster has finished it.
                     self._recover_job(leftover)
             elif find_lock_holder(self._paths(JobId("")), self.store) == leftover.job:
-                # The job stopped between the lock and COMMIT.json, so it has released nothing, but would block every
-                # repeat. Its files stay, because its cluster needs them to end the job if it is only paused.
+                # The job stopped after taking the lock and before writing COMMIT.json. It has released nothing, but its
+                # lock would block every rerun. Keep its files: if it is only paused, its cluster needs them.
                 retract_store(paths, self.store, can_swap=False)
 
     def manifest(self) -> Manifest | None:
@@ -113,10 +113,10 @@ class StoreLocation(msgspec.Struct, frozen=True):
             detail = f"{shown_url(paths.staging)} has no COMMIT.json"
             return RecoveryResult(job, self.url, RecoveryOutcome.UNDECIDED, detail)
         record = decode_record(self.store.read(paths.record)[0], where=paths.record)
-        current = inspect_store_output(paths, self.store).job
-        refused = refuse_older(record, current, output=self.url, staging=paths.staging)
-        if refused is not None:
-            return refused
+        current_job = inspect_store_output(paths, self.store).job
+        refusal = refuse_older(record, current_job, output=self.url, staging=paths.staging)
+        if refusal is not None:
+            return refusal
         if record.commit == self.store.kind:
             store = self.store
         else:

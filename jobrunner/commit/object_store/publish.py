@@ -2,7 +2,8 @@
 
     lock ──► COMMIT.json ──► (old _SUCCESS deleted) ──► winners' files released ──► _SUCCESS
 
-Releasing a file means moving it to its final path. Any process may run or repeat any step after an arbitrary pause:
+Releasing a file means moving it to its final path. A reservation is the upload or staged object from which _SUCCESS is
+released. Any process may run or repeat any step after an arbitrary pause:
 
 - Releasing consumes the file's source (an upload or a staged object), so a second release is a no-op. Until cleanup,
   the lock excludes other jobs, including those of other clusters.
@@ -357,9 +358,9 @@ class StorePublisher:
             confirmed = present
             failpoint("commit.move.one")
         else:
-            free = [target for target in files if target not in present]
-            results = concurrently(url, *(partial(self._release, files[target].staged) for target in free))
-            released = set(compress(free, results))
+            free_targets = [target for target in files if target not in present]
+            results = concurrently(url, *(partial(self._release, files[target].staged) for target in free_targets))
+            released = set(compress(free_targets, results))
             sizes = self._store.list_sizes(self._paths.output)
             confirmed = {target: size for target, size in sizes.items() if target in released}
         unconfirmed = [target for target, entry in files.items() if confirmed.get(target) != entry.file.bytes]
@@ -477,10 +478,10 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
         withdraw_all(paths, store)
         current = inspect_store_output(paths, store)  # Only now is the outcome final.
     failpoint("commit.cleanup.trash")
-    kept = {paths.sentinel}
+    paths_to_keep = {paths.sentinel}
     withdrawals = []
     if current.job == paths.job:
-        kept |= {paths.part(part.path) for part in current.parts if part.path}
+        paths_to_keep |= {paths.part(part.path) for part in current.parts if part.path}
         # Unpublished and replaced files can be found only through the staging files. Delete them first, or a crash
         # would orphan them.
         withdrawals = [partial(withdraw_unpublished, paths, store), partial(delete_replaced, paths, store)]
@@ -498,7 +499,7 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
             lambda: store.delete(paths.marker),  # Before the other files, so that no attempt or publisher can start.
             *steps,
         )
-        unneeded = [path for path in files if path not in kept]
+        unneeded = [path for path in files if path not in paths_to_keep]
         # Unlock only after the staged files are withdrawn, or a delayed release could overwrite a part of the next job.
         concurrently(paths.url, lambda: store.delete_many(unneeded), lambda: _unlock_output(paths, store, lock))
         return bool(unneeded)
@@ -543,8 +544,8 @@ def _restore_old_success(paths: StorePaths, store: ObjectStore) -> bool:
             # content, so only different bytes make that request fail.
             written = current.data + b"\n"
             done = store.replace(paths.success, written, current.version)
-        elif current.is_free and (old := _read_replaced_manifest(paths, store)) is not None:
-            written = old + b"\n"
+        elif current.is_free and (old_data := _read_replaced_manifest(paths, store)) is not None:
+            written = old_data + b"\n"
             done = store.create(paths.success, written)
         else:
             done = True
@@ -554,7 +555,6 @@ def _restore_old_success(paths: StorePaths, store: ObjectStore) -> bool:
 
 
 def _delete_released(paths: StorePaths, store: ObjectStore) -> None:
-    """Delete the files that this job has released."""
     files = [path for path in store.list_files(paths.output) if not path.startswith(f"{paths.root}/")]
     _delete_files_of(paths.job, files, store)
 

@@ -74,9 +74,9 @@ def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prov
     failpoint("commit.setup.before")
     # A redundant multipart upload is harmless, so it can start before the checks. Other stores must wait, because all
     # setups reserve the same path.
-    early = [reserve] if store.kind == "multipart" else []
+    early_steps = [reserve] if store.kind == "multipart" else []
     try:
-        _, marker, *_ = concurrently(paths.url, prove_access, lambda: store.head(paths.marker), *early)
+        _, marker, *_ = concurrently(paths.url, prove_access, lambda: store.head(paths.marker), *early_steps)
     except Exception:
         withdraw_success(paths, store, reserved)
         raise
@@ -161,8 +161,8 @@ def withdraw_unpublished(paths: StorePaths, store: ObjectStore) -> None:
     for winner in winners:
         directory = paths.attempt(partition=winner.partition, attempt=winner.attempt, token=winner.token)
         expected.update(f"{directory}/{count}.begun" for count in range(1, len(winner.files) + 1))
-    incomplete = {posixpath.dirname(path) for path in begun_files if path not in expected}
-    withdraw_begun(paths, store, [path for path in begun_files if posixpath.dirname(path) in incomplete])
+    attempts_with_extra_files = {posixpath.dirname(path) for path in begun_files if path not in expected}
+    withdraw_begun(paths, store, [path for path in begun_files if posixpath.dirname(path) in attempts_with_extra_files])
 
 
 def delete_replaced(paths: StorePaths, store: ObjectStore) -> None:
