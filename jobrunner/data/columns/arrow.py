@@ -28,10 +28,10 @@ NUMPY = (np.generic, np.ndarray)  # Scalars and arrays.
 
 # The maximum number of rows in an operator's output batch, chosen so that keys and row numbers fit in the CPU cache.
 BATCH_ROWS = 1 << 17
-_BYTES_MAX = (1 << 31) - 1  # Per column.
+_BYTES_MAX = (1 << 31) - 1  # The size limit of a column with 32-bit offsets.
 _BINARY = pa.binary()
 _SHORT_TEXT_CHARS = 48
-_COMMON_DAYS = 36_525  # The `date` objects for this many days from 1970 are created once and shared.
+_COMMON_DAYS = 36_525  # The `date` objects for this many days since 1970 are created once and shared.
 _SHARED_DATES_ROWS_MIN = 512  # Building the shared dates does not pay off for shorter columns.
 EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # The default context rounds to 28 digits.
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -109,7 +109,7 @@ def join_batches(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
 
 
 def pieces(sizes: Integers, bytes_max: int, *, rows_max: int = BATCH_ROWS) -> Iterator[slice]:
-    """Divide rows of these sizes into ranges of at most `bytes_max`, or of a single row."""
+    """Divide rows of these sizes into slices of at most `bytes_max` bytes. A larger row gets a slice of its own."""
     ends = np.cumsum(sizes)
     start = 0
     while start < len(ends):
@@ -170,7 +170,7 @@ def _text_ends(texts: Sequence[str], joined: str) -> Integers:
 def decimal_column(values: Sequence[Decimal], data_type: pa.DataType) -> pa.Array:
     """Convert decimals to a column of a decimal type. Raises ArrowInvalid unless each value fits exactly."""
     strings = list(map(Decimal.to_eng_string, values))  # Faster than `str`.
-    if "E" in "".join(strings):  # A zero with many places has an exponent too.
+    if "E" in "".join(strings):  # Even a zero has an exponent if it has many decimal places.
         strings = [string if value else "0" for string, value in zip(strings, values, strict=True)]
     texts = text_column(strings)
     if pa.types.is_decimal128(data_type) and _can_parse(texts, data_type.scale):
@@ -191,10 +191,10 @@ def _can_parse(texts: pa.Array, scale: int) -> bool:
         return False
     if longest + scale <= DIGITS_MAX:
         return True
-    points = np.flatnonzero(codes == ord("."))
-    marks = np.sort(np.concatenate([offsets, points]))
-    is_whole_part = codes[marks[:-1]] != ord(".")
-    return bool(np.diff(marks)[is_whole_part].max(initial=0) + scale <= DIGITS_MAX)
+    decimal_points = np.flatnonzero(codes == ord("."))
+    boundaries = np.sort(np.concatenate([offsets, decimal_points]))
+    is_whole_part = codes[boundaries[:-1]] != ord(".")
+    return bool(np.diff(boundaries)[is_whole_part].max(initial=0) + scale <= DIGITS_MAX)
 
 
 def _unscaled(value: Decimal, data_type: pa.DataType) -> int:
@@ -221,15 +221,15 @@ def python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
     kind = in_microseconds(column.type)
     try:
         if kind == column.type:
-            exact = column
+            microsecond_column = column
         else:
-            exact = column.cast(kind)
-        values: list[Any] = _fast_values(exact) or exact.to_pylist()
+            microsecond_column = column.cast(kind)
+        values: list[Any] = _fast_values(microsecond_column) or microsecond_column.to_pylist()
         if kind.num_fields and contains_type(kind, is_tensor):
             return [with_typed_lists(value, kind, is_tensor) for value in values]
         return values
     except UnicodeDecodeError:
-        return list(map(_with_surrogates, exact))
+        return list(map(_with_surrogates, microsecond_column))
     except (pa.ArrowInvalid, OverflowError, ValueError) as error:
         raise NoPythonValue(f"{column.type}: Python has no type for a value: {error}") from error
 
@@ -260,11 +260,11 @@ def _fast_values(column: pa.Array | pa.ChunkedArray) -> list[Any] | None:
     if present is None:
         return None
     values = np.full(len(column), None)
-    values[numbers_of(column.is_valid()).view(bool)] = _objects(present)
+    values[numbers_of(column.is_valid()).view(bool)] = _object_array(present)
     return cast("list[Any]", values.tolist())
 
 
-def _objects(values: list[Any]) -> np.ndarray:
+def _object_array(values: list[Any]) -> np.ndarray:
     return np.fromiter(values, object, len(values))  # `np.array` would inspect each value.
 
 
@@ -314,14 +314,14 @@ def _decimals(column: pa.Array) -> list[Any]:
         values = list(map(EXACT.multiply, _numbers(encoded.dictionary), repeat(unit)))
     if len(values) == len(column):
         return values
-    return cast("list[Any]", _objects(values).take(numbers_of(encoded.indices)).tolist())
+    return cast("list[Any]", _object_array(values).take(numbers_of(encoded.indices)).tolist())
 
 
 def _dates(column: pa.Array) -> list[Any] | None:
     days = stored(column, np.int32)
     if len(days) >= _SHARED_DATES_ROWS_MIN and days.min() >= 0 and days.max() < _COMMON_DAYS:
         return cast("list[Any]", _common_dates().take(days).tolist())
-    if not _fit_python(days, "D"):
+    if not _fit_python_dates(days, "D"):
         return None
     return cast("list[Any]", days.astype("M8[D]").tolist())
 
@@ -334,7 +334,7 @@ def _common_dates() -> np.ndarray:
 def _datetimes(column: pa.Array) -> list[Any] | None:
     numbers = numbers_of(column.view(pa.int64()))
     unit = column.type.unit
-    if not _fit_python(numbers, unit):
+    if not _fit_python_dates(numbers, unit):
         return None
     if not column.type.tz:
         return cast("list[Any]", numbers.astype(f"M8[{unit}]").tolist())
@@ -343,8 +343,8 @@ def _datetimes(column: pa.Array) -> list[Any] | None:
     return list(map(datetime.astimezone, in_utc, repeat(zone)))
 
 
-def _fit_python(numbers: Integers, unit: str) -> bool:
-    """Return True if times are within the range of Python's dates. For others, numpy would return integers."""
+def _fit_python_dates(numbers: Integers, unit: str) -> bool:
+    """Return True if all times are in the range of Python's dates. numpy converts other times to integers."""
     first, end = np.array([_FIRST_DAY, _END_DAY], f"M8[{unit}]").view(np.int64)
     return bool(first <= numbers.min() and numbers.max() < end)
 
@@ -363,20 +363,20 @@ def from_numpy(value: Any) -> Any:
     if dtype.kind in "mM":
         unit, _ = np.datetime_data(dtype)
         if unit in ("ns", "ps", "fs", "as"):
-            value = _narrowed(value, f"{dtype.kind}8[us]", "Python's times have microseconds")
+            value = _cast_exactly(value, f"{dtype.kind}8[us]", "Python's times have microseconds")
         if int in set(map(type, np.ravel(value).tolist())):
             raise NoPythonValue(f"Python has no type for a value of this {dtype}")
     elif dtype.char == "g":  # A long double.
-        value = _narrowed(value, "float64", "Python's floats have 64 bits")
+        value = _cast_exactly(value, "float64", "Python's floats have 64 bits")
     elif dtype.char == "G":  # A complex number of long doubles.
-        value = _narrowed(value, "complex128", "Python's floats have 64 bits")
+        value = _cast_exactly(value, "complex128", "Python's floats have 64 bits")
     return value.tolist()
 
 
-def _narrowed(value: Any, dtype: str, reason: str) -> Any:
+def _cast_exactly(value: Any, dtype: str, reason: str) -> Any:
     """Cast a numpy scalar or array. Raises NoPythonValue if the cast is lossy."""
     narrow = value.astype(dtype)
-    if np.any((narrow != value) & (value == value)):  # A NaN or NaT loses nothing.
+    if np.any((narrow != value) & (value == value)):  # NaN and NaT never equal themselves, so ignore them.
         raise NoPythonValue(f"{reason}; round it with .astype({dtype!r})")
     return narrow
 
@@ -404,9 +404,8 @@ def in_microseconds(data_type: pa.DataType) -> pa.DataType:
         return pa.duration("us")
     if data_type.num_fields and not (pa.types.is_list_view(data_type) or pa.types.is_large_list_view(data_type)):
         return map_children(data_type, in_microseconds)
-    if pa.types.is_dictionary(data_type) and not str(data_type.value_type).endswith(
-        "_view"
-    ):  # Arrow cannot decode views.
+    # Arrow cannot decode a dictionary of string or binary views.
+    if pa.types.is_dictionary(data_type) and not str(data_type.value_type).endswith("_view"):
         return in_microseconds(data_type.value_type)
     return data_type
 
@@ -481,10 +480,11 @@ def aggregate(function: str, keys: pa.Array | pa.ChunkedArray, *values: pa.Array
         from pyarrow.acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
 
     names = [str(number) for number in range(len(values))]
-    wanted = [([name], f"hash_{function}", None, name) for name in names] or [([], f"hash_{function}", None, "rows")]
+    kernel = f"hash_{function}"
+    aggregates = [([name], kernel, None, name) for name in names] or [([], kernel, None, "rows")]
     steps = [
         Declaration("table_source", TableSourceNodeOptions(pa.table([keys, *values], ["key", *names]))),
-        Declaration("aggregate", AggregateNodeOptions(wanted, keys=["key"])),
+        Declaration("aggregate", AggregateNodeOptions(aggregates, keys=["key"])),
     ]
     return list(map(as_array, Declaration.from_sequence(steps).to_table(use_threads=False).columns))
 

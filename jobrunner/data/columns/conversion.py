@@ -66,7 +66,7 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored:
         if pa.types.is_null(kind):
             return pa.nulls(len(column), target)
         if isinstance(kind, _ENCODINGS) or isinstance(target, _ENCODINGS):
-            return _recode(column, target, path, is_stored=is_stored)
+            return _conform_encoded(column, target, path, is_stored=is_stored)
         if pa.types.is_union(target) and not pa.types.is_union(kind):
             return _as_union(column, target, path)
         if is_nested(kind) and is_nested(target) and family(kind) is family(target):
@@ -76,7 +76,7 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored:
         raise field_error(path, f"a value does not fit the type {target}: {error}") from error
 
 
-def _recode(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool) -> pa.Array:
+def _conform_encoded(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool) -> pa.Array:
     kind = column.type
     convert = partial(conform, path=path, is_stored=is_stored)
     if pa.types.is_dictionary(kind):
@@ -99,7 +99,7 @@ def _recode(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool
         if not is_stored:
             raise _wrong_family(column, target, path)
         return convert(column.storage, target)
-    if target.extension_name == "arrow.uuid" and family(kind) is Family.TEXT:  # UUIDs are captured as text.
+    if target.extension_name == "arrow.uuid" and family(kind) is Family.TEXT:  # `capture_rows` converts UUIDs to text.
         column = _uuid_bytes(column, path)
     if target.extension_name == "arrow.bool8" and pa.types.is_boolean(kind):
         column = column.cast(pa.int8())
@@ -109,7 +109,7 @@ def _recode(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool
 
 
 def _flat_tensors(column: pa.Array, target: pa.FixedShapeTensorType, path: str) -> pa.Array:
-    """Convert nested lists of a tensor's shape to its storage."""
+    """Convert nested lists that have a tensor's shape to the tensor's storage, which is one flat list per row."""
     axes = target.permutation or range(len(target.shape))
     positions = np.arange(target.storage_type.list_size).reshape(target.shape).transpose(axes)
     items = column.drop_null()
@@ -130,11 +130,11 @@ def in_plain_layout(column: pa.Array) -> pa.Array:
 
 
 def without_unused_categories(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """Remove unused values from dictionaries. Ordered dictionaries stay whole, or parts would lose their order."""
-    return batch_of(list(map(_trimmed, batch.columns)), len(batch), batch.schema)
+    """Remove unused values from dictionaries. Ordered ones keep all values, which define their order."""
+    return batch_of(list(map(_trim_dictionaries, batch.columns)), len(batch), batch.schema)
 
 
-def _trimmed(column: pa.Array) -> pa.Array:
+def _trim_dictionaries(column: pa.Array) -> pa.Array:
     kind = column.type
     if pa.types.is_dictionary(kind) and not kind.ordered:
         used = column.indices.unique().drop_null().sort()
@@ -142,7 +142,7 @@ def _trimmed(column: pa.Array) -> pa.Array:
             indices = pc.index_in(column.indices, used).cast(kind.index_type)
             return pa.DictionaryArray.from_arrays(indices, column.dictionary.take(used))
     if is_nested(kind) and contains_type(kind, pa.types.is_dictionary):
-        return with_child_arrays(column, kind, list(map(_trimmed, child_arrays(column))))
+        return with_child_arrays(column, kind, list(map(_trim_dictionaries, child_arrays(column))))
     return column
 
 
@@ -174,16 +174,16 @@ def _conform_nested(column: pa.Array, target: pa.DataType, path: str, *, is_stor
 
 
 def _conform_fields(column: pa.StructArray, target: pa.StructType, path: str, *, is_stored: bool) -> list[pa.Array]:
-    arrays = child_arrays(column) if is_stored else column.flatten()  # A value under a null struct need not fit.
-    given = {field.name: child for field, child in zip(column.type, arrays, strict=True)}
+    arrays = child_arrays(column) if is_stored else column.flatten()  # `flatten` hides the values of null structs.
+    unmatched = {field.name: child for field, child in zip(column.type, arrays, strict=True)}
     columns = []
     for field in target:
         name = path_below(path, field.name)
-        columns.append(conform(given.pop(field.name, pa.nulls(len(column))), field.type, name, is_stored=is_stored))
+        columns.append(conform(unmatched.pop(field.name, pa.nulls(len(column))), field.type, name, is_stored=is_stored))
         if not (field.nullable or is_stored) and columns[-1].null_count > column.null_count:
             raise field_error(name, "it is missing or None, but the schema does not allow nulls")
-    if given and not is_stored:
-        unknown = path_below(path, next(iter(given)))
+    if unmatched and not is_stored:
+        unknown = path_below(path, next(iter(unmatched)))
         raise UnknownField(f"field {unknown!r}: the schema has no such field, only {[field.name for field in target]}")
     return columns
 
@@ -251,31 +251,33 @@ def _as_union(column: pa.Array, target: pa.UnionType, path: str) -> pa.Array:
 
 
 def _conform_scalars(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool) -> pa.Array:
-    given = family(column.type)
-    wanted = family(target)
-    are_numbers = {given, wanted} <= NUMBERS and (given, wanted) != (Family.FLOAT, Family.DECIMAL)
+    source_family = family(column.type)
+    target_family = family(target)
+    is_float_to_decimal = source_family is Family.FLOAT and target_family is Family.DECIMAL
+    are_numbers = {source_family, target_family} <= NUMBERS and not is_float_to_decimal
     if not (are_numbers or is_stored or _are_one_family(column.type, target)):
         raise _wrong_family(column, target, path)
     if not are_numbers:
         return cast_bytes(column, target)
-    if wanted is Family.FLOAT:
+    if target_family is Family.FLOAT:
         source = column
-        if given is Family.DECIMAL:  # Arrow's direct cast misses the nearest float: 19.99 becomes 19.990000000000002.
+        # Arrow's direct cast misses the nearest float: 19.99 becomes 19.990000000000002.
+        if source_family is Family.DECIMAL:
             source = column.cast(pa.string())
-        exact = source.cast(pa.float64())
-        result = exact.cast(target)
-        if not pc.is_inf(result.cast(pa.float64())).equals(pc.is_inf(exact)):
+        doubles = source.cast(pa.float64())
+        result = doubles.cast(target)
+        if not pc.is_inf(result.cast(pa.float64())).equals(pc.is_inf(doubles)):
             raise field_error(path, f"a value is too large for a {target}")
-        if given is not Family.FLOAT and not result.cast(pa.float64()).cast(column.type).equals(column):
+        if source_family is not Family.FLOAT and not result.cast(pa.float64()).cast(column.type).equals(column):
             raise field_error(path, f"a value has more digits than a {target}")
         return result
-    if wanted is Family.DECIMAL:
+    if target_family is Family.DECIMAL:
         return _conform_decimals(column, target, path)
     return column.cast(target)
 
 
 def _conform_decimals(column: pa.Array, target: pa.DataType, path: str) -> pa.Array:
-    if pa.types.is_integer(column.type):  # Arrow would require room for the largest integer of the type.
+    if pa.types.is_integer(column.type):  # A direct cast needs enough digits for any value of the integer type.
         column = column.cast(pa.decimal128(DIGITS_MAX, 0))
     result = column.cast(target)
     if not result.cast(column.type, safe=False).equals(column):  # Arrow misses some overflows when it rescales.

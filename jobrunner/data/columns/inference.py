@@ -24,14 +24,14 @@ NO_TEXT = (
     "input (input.encoding), or replace them (input.errors = replace)"
 )
 
-_NAMES_MAX = 1_000  # Maximum distinct dict keys per column, because the masters store the types of every part.
+_NAMES_MAX = 1_000  # The limit on distinct dict keys in a column, since the masters store the types of every part.
 _NONE = type(None)
 _DATEUTIL_FILE = re.compile(r"tzfile\('(?:.*/zoneinfo/)?([A-Z][\w/+-]*)'\)")
-_KINDS: dict[type, str] = {
+_COLUMN_TYPE_BY_CLASS: dict[type, str] = {
     _NONE: "null", bool: "bool", float: "float", str: "str", bytes: "bytes", date: "date", time: "time",
     timedelta: "timedelta",
 }  # fmt: skip
-_ARROW: dict[str, pa.DataType] = {
+_ARROW_TYPES: dict[str, pa.DataType] = {
     "null": pa.null(), "bool": pa.bool_(), "int": pa.int64(), "uint": pa.uint64(),
     "float": pa.float64(), "str": pa.string(), "bytes": pa.binary(), "date": pa.date32(), "time": pa.time64("us"),
     "datetime": pa.timestamp("us"), "timedelta": pa.duration("us"), "bigint": pa.decimal128(DIGITS_MAX, 0),
@@ -40,18 +40,18 @@ _VECTOR_ITEMS = {  # Keyed by numpy dtype name.
     **dict.fromkeys(("float16", "float32", "float64"), "float"),
     **dict.fromkeys(("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32"), "int"),
 }
-_TYPES = {kind: name for name, kind in _ARROW.items()}
+_COLUMN_TYPE_BY_ARROW = {kind: name for name, kind in _ARROW_TYPES.items()}
 
 
 def type_of(values: Sequence[object]) -> ColumnType | None:
-    """Return the narrowest column type for all values, or None. Raises ColumnTypeError for an unsupported value."""
+    """Return the narrowest type for all values, or None if their types conflict. Raises ColumnTypeError."""
     kinds = set(map(type, values)) - {_NONE}
     if not kinds:
         return "null"
     if len(kinds) == 1:
-        return _type_of_kind(kinds.pop(), values)
+        return _type_of_class(kinds.pop(), values)
     ordered = sorted(kinds, key=lambda kind: kind.__name__)
-    return merge_types([_type_of_kind(kind, [v for v in values if type(v) is kind]) for kind in ordered])
+    return merge_types([_type_of_class(kind, [v for v in values if type(v) is kind]) for kind in ordered])
 
 
 def type_as_written(value: Decimal | datetime) -> pa.DataType:
@@ -81,20 +81,20 @@ def scalar_arrow_type(kind: str) -> pa.DataType:
     scale = decimal_scale(kind)
     if scale is not None:
         return pa.decimal128(DIGITS_MAX, scale)
-    return _ARROW.get(kind) or pa.timestamp("us", kind.removeprefix("datetime "))
+    return _ARROW_TYPES.get(kind) or pa.timestamp("us", kind.removeprefix("datetime "))
 
 
 def type_of_arrow(data_type: pa.DataType) -> ColumnType | None:
     """Return the column type of a scalar Arrow type, or None if it has no direct equivalent."""
-    return _TYPES.get(data_type)
+    return _COLUMN_TYPE_BY_ARROW.get(data_type)
 
 
-def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
-    """Return the column type of values that are all instances of `kind`, or None."""
+def _type_of_class(kind: type, values: Sequence[Any]) -> ColumnType | None:
+    """Like `type_of`, for values that are all None or instances of the class `kind`."""
     if kind is time and any(value is not None and value.tzinfo for value in values):
         raise ColumnTypeError("a time of day with a time zone has no column type; use a datetime")
-    if kind in _KINDS:
-        return _KINDS[kind]
+    if kind in _COLUMN_TYPE_BY_CLASS:
+        return _COLUMN_TYPE_BY_CLASS[kind]
     if kind is int:
         return _int_type(values)
     present = [value for value in values if value is not None]
@@ -103,17 +103,17 @@ def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
     if kind is datetime:
         return merge_types(sorted(datetime_types(present)))
     if kind is tuple and len(set(map(len, present))) == 1 and present[0]:
-        return _if_complete(["tuple", *map(type_of, zip(*present, strict=True))])
+        return _unless_any_none(["tuple", *map(type_of, zip(*present, strict=True))])
     if kind in (list, tuple):
-        return _if_complete(["list", type_of(list(chain.from_iterable(present)))])
+        return _unless_any_none(["list", type_of(list(chain.from_iterable(present)))])
     if kind is dict:
         return _dict_type(present)
-    if items := _vector_items(present):
+    if items := _vector_item_type(present):
         return ["list", items]
     return type_of(list(map(plain_value, present)))
 
 
-def _if_complete(kind: list[Any]) -> ColumnType | None:
+def _unless_any_none(kind: list[Any]) -> ColumnType | None:
     return None if None in kind else kind
 
 
@@ -180,7 +180,7 @@ def _datetime_type(zone: Any) -> str:
     return f"datetime {name}"
 
 
-PLAIN = {*_KINDS, int, Decimal, datetime, tuple, list, dict}
+PLAIN = {*_COLUMN_TYPE_BY_CLASS, int, Decimal, datetime, tuple, list, dict}
 
 
 def plain_value(value: Any) -> Any:
@@ -189,9 +189,9 @@ def plain_value(value: Any) -> Any:
         return value
     if getattr(value, "nanosecond", 0) or (isinstance(value, timedelta) and getattr(value, "nanoseconds", 0)):
         raise ColumnTypeError(f"{value!r} has nanoseconds; datetimes have microseconds, so round it")
-    for kind, plain in _BASES:
+    for kind, to_plain in _CONVERTERS_BY_BASE_CLASS:
         if isinstance(value, kind):
-            return plain(value)
+            return to_plain(value)
     if hasattr(value, "to_dict") and hasattr(value, "tolist"):  # A list would lose the labels of a pandas.Series.
         raise ColumnTypeError(f"a {type(value).__name__} has labels; use its .to_dict() or .tolist()")
     convert = getattr(value, "tolist", None) or getattr(value, "item", None)
@@ -208,7 +208,7 @@ def plain_value(value: Any) -> Any:
     raise ColumnTypeError(f"{value!r:.200} of type {type(value).__name__} has no column type")
 
 
-def _vector_items(values: Sequence[Any]) -> str | None:
+def _vector_item_type(values: Sequence[Any]) -> str | None:
     """Return the item type if all non-null values are numpy vectors with the same numeric dtype.
 
     Such vectors need no Python object per element.
@@ -226,7 +226,7 @@ def _datetime(value: datetime) -> datetime:
     return datetime.combine(value.date(), value.timetz(), value.tzinfo)
 
 
-_BASES: tuple[tuple[type, Callable[[Any], Any]], ...] = (
+_CONVERTERS_BY_BASE_CLASS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (str, str.__str__), (int, int), (float, float), (bytes, bytes), (bytearray, bytes), (Decimal, Decimal),
     (datetime, _datetime), (tuple, tuple), (list, list), (dict, dict),
     (timedelta, lambda value: timedelta(value.days, value.seconds, value.microseconds)),

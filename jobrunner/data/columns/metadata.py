@@ -1,7 +1,7 @@
 """The metadata that gives a column its meaning, such as a tensor's shape, class names or a coordinate system.
 
-Arrow stores it in fields, while Hugging Face and GeoParquet each store one JSON document in the schema. Here it is
-split by column, so that it can follow a column that is renamed or joined. Batches in tasks do not carry it.
+Arrow stores it in fields, while Hugging Face and GeoParquet each store one JSON document in the schema. This module
+splits the metadata by column, so that it can follow a column through renames and joins. Batches do not carry it.
 """
 
 import json
@@ -15,13 +15,13 @@ import pyarrow as pa
 from jobrunner.data.columns.types import children, with_fields
 from jobrunner.support.errors import SpecError
 
-FieldPath = tuple[str | int, ...]  # From a column to a field inside it.
+FieldPath = tuple[str | int, ...]  # The names or positions that lead from a column to a nested field.
 ColumnMetadata = dict[tuple[FieldPath, bytes], bytes]
 
 _FEATURE = ((), b"jobrunner:feature")
 _GEOMETRY = ((), b"jobrunner:geometry")
 _PRIMARY_GEOMETRY = ((), b"jobrunner:primary")
-_MEANINGS = {
+_DESCRIPTIONS_BY_KEY = {
     _FEATURE[1]: "Hugging Face features or classes",
     _GEOMETRY[1]: "coordinate systems or geometry encodings",
     b"ARROW:extension:name": "extension types",
@@ -29,29 +29,29 @@ _MEANINGS = {
 }
 _STORAGE_KEYS = (b"PARQUET:", b"iceberg.", b"delta.", b"_PL_")  # Field ids and dictionary layouts of the source.
 _PLAIN_FEATURES = ("Value", "List", "LargeList", "Sequence")  # They only repeat the Arrow type.
-_MALFORMED = (KeyError, TypeError, ValueError, AttributeError)
+_MALFORMED_ERRORS = (KeyError, TypeError, ValueError, AttributeError)
 
 
 def metadata_of(schema: pa.Schema) -> dict[str, ColumnMetadata]:
     """Return the metadata of each column that remains valid for any subset of its rows."""
     columns = {field.name: dict(_entries(field, ())) for field in schema if not pa.types.is_null(field.type)}
-    with suppress(*_MALFORMED):
+    with suppress(*_MALFORMED_ERRORS):
         for name, feature in json.loads(schema.metadata[b"huggingface"])["info"]["features"].items():
             if name in columns and not _is_plain_feature(feature):
                 columns[name][_FEATURE] = json.dumps(feature).encode()
-    with suppress(*_MALFORMED):
+    with suppress(*_MALFORMED_ERRORS):
         geo = json.loads(schema.metadata[b"geo"])
         for name in geo["columns"].keys() & columns.keys():
             stored = geo["columns"][name]
-            kept = {key: stored[key] for key in ("encoding", "crs", "edges", "epoch") if key in stored}
-            columns[name][_GEOMETRY] = json.dumps({**kept, "geometry_types": []}).encode()
+            row_independent = {key: stored[key] for key in ("encoding", "crs", "edges", "epoch") if key in stored}
+            columns[name][_GEOMETRY] = json.dumps({**row_independent, "geometry_types": []}).encode()
         columns[geo["primary_column"]][_PRIMARY_GEOMETRY] = b""
     return columns
 
 
 def has_meaning(column: ColumnMetadata) -> bool:
     """Return whether a column's values cannot be interpreted without its metadata."""
-    return any(key in _MEANINGS for _, key in column)
+    return any(key in _DESCRIPTIONS_BY_KEY for _, key in column)
 
 
 def _inner_fields(field: pa.Field, path: FieldPath) -> Iterator[tuple[pa.Field, FieldPath]]:
@@ -88,18 +88,19 @@ def with_metadata(schema: pa.Schema, metadata: Mapping[str, ColumnMetadata]) -> 
 
 
 def _annotated(field: pa.Field, path: FieldPath, column: ColumnMetadata) -> pa.Field:
-    own = {key: value for (at, key), value in column.items() if at == path and not key.startswith(b"jobrunner:")}
+    entries = {key: value for (entry_path, key), value in column.items() if entry_path == path}
+    field_metadata = {key: value for key, value in entries.items() if not key.startswith(b"jobrunner:")}
     kind = field.type
     if column:
-        kind = with_fields(kind, [_annotated(child, at, column) for child, at in _inner_fields(field, path)])
-    return pa.field(field.name, kind, field.nullable, own or None)
+        kind = with_fields(kind, [_annotated(child, subpath, column) for child, subpath in _inner_fields(field, path)])
+    return pa.field(field.name, kind, field.nullable, field_metadata or None)
 
 
 def common_metadata(name: str, sources: Sequence[tuple[str, ColumnMetadata]]) -> ColumnMetadata:
     """Return the entries that all sources of a column share. Raises SpecError if they give it different meanings."""
     common = {}
     for entry in dict.fromkeys(entry for _, column in sources for entry in column):
-        meaning = _MEANINGS.get(entry[1])
+        meaning = _DESCRIPTIONS_BY_KEY.get(entry[1])
         origins = {column[entry]: origin for origin, column in sources if entry in column}
         first, *others = origins
         differing = [origins[value] for value in others if _comparable(value) != _comparable(first)]
@@ -119,12 +120,12 @@ def common_metadata(name: str, sources: Sequence[tuple[str, ColumnMetadata]]) ->
 def _comparable(value: bytes) -> object:
     """Normalize metadata for comparison, dropping details that vary by writer, such as an EPSG code's description."""
 
-    def essence(fields: dict[str, Any]) -> object:
+    def normalize(fields: dict[str, Any]) -> object:
         if str(fields.get("type")).endswith("CRS") and "id" in fields:
             return "{authority}:{code}".format_map(fields["id"])
         defaults = [("id", None), ("edges", "planar"), ("crs", "OGC:CRS84"), ("crs", "EPSG:4326")]
         return {key: member for key, member in fields.items() if (key, member) not in defaults}
 
-    with suppress(*_MALFORMED):
-        return json.loads(value, object_hook=essence)
+    with suppress(*_MALFORMED_ERRORS):
+        return json.loads(value, object_hook=normalize)
     return value

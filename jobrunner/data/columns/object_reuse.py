@@ -29,7 +29,7 @@ MIXED_RESULTS = "a function must yield either rows or (key, value) pairs, not bo
 
 _CONTAINERS = frozenset({list, dict, np.ndarray})
 _LARGE_BYTES = 65_536
-_SHORT_ITEMS = 64
+_SHORT_CONTAINER_ITEMS_MAX = 64
 
 
 class RefilledList(TaskError):
@@ -40,8 +40,8 @@ def check_lists(pairs: list[Any], kinds: set[type]) -> None:
     """Raise RefilledList if the same list occurs as several pairs. `kinds` has the types of the pairs."""
     if list not in kinds:
         return
-    lists = [id(pair) for pair in pairs if type(pair) is list]
-    if len(set(lists)) < len(lists):
+    list_ids = [id(pair) for pair in pairs if type(pair) is list]
+    if len(set(list_ids)) < len(list_ids):
         raise RefilledList(
             "the same list was yielded as several pairs, so earlier contents were lost: yield a tuple, or a new list"
         )
@@ -126,7 +126,7 @@ def item_bytes(item: object) -> int:
 def _size(value: Any) -> int:
     """Return a value's size in bytes. For a tuple, or a short list or dict, return the total size of its items."""
     kind = type(value)
-    if kind is tuple or (kind in (list, dict) and len(value) <= _SHORT_ITEMS):
+    if kind is tuple or (kind in (list, dict) and len(value) <= _SHORT_CONTAINER_ITEMS_MAX):
         size = sum(map(getsizeof, value))
         if kind is dict:
             size += sum(map(getsizeof, value.values()))

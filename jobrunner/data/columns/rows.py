@@ -62,17 +62,17 @@ from jobrunner.support.spec.column_types import SCALE, ColumnType, describe_conf
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-FIELDS_MAX = 4_000  # Per struct, because the masters store the schema.
+FIELDS_MAX = 4_000  # The limit for each struct, which is needed because the masters store the schema.
 
 _NONE = type(None)
-_SIZED = ("int8", "int16", "int32", "uint8", "uint16", "uint32", "float16", "float32")
-_SIZED_NAMES = {pa.type_for_alias(name): name for name in _SIZED}
+_NARROW_TYPES = ("int8", "int16", "int32", "uint8", "uint16", "uint32", "float16", "float32")
+_NARROW_TYPE_NAMES = {pa.type_for_alias(name): name for name in _NARROW_TYPES}
 _NUMPY_SCALARS = frozenset(np.dtype(code).type for code in "?bBhHiIlLqQefd")
 _SCALARS = IMMUTABLE | _NUMPY_SCALARS
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
 _DEFAULT_DECIMAL = inference.scalar_arrow_type(f"decimal {SCALE}")
-_OPAQUE = "arrow "  # Prefix of a type that merges only with itself. Its name and its serialized form follow.
+_OPAQUE_PREFIX = "arrow "  # Marks a type that merges only with itself. Its name and serialized form follow.
 
 
 class InvalidRowError(ColumnTypeError):
@@ -158,7 +158,7 @@ def plain_copy(value: Any) -> Any:
 
 
 def capture_table(table: pa.Table | pa.RecordBatch) -> Iterable[pa.StructArray]:
-    """Yield a copy of a table or record batch as struct arrays, at least one. Raises ColumnTypeError."""
+    """Yield a copy of a table or record batch as one or more struct arrays. Raises ColumnTypeError."""
     names = table.schema.names
     if len(set(names)) < len(names):
         raise ColumnTypeError(f"the table has several columns named {max(names, key=names.count)!r}")
@@ -191,12 +191,12 @@ def row_type(data_type: pa.DataType) -> ColumnType:
     if pa.types.is_decimal128(data_type) and data_type.precision == DIGITS_MAX and data_type.scale:
         return f"decimal {data_type.scale}"
     if not isinstance(data_type, pa.BaseExtensionType):
-        known = _SIZED_NAMES.get(data_type) or inference.type_of_arrow(data_type)
-        if known:
-            return known
+        type_name = _NARROW_TYPE_NAMES.get(data_type) or inference.type_of_arrow(data_type)
+        if type_name:
+            return type_name
     data_type = _without_metadata(data_type)
     serialized = encode_arrow_schema(pa.schema([("", data_type)]))
-    return f"{_OPAQUE}{data_type} {serialized}"
+    return f"{_OPAQUE_PREFIX}{data_type} {serialized}"
 
 
 def scalar_type(data_type: pa.DataType) -> ColumnType:
@@ -205,7 +205,7 @@ def scalar_type(data_type: pa.DataType) -> ColumnType:
     if not isinstance(column_type, str):
         return "null"
     column_type = widest_type(column_type)
-    if column_type.startswith(_OPAQUE):
+    if column_type.startswith(_OPAQUE_PREFIX):
         return "null"
     return column_type
 
@@ -216,7 +216,7 @@ def output_schema(schema: pa.Schema) -> pa.Schema:
 
 
 def without_metadata(schema: pa.Schema) -> pa.Schema:
-    """Return an equal schema without metadata, which describes the file that a column came from."""
+    """Return the schema without its metadata, which applies only to the file that the columns came from."""
     return pa.schema(list(_without_metadata(pa.struct(list(schema)))))
 
 
@@ -239,9 +239,9 @@ def arrow_type(kind: ColumnType) -> pa.DataType:
         if kind[0] == "list" or (items and all(item == kind[1] for item in kind[1:])):
             return pa.list_(items[0])
         return pa.struct([(f"f{number}", item) for number, item in enumerate(items)])
-    if kind.startswith(_OPAQUE):
+    if kind.startswith(_OPAQUE_PREFIX):
         return decode_arrow_schema(kind.rpartition(" ")[2]).field(0).type
-    if kind in _SIZED:
+    if kind in _NARROW_TYPES:
         return pa.type_for_alias(kind)
     return inference.scalar_arrow_type(kind)
 
@@ -352,7 +352,7 @@ def check_text(column: pa.Array, path: str = "") -> None:
 
 
 def _is_ascii(column: pa.Array) -> bool:
-    """Return True for strings whose buffer has only ASCII. That is much faster to check than each value."""
+    """Return True for strings whose buffer has only ASCII. This is much faster than checking each value."""
     if column.type not in (pa.string(), pa.large_string()):
         return False
     return bool(np.frombuffer(column.buffers()[2] or b"", np.uint8).max(initial=0) < 0x80)
@@ -373,9 +373,9 @@ def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | Non
     if is_pandas_time and getattr(target, "unit", "") == "ns":
         time_type = pa.duration("ns")
         if issubclass(kind, datetime):
-            time_type = pa.timestamp(
-                "ns", column_of([value.replace(nanosecond=0) for value in values], None, path).type.tz
-            )
+            truncated = [value.replace(nanosecond=0) for value in values]
+            zone = column_of(truncated, None, path).type.tz
+            time_type = pa.timestamp("ns", zone)
         return _numbers(np.array([value.value for value in values], np.int64), time_type)
     if kind is Decimal and target is not None and pa.types.is_decimal(target):
         return decimal_column(values, target)
@@ -385,7 +385,7 @@ def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | Non
     try:
         if kind in inference.PLAIN:
             return _inferred_scalars(kind, values)
-        if kind in IMMUTABLE:  # `plain_copy` would leave it as it is.
+        if kind in IMMUTABLE:  # `plain_copy` would return these values unconverted.
             plain = list(map(inference.plain_value, values))
         else:
             plain = list(map(plain_copy, values))
@@ -436,14 +436,14 @@ def _mixed_column(values: Sequence[object], target: pa.DataType | None, path: st
 
 def field_names(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: int = FIELDS_MAX) -> list[str]:
     """Return the names of all fields, in the order in which the rows have them. Raises ColumnTypeError."""
-    first = list(rows[0])
+    first_row_names = list(rows[0])
     names = dict.fromkeys(chain.from_iterable(rows))
     _check_width(names, path, names_max)
     for name in names:
         if not isinstance(name, str):
             raise field_error(path, f"the name {name!r:.100} of type {type(name).__name__}; names must be strings")
-    if len(names) == len(first):
-        return first
+    if len(names) == len(first_row_names):
+        return first_row_names
     ordered: ColumnType = {}
     for shape in dict.fromkeys(map(tuple, rows)):
         if not ordered.keys() >= set(shape):
@@ -496,11 +496,11 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
     item_type = None
     if target is not None and is_list(target):
         item_type = target.value_type
-    # With a target, the dtype of vectors without items does not matter.
+    # If all vectors are empty and there is a target type, their dtype is ignored.
     if kind is np.ndarray and _are_vectors_of_one_dtype(values) and (target is None or any(map(len, values))):
         numbers = np.concatenate(values, dtype=values[0].dtype.type)  # In the machine's byte order.
         return pa.ListArray.from_arrays(_offsets(values), _numbers(numbers))
-    if kind is tuple and target is not None and _fit_struct(values, target):
+    if kind is tuple and target is not None and _tuples_fit_struct(values, target):
         return _tuple_column(values, target, path)
     try:
         items = column_of(list(chain.from_iterable(values)), item_type, path)
@@ -513,7 +513,7 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
 
 def _interval_column(values: Sequence[Sized], path: str) -> pa.Array:
     parts = pa.struct([pa.field(f"f{number}", kind, False) for number, kind in enumerate(("int32", "int32", "int64"))])
-    if not _fit_struct(values, parts):
+    if not _tuples_fit_struct(values, parts):
         raise field_error(path, "expected months, days and nanoseconds for an interval")
     numbers = column_of(list(map(tuple, values)), parts, path)  # type: ignore[arg-type]
     return _numbers(np.rec.fromarrays(list(map(numbers_of, numbers.flatten()))), pa.month_day_nano_interval())
@@ -523,7 +523,7 @@ def _are_vectors_of_one_dtype(arrays: Sequence[npt.NDArray[Any]]) -> bool:
     return {(vector.dtype, vector.ndim) for vector in arrays} == {(arrays[0].dtype, 1)}
 
 
-def _fit_struct(tuples: Sequence[Sized], target: pa.DataType) -> bool:
+def _tuples_fit_struct(tuples: Sequence[Sized], target: pa.DataType) -> bool:
     return bool(pa.types.is_struct(target)) and set(map(len, tuples)) == {target.num_fields}
 
 

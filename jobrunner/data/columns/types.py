@@ -64,7 +64,7 @@ NUMBERS = EXACT | {Family.FLOAT}
 WALL_CLOCK = frozenset({Family.DATE, Family.DATETIME})
 MOMENTS = WALL_CLOCK | {Family.INSTANT}
 TEMPORAL = MOMENTS | {Family.TIME, Family.DURATION}
-_TESTS = {
+_FAMILY_TESTS = {
     Family.NULL: (pa.types.is_null,),
     Family.BOOL: (pa.types.is_boolean,),
     Family.INTEGER: (pa.types.is_integer,),
@@ -92,7 +92,7 @@ def family(data_type: pa.DataType) -> Family:
             return Family.INSTANT
         return Family.DATETIME
     if data_type.id not in _FAMILY_BY_ID:
-        matches = (candidate for candidate, tests in _TESTS.items() if any(test(data_type) for test in tests))
+        matches = (candidate for candidate, tests in _FAMILY_TESTS.items() if any(test(data_type) for test in tests))
         _FAMILY_BY_ID[data_type.id] = next(matches, Family.OTHER)
     return _FAMILY_BY_ID[data_type.id]
 
@@ -177,7 +177,7 @@ def without_dictionaries(data_type: pa.DataType) -> pa.DataType:
 
 
 def plain_schema(schema: pa.Schema) -> pa.Schema:
-    """Return the schema with `plain_type`s and nullable columns, and without metadata, which a `select` makes stale."""
+    """Return the schema with `plain_type`s and nullable columns. Drop its metadata, which a `select` may invalidate."""
     return pa.schema([pa.field(field.name, plain_type(field.type)) for field in schema])
 
 
@@ -191,7 +191,7 @@ def plain_type(data_type: pa.DataType) -> pa.DataType:
     if pa.types.is_run_end_encoded(data_type):
         return plain_type(data_type.value_type)
     if pa.types.is_dictionary(data_type):
-        if isinstance(data_type.value_type, pa.BaseExtensionType):  # Arrow's IPC format cannot describe it.
+        if isinstance(data_type.value_type, pa.BaseExtensionType):  # Arrow's IPC format does not support this.
             return plain_type(data_type.value_type)
         index = data_type.index_type
         if index.bit_width < 32:  # A narrow index could overflow when the dictionaries of batches are combined.
@@ -219,44 +219,44 @@ def wider_type(
     if pa.types.is_null(left):
         return right
     wider = partial(wider_type, is_exact=is_exact, is_computed=is_computed)
-    both = (left, right)
-    if all(map(pa.types.is_nested, both)):
+    pair = (left, right)
+    if all(map(pa.types.is_nested, pair)):
         return _wider_nested(left, right, wider)
     if is_exact or is_ordered_categorical(left) != is_ordered_categorical(right):
         raise NoCommonType
     if is_ordered_categorical(left):
         return pa.dictionary(pa.int32(), wider(left.value_type, right.value_type), ordered=True)
-    if any(map(pa.types.is_dictionary, both)):
+    if any(map(pa.types.is_dictionary, pair)):
         return wider(value_type(left), value_type(right))
-    families = set(map(family, both))
+    families = set(map(family, pair))
     if families <= NUMBERS:
-        return _wider_number(both, is_computed=is_computed)
+        return _wider_number(pair, is_computed=is_computed)
     if families <= TEMPORAL:
         return _wider_time(left, right, is_computed=is_computed)
     if families == {Family.TEXT}:
         return pa.large_string()
     if families != {Family.BYTES}:
         raise NoCommonType
-    return pa.large_binary() if pa.large_binary() in both else pa.binary()
+    return pa.large_binary() if pa.large_binary() in pair else pa.binary()
 
 
-def _wider_number(both: Sequence[pa.DataType], *, is_computed: bool) -> pa.DataType:
-    families = set(map(family, both))
+def _wider_number(pair: Sequence[pa.DataType], *, is_computed: bool) -> pa.DataType:
+    families = set(map(family, pair))
     if families == {Family.FLOAT}:
-        return max(both, key=lambda kind: kind.bit_width)
+        return max(pair, key=lambda kind: kind.bit_width)
     if Family.FLOAT in families:  # pandas stores an integer column as floats if it has a missing value.
         if Family.DECIMAL in families and not is_computed:
             raise NoCommonType
         return pa.float64()
     if families == {Family.INTEGER}:
-        common = np.promote_types(*map(str, both))
+        common = np.promote_types(*map(str, pair))
         if common.kind == "f":  # A signed integer and a uint64.
             return pa.decimal128(DIGITS_MAX, 0)
         return pa.from_numpy_dtype(common)
-    scale = max(getattr(kind, "scale", 0) for kind in both)
-    precision = scale + max(map(_whole_digits, both))
+    scale = max(getattr(kind, "scale", 0) for kind in pair)
+    precision = scale + max(map(_whole_digits, pair))
     if is_computed:
-        precision = WIDE_DIGITS_MAX if any(map(pa.types.is_decimal256, both)) else DIGITS_MAX
+        precision = WIDE_DIGITS_MAX if any(map(pa.types.is_decimal256, pair)) else DIGITS_MAX
     decimal = decimal_with(precision, scale)
     if decimal is None:
         raise NoCommonType
