@@ -3,7 +3,7 @@
     submitter: BlobSpool, a temporary file ──► the masters' disks ──► task: BlobFile, at worker-N/blobs/<hash>
 
 A blob has a content hash, and a name in angle brackets that serves as its URL. Input formats open their input by URL
-alone, both in the submitter and in tasks, so `catalog` resolves those URLs, as a mount table resolves paths.
+alone, both in the submitter and in tasks, so the process-wide `catalog` maps those URLs to files.
 """
 
 import errno

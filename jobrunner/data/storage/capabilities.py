@@ -81,7 +81,7 @@ def _cached_probe(
         if 0 <= time.time() - file.stat().st_mtime < _CACHE_TTL_S:
             cached = msgspec.json.decode(file.read_bytes(), type=StoreCapabilities)
     # Permissions depend on the user and the path, so they are never cached.
-    if cached is not None and _short_test(store, path, reserves=cached.withdraw) == cached.create:
+    if cached is not None and _quick_probe(store, path, reserves=cached.withdraw) == cached.create:
         return cached
     probed = full_probe(store, path)
     with contextlib.suppress(OSError):
@@ -151,7 +151,7 @@ def _test_create(store: ObjectStore, path: str) -> bool:
     return False
 
 
-def _short_test(store: ObjectStore, path: str, *, reserves: bool) -> bool:
+def _quick_probe(store: ObjectStore, path: str, *, reserves: bool) -> bool:
     """Check the permissions that a job needs, in two round trips. Return True if only one of two creates succeeds."""
 
     def create_twice() -> bool:
@@ -174,9 +174,9 @@ def _short_test(store: ObjectStore, path: str, *, reserves: bool) -> bool:
 
 
 def _test_swap(store: ObjectStore, path: str) -> bool:
-    other = _OTHER_VERSION[store.kind]
+    other_version = _OTHER_VERSION[store.kind]
     store.put(path, b"first")
-    if store.replace(path, b"second", other) or store.delete_version(path, other):
+    if store.replace(path, b"second", other_version) or store.delete_version(path, other_version):
         return False
     data, version = store.read(path)
     if data != b"first":

@@ -43,7 +43,7 @@ _HADOOP_BLOCK_BYTES = 1 << 17  # Leaves room in Hadoop's default 256 KiB buffer 
 _LENGTH = struct.Struct(">I")
 _PADDING = b"\0\r\n"  # xz allows null bytes after each stream, and some tools append a trailing newline.
 
-_OPEN: dict[str, Callable[[BinaryIO], Any]] = {
+_OPENERS: dict[str, Callable[[BinaryIO], Any]] = {
     "gzip": _igzip.open,
     "bz2": lambda file: BlockStream(_padded_blocks(file, bz2.BZ2Decompressor)),
     "xz": lambda file: BlockStream(_padded_blocks(file, lzma.LZMADecompressor)),
@@ -68,7 +68,7 @@ class DecompressedFile:
 
     def __init__(self, file: BinaryIO, url: str, kind: str) -> None:
         self._url = url
-        self._file = self._call(lambda: _OPEN[kind](file))
+        self._file = self._call(lambda: _OPENERS[kind](file))
 
     def read(self, size: int = -1) -> bytes:
         """Read up to `size` bytes, or everything if `size` is negative. Short reads are possible."""
@@ -141,7 +141,7 @@ def _compress_snappy(data: bytes) -> bytes:
     return b"".join(pieces)
 
 
-_COMPRESS: dict[str, Callable[[bytes], bytes]] = {
+_COMPRESSORS: dict[str, Callable[[bytes], bytes]] = {
     "bz2": bz2.compress,
     "deflate": zlib.compress,
     "snappy": _compress_snappy,
@@ -153,13 +153,13 @@ class CompressingWriter:
 
     def __init__(self, file: BinaryIO, kind: str) -> None:
         self._file = file
-        self._compress = _COMPRESS.get(kind) or partial(pa.Codec(kind).compress, asbytes=True)
-        self._held: list[bytes] = []
+        self._compress = _COMPRESSORS.get(kind) or partial(pa.Codec(kind).compress, asbytes=True)
+        self._buffered: list[bytes] = []
         self._size = 0
         self._has_member = False  # A file without any member would count as truncated.
 
     def write(self, data: bytes | bytearray | memoryview) -> int:
-        self._held.append(bytes(data))
+        self._buffered.append(bytes(data))
         self._size += len(data)
         if self._size >= MEMBER_BYTES:
             self._write_member()
@@ -169,11 +169,11 @@ class CompressingWriter:
         self._write_member()
 
     def _write_member(self) -> None:
-        held = b"".join(self._held)
-        self._held = []
+        data = b"".join(self._buffered)
+        self._buffered = []
         self._size = 0
-        if held or not self._has_member:
-            self._file.write(self._compress(held))
+        if data or not self._has_member:
+            self._file.write(self._compress(data))
             self._has_member = True
 
 
@@ -183,14 +183,14 @@ def _hadoop_blocks(file: BinaryIO, decompress: Callable[[bytes, int], bytes]) ->
     `decompress` takes the compressed bytes and an upper bound on the size of the result.
     """
     while length := read_exactly(file, _LENGTH.size):
-        missing = _decode_length(length)  # Uncompressed bytes remaining in the block.
-        while missing:
+        remaining = _decode_length(length)  # Uncompressed bytes remaining in the block.
+        while remaining:
             compressed_bytes = _decode_length(read_exactly(file, _LENGTH.size))
             data = read_exactly(file, compressed_bytes)
             if len(data) < compressed_bytes:
                 raise EOFError(f"unexpected end of file in a block of {compressed_bytes} bytes")
-            text = decompress(data, missing)
-            missing -= len(text)
+            text = decompress(data, remaining)
+            remaining -= len(text)
             yield text
 
 

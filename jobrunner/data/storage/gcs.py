@@ -30,8 +30,8 @@ from jobrunner.data.storage.retries import send
 if TYPE_CHECKING:
     from gcsfs import GCSFileSystem
 
-_REFUSED = frozenset({304, 412})
-_UNKNOWN = frozenset({400, 405, 501})  # Emulators return these for unsupported requests.
+_PRECONDITION_FAILED_STATUSES = frozenset({304, 412})
+_UNSUPPORTED_STATUSES = frozenset({400, 405, 501})  # Emulators return these for unsupported requests.
 
 
 def read_range(filesystem: GCSFileSystem, path: str, *, start: int, end: int) -> tuple[bytes, Info]:
@@ -62,9 +62,9 @@ class GcsStore(GenericStore):
             status = int(getattr(error, "code", 0) or 0)
             if isinstance(error, FileNotFoundError) or status == 404:
                 raise FileNotFoundError(errno.ENOENT, "no such object", path) from error
-            if isinstance(error, FileExistsError) or status in _REFUSED:
+            if isinstance(error, FileExistsError) or status in _PRECONDITION_FAILED_STATUSES:
                 raise FileExistsError(errno.EEXIST, "precondition failed", path) from error
-            if status in _UNKNOWN:
+            if status in _UNSUPPORTED_STATUSES:
                 raise OSError(errno.EINVAL, str(error), path) from error
             raise to_os_error(error, path) from error
 

@@ -28,8 +28,8 @@ def expand_local(pattern: str, is_wanted: PathFilter = bool, *, include_hidden: 
             return
         part, *rest = parts
         if not glob.has_magic(part):
-            if exists(named := os.path.join(path, part)):
-                yield from matches(named, rest)
+            if exists(literal_path := os.path.join(path, part)):
+                yield from matches(literal_path, rest)
             return
         if part == "**":
             yield from matches(path, rest or [""])

@@ -193,6 +193,7 @@ def _check_target(tree: FileTree, source: str, target: str, children: list[str])
 
 
 def _holds(tree: FileTree, directory: str, names: list[str]) -> bool:
+    """Return whether the path is a directory that contains all `names`. Without names, it must be a file."""
     entry = tree.info(directory)
     if entry is None or entry.is_directory != bool(names):
         return False
@@ -207,17 +208,17 @@ def probe_renames(tree: FileTree, directory: str) -> RenameResult:
 
     Only OCCUPIED and INSIDE are safe for publishing. Raises OSError if `directory` is not writable.
     """
-    top = f"{directory}/.jr-probe-{uuid.uuid4().hex}"
+    probe = f"{directory}/.jr-probe-{uuid.uuid4().hex}"
     try:
-        tree.make(f"{top}/a/x")
-        tree.make(f"{top}/b/y")
-        if rename_and_check(tree, f"{top}/a", f"{top}/c") is not RenameResult.DONE:
+        tree.make(f"{probe}/a/x")
+        tree.make(f"{probe}/b/y")
+        if rename_and_check(tree, f"{probe}/a", f"{probe}/c") is not RenameResult.DONE:
             return RenameResult.NOTHING
-        result = rename_and_check(tree, f"{top}/c", f"{top}/b")
+        result = rename_and_check(tree, f"{probe}/c", f"{probe}/b")
         if result is RenameResult.OCCUPIED:  # Try again, because a failed request also looks like OCCUPIED.
-            result = rename_and_check(tree, f"{top}/c", f"{top}/b")
-        if tree.list(f"{top}/b") == ["y"]:
+            result = rename_and_check(tree, f"{probe}/c", f"{probe}/b")
+        if tree.list(f"{probe}/b") == ["y"]:
             return result
         return RenameResult.DONE
     finally:
-        tree.delete(top)
+        tree.delete(probe)

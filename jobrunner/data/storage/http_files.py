@@ -24,8 +24,8 @@ _CONNECT_TIMEOUT_S = 30
 _READ_TIMEOUT_S = 300  # Per read; a download as a whole has no timeout.
 _CONTENT_RANGE = re.compile(r"bytes (?:(?P<start>\d+)-\d+|\*)/(?P<size>\d+)")
 _ERRNOS = {401: errno.EACCES, 403: errno.EACCES, 404: errno.ENOENT, 410: errno.ENOENT}
-_PARTIAL = 206
-_BEYOND_END = 416
+_PARTIAL_CONTENT = 206
+_RANGE_NOT_SATISFIABLE = 416
 
 
 def info(filesystem: HTTPFileSystem, url: str) -> dict[str, Any]:
@@ -35,14 +35,14 @@ def info(filesystem: HTTPFileSystem, url: str) -> dict[str, Any]:
     """
 
     async def describe(response: ClientResponse) -> dict[str, Any]:
-        part = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
+        content_range = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
         size = response.content_length
-        if response.status == _PARTIAL:
-            size = int(part["size"]) if part else None
+        if response.status == _PARTIAL_CONTENT:
+            size = int(content_range["size"]) if content_range else None
             await response.read()  # Frees the connection for the next request.
-        elif response.status == _BEYOND_END:
+        elif response.status == _RANGE_NOT_SATISFIABLE:
             size = 0
-        has_ranges = response.status == _PARTIAL
+        has_ranges = response.status == _PARTIAL_CONTENT
         is_html = response.content_type == "text/html"
         path = response.url.path
         return {
@@ -63,20 +63,20 @@ def read_range(filesystem: HTTPFileSystem, url: str, *, start: int, end: int) ->
     """Return bytes [start, end) of a file, or fewer at EOF, and its version if the response includes it."""
 
     async def read(response: ClientResponse) -> tuple[bytes, Info]:
-        if response.status == _BEYOND_END:
+        if response.status == _RANGE_NOT_SATISFIABLE:
             return b"", {}
-        part = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
+        content_range = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
         sent_from = 0
-        if part and part["start"]:
-            sent_from = int(part["start"])
+        if content_range and content_range["start"]:
+            sent_from = int(content_range["start"])
         if sent_from != start:
             raise OSError(errno.EIO, f"the server did not send the range that begins at byte {start}", shown_url(url))
         data = bytearray()
-        while len(data) < end - start and (more := await response.content.read(end - start - len(data))):
-            data += more
-        if part is None:
+        while len(data) < end - start and (chunk := await response.content.read(end - start - len(data))):
+            data += chunk
+        if content_range is None:
             return bytes(data), {}
-        return bytes(data), {"size": int(part["size"]), "ETag": _version_of(response)}
+        return bytes(data), {"size": int(content_range["size"]), "ETag": _version_of(response)}
 
     return _get(filesystem, url, read, {"Range": f"bytes={start}-{end - 1}"})
 
@@ -110,7 +110,7 @@ def _get(
         session = await filesystem.set_session()
         # Sizes and ranges refer to encoded bytes. Readers detect gzip and zstd, including truncated streams.
         async with session.get(filesystem.encode_url(url), **{**options, "auto_decompress": False}) as response:
-            is_beyond_end = response.status == _BEYOND_END and "Range" in headers
+            is_beyond_end = response.status == _RANGE_NOT_SATISFIABLE and "Range" in headers
             if response.status in TRANSIENT_STATUSES:
                 raise TransientError(
                     f"HTTP {response.status} {response.reason}",

@@ -60,11 +60,11 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 _SUCCESS = "_SUCCESS"
 _ALL_HIDDEN = "all its files have names that begin with _ or ."
 # Hidden names that are known not to hold data, so skipping them needs no warning.
-_MARKER = re.compile(
+_NOT_DATA = re.compile(
     r"\.|_(SUCCESS|temporary|jobrunner|started_|committed_|logs$|delta_log|\w*metadata|_magic|_pycache_)"
 )
 _PROBLEMS_SHOWN = 20
-_ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec omits the server from paths on these stores.
+_SCHEMES_WITH_SERVER = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec omits the server from paths on these stores.
 
 
 class InputDirectory(msgspec.Struct, frozen=True):
@@ -110,7 +110,7 @@ class _ListingNotes(msgspec.Struct):
             return True
         name = os.path.basename(match)
         may_match = "." not in name or fnmatchcase(name, os.path.basename(pattern))
-        if may_match and not any(map(_MARKER.match, set(match.split("/")) - set(pattern.split("/")))):
+        if may_match and not any(map(_NOT_DATA.match, set(match.split("/")) - set(pattern.split("/")))):
             self.skipped.append(match)
         return False
 
@@ -184,14 +184,15 @@ def list_inputs(
     for directory in notes.directories:
         if directory.names and _SUCCESS not in directory.names:  # The hidden files of a job's output need no warning.
             notes.skipped += (
-                f"{directory.url}/{name}" for name in filter(is_hidden, directory.names) if not _MARKER.match(name)
+                f"{directory.url}/{name}" for name in filter(is_hidden, directory.names) if not _NOT_DATA.match(name)
             )
-    named = (InputDirectory(_real_path(path), named=frozenset(names)) for path, names in notes.named.items())
+    parents = (InputDirectory(_real_path(path), named=frozenset(names)) for path, names in notes.named.items())
     if as_records:
         distinct = tuple({file.link or file.url: file for file in files}.values())
     else:
         distinct = _distinct(files)
-    return Listing(distinct, (*notes.directories, *named), notes.missing, sorted(set(notes.skipped)), links=notes.links)
+    directories = (*notes.directories, *parents)
+    return Listing(distinct, directories, notes.missing, sorted(set(notes.skipped)), links=notes.links)
 
 
 def list_names(url: str, *, prefixes: Sequence[str] = ()) -> list[str]:
@@ -217,22 +218,22 @@ def list_names(url: str, *, prefixes: Sequence[str] = ()) -> list[str]:
 
 def _distinct(files: Iterable[InputFile]) -> tuple[InputFile, ...]:
     """Deduplicate files. Links to one file from different partitions, as in a cache, count as distinct inputs."""
-    kept: list[InputFile] = []
-    first: dict[str, int] = {}
+    distinct_files: list[InputFile] = []
+    index_by_url: dict[str, int] = {}
     seen: set[tuple[str, frozenset[object]]] = set()
     for file in files:
-        number = first.setdefault(file.url, len(kept))
-        if number == len(kept):
-            kept.append(file)
+        number = index_by_url.setdefault(file.url, len(distinct_files))
+        if number == len(distinct_files):
+            distinct_files.append(file)
             continue
-        old = file_columns(kept[number]).items()
-        new = file_columns(file).items()
-        if old < new:
-            kept[number] = file
-        elif not new <= old and (file.url, frozenset(new)) not in seen:
-            seen.add((file.url, frozenset(new)))
-            kept.append(file)
-    return tuple(kept)
+        old_columns = file_columns(distinct_files[number]).items()
+        new_columns = file_columns(file).items()
+        if old_columns < new_columns:
+            distinct_files[number] = file
+        elif not new_columns <= old_columns and (file.url, frozenset(new_columns)) not in seen:
+            seen.add((file.url, frozenset(new_columns)))
+            distinct_files.append(file)
+    return tuple(distinct_files)
 
 
 def list_first(text: str, count: int) -> tuple[list[InputFile], list[str]]:
@@ -289,27 +290,27 @@ def _glob_directories(
 ) -> list[InputDirectory]:
     """Return the directories that a glob searched. `expand` returns the directories that match a pattern."""
     parent, name = os.path.split(pattern.rstrip("/"))
-    top = parent
-    while glob.has_magic(top):
-        top = os.path.dirname(top)
+    fixed_prefix = parent
+    while glob.has_magic(fixed_prefix):
+        fixed_prefix = os.path.dirname(fixed_prefix)
     ancestors: set[str] = set()
     for path in (match.rstrip("/") for match in matches):
         # Hidden entries are not part of their parent's data.
-        while len(path) > len(top) and not is_hidden(os.path.basename(path)):
+        while len(path) > len(fixed_prefix) and not is_hidden(os.path.basename(path)):
             path = os.path.dirname(path)
             if path in ancestors:
                 break
             ancestors.add(path)
     # Include directories without matches, since their files may have been lost.
-    if parent == top:
-        last = {parent}
+    if parent == fixed_prefix:
+        searched = {parent}
     else:
-        last = {path.rstrip("/") for path in expand(parent)}
-        if parent.endswith("**") and os.path.dirname(parent) == top:  # ** also matches zero directories.
-            last.add(top)
+        searched = {path.rstrip("/") for path in expand(parent)}
+        if parent.endswith("**") and os.path.dirname(parent) == fixed_prefix:  # ** also matches zero directories.
+            searched.add(fixed_prefix)
     return [
-        InputDirectory(url_of(path), pattern=name if path in last else "", has_input=path in ancestors)
-        for path in sorted(ancestors | last)
+        InputDirectory(url_of(path), pattern=name if path in searched else "", has_input=path in ancestors)
+        for path in sorted(ancestors | searched)
     ]
 
 
@@ -338,16 +339,16 @@ def _path_files(path: str, notes: _ListingNotes) -> Iterator[InputFile]:
         return
     if stat.S_ISDIR(status.st_mode):
         is_empty = True
-        before = len(problems)
+        problem_count = len(problems)
         for file in _files_below(real, link, {(status.st_dev, status.st_ino)}, notes):
             is_empty = False
             yield file
-        if is_empty and len(problems) == before:
+        if is_empty and len(problems) == problem_count:
             tree = os.walk(real, onerror=raise_unless_absent)
             names = [os.path.relpath(os.path.join(top, name), real) for top, _, files in tree for name in files]
             _refuse_hidden(names, path, notes)
     else:
-        yield from _file(real, link, status, notes)
+        yield from _checked_file(real, link, status, notes)
 
 
 def _refuse_hidden(names: Sequence[str], text: str, notes: _ListingNotes) -> None:
@@ -360,7 +361,7 @@ def _refuse_hidden(names: Sequence[str], text: str, notes: _ListingNotes) -> Non
         notes.note_empty(f"{text}: {_ALL_HIDDEN} (such as {min(names)}), {hint}")
 
 
-def _file(real: str, link: str, status: os.stat_result, notes: _ListingNotes) -> Iterator[InputFile]:
+def _checked_file(real: str, link: str, status: os.stat_result, notes: _ListingNotes) -> Iterator[InputFile]:
     """Yield the file at `real`, reached through `link`, or report why it is unreadable."""
     problems = notes.problems
     notes.note_link(real, link)
@@ -400,8 +401,8 @@ def _files_below(
         problems.append(f"{directory}: {error.strerror}")
         return
     notes.directories.append(InputDirectory(directory, [entry.name for entry in entries], "*"))
-    wanted = [entry for entry in entries if not is_hidden(entry.name)]
-    for entry in sorted(wanted, key=_path_order):
+    visible_entries = [entry for entry in entries if not is_hidden(entry.name)]
+    for entry in sorted(visible_entries, key=_path_order):
         try:
             status = entry.stat()
         except OSError as error:
@@ -412,7 +413,7 @@ def _files_below(
         else:
             real = entry.path
         if not stat.S_ISDIR(status.st_mode):
-            yield from _file(real, f"{link}/{entry.name}", status, notes)
+            yield from _checked_file(real, f"{link}/{entry.name}", status, notes)
             continue
         identity = (status.st_dev, status.st_ino)
         if identity not in ancestors:
@@ -435,7 +436,7 @@ def _list_remote(
     notes = _ListingNotes(may_be_empty=may_be_empty)
 
     def url_of(path: str) -> str:
-        if scheme_of(url) in _ON_SERVERS:
+        if scheme_of(url) in _SCHEMES_WITH_SERVER:
             return server_of(url) + path
         if scheme_of(url) == "abfs" and "." in server_of(url):  # adlfs omits the account.
             container, slash, blob = path.partition("/")

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _NETWORK_MOUNTS = frozenset({"nfs", "nfs4", "cifs", "smb3"})
-_FILES_MAX = 10_000  # Only this many of the largest files per HDFS are located; each costs a NameNode request.
+_FILES_MAX = 10_000  # Only the largest files of an HDFS cluster are located, since each costs a request.
 _CONNECT_S = 2.0
 _REQUESTS_MAX = 16  # Concurrent requests.
 
@@ -40,7 +40,7 @@ _REQUESTS_MAX = 16  # Concurrent requests.
 def locate_files(files: Sequence[PlannedInput]) -> dict[int, list[Extent]]:
     """Return the extents of the files whose hosts are known, keyed by file index."""
     this_host = DataHost(socket.gethostname(), is_private=True)
-    hosts = {point: _host_behind(mount, this_host) for point, mount in read_mounts().items()}
+    hosts = {point: _host_of_mount(mount, this_host) for point, mount in read_mounts().items()}
     extents: dict[int, list[Extent]] = {}
     by_name_node: dict[str, dict[int, InputFile]] = {}
     for index, file in enumerate(files):
@@ -56,11 +56,10 @@ def locate_files(files: Sequence[PlannedInput]) -> dict[int, list[Extent]]:
     return extents
 
 
-def _host_behind(mount: Mount, this_host: DataHost) -> DataHost | None:
+def _host_of_mount(mount: Mount, this_host: DataHost) -> DataHost | None:
     if mount.kind in _NETWORK_MOUNTS:  # The source is server:/path or //server/share.
-        address = next(
-            (option.removeprefix("addr=") for option in mount.options.split(",") if option.startswith("addr=")), ""
-        )
+        options = mount.options.split(",")
+        address = next((option.removeprefix("addr=") for option in options if option.startswith("addr=")), "")
         server = mount.source.lstrip("/").partition("/")[0].removesuffix(":")
         return DataHost(server, address)
     if mount.kind in LOCAL_DISKS:
@@ -69,7 +68,7 @@ def _host_behind(mount: Mount, this_host: DataHost) -> DataHost | None:
 
 
 def _locate_blocks(root: str, files: dict[int, InputFile]) -> Iterator[tuple[int, list[Extent]]]:
-    """Yield the blocks of files on one HDFS cluster, stopping at the first failed request."""
+    """Yield the index and blocks of files on one HDFS cluster, stopping at the first failed request."""
     largest = nlargest(_FILES_MAX, files, key=lambda index: files[index].bytes)
     try:
         blocks_of = partial(_web_blocks, _open_web(root))

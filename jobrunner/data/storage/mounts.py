@@ -28,13 +28,13 @@ class Mount(NamedTuple):
 def read_mounts() -> Mapping[str, Mount]:
     """Return the mounts keyed by mount point (no trailing slash). Later mounts shadow earlier ones."""
     try:
-        return _parse(MOUNTS.read_bytes())
+        return _parse_mount_table(MOUNTS.read_bytes())
     except OSError:
         return {}
 
 
 @lru_cache(maxsize=1)  # Each job reads the table several times, and it rarely changes.
-def _parse(table: bytes) -> Mapping[str, Mount]:
+def _parse_mount_table(table: bytes) -> Mapping[str, Mount]:
     rows = (line.split(" ")[:4] for line in os.fsdecode(table).split("\n") if line.count(" ") >= 3)
     return {_unescaped(point).rstrip("/"): Mount(source, kind, options) for source, point, kind, options in rows}
 

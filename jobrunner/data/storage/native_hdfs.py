@@ -42,7 +42,7 @@ _clients: list[Any] = []
 
 
 class NativeHdfs(BaseFileSystem):
-    """An HDFS cluster. `server` is a URL without a path. `settings` are Hadoop's, and override its configuration files.
+    """An HDFS cluster. `server` is a URL without a path. `settings` override Hadoop's configuration files.
 
     The constructor raises ValueError, and the methods OSError.
     """
@@ -155,8 +155,8 @@ def _os_error(error: Exception, path: str) -> OSError:
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
     text = str(error)
     number = REMOTE_IO_ERROR
-    if remote := _RPC_ERROR.fullmatch(text):
-        java_class, message = remote.groups()
+    if rpc_error := _RPC_ERROR.fullmatch(text):
+        java_class, message = rpc_error.groups()
         text = f"{java_class}: {message}"
         number = _ERRNOS.get(java_class, number)
     if isinstance(error, FileExistsError):

@@ -315,8 +315,8 @@ class GenericStore:
         except FileNotFoundError:
             return {}
         # Some filesystems add a leading slash to the names that they return.
-        below = prefix.strip("/")
-        relative = {name.strip("/").removeprefix(below): size for name, size in sizes.items()}
+        stripped_prefix = prefix.strip("/")
+        relative = {name.strip("/").removeprefix(stripped_prefix): size for name, size in sizes.items()}
         return {prefix + name: size for name, size in relative.items() if name}
 
     def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
@@ -384,17 +384,17 @@ class DeferredSink:
         if self._sink is None and len(self._data) + len(data) < _WRITE_BYTES:
             self._data += data
         else:
-            self._begun().write(data)
+            self._open_sink().write(data)
 
     def sync(self) -> None:
-        self._begun().sync()
+        self._open_sink().sync()
 
     def close(self) -> None:
         self._data = bytearray()
         if self._sink is not None:
             self._sink.close()
 
-    def _begun(self) -> ObjectSink:
+    def _open_sink(self) -> ObjectSink:
         if self._sink is None:
             self._sink = self._begin()
             self._sink.write(memoryview(self._data))

@@ -97,8 +97,8 @@ def file_columns(file: InputFile) -> dict[str, str | None]:
 
 def file_column_types(file: InputFile) -> dict[str, str]:
     """Return a file's partition columns with the names of their Arrow types."""
-    known = dict(file.partition_types)
-    return {name: known.get(name, "string") for name in file_columns(file)}
+    known_types = dict(file.partition_types)
+    return {name: known_types.get(name, "string") for name in file_columns(file)}
 
 
 def partition_types(name: str, columns: Mapping[str, ColumnType]) -> dict[str, str]:

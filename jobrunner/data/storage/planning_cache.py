@@ -1,4 +1,4 @@
-"""A cache of listings, probes and table snapshots, so that planning can prefetch them and requests each only once.
+"""A cache of listings, probes and table snapshots, so that planning can prefetch them and request each only once.
 
 Planning may use a snapshot that is no longer the latest, because the commit checks everything again. Commits never use
 this cache.
@@ -27,8 +27,8 @@ def sharing_results() -> Iterator[None]:
 
 def shared_result(key: Hashable, call: Callable[[], T]) -> T:
     """Return `call()`. Within `sharing_results`, the result or error is cached by `key`."""
-    first: BackgroundCall[T] = _calls.get({}).setdefault(key, BackgroundCall(call, is_deferred=True))
-    return first.result()
+    cached_call: BackgroundCall[T] = _calls.get({}).setdefault(key, BackgroundCall(call, is_deferred=True))
+    return cached_call.result()
 
 
 def forget_results() -> None:

@@ -32,7 +32,7 @@ WINDOW_BYTES = 32 << 20  # The read-ahead limit for one file, or for all queued 
 BUDGET_BYTES = 48 << 20  # The read-ahead limit for all files of a process.
 
 _GAP_BYTES = 1 << 15  # Spans that are closer than this share a request.
-_GUESSED_PIECES_MAX = 1_024
+_SEQUENTIAL_PIECES_MAX = 1_024
 _DEPTH_STEP = 16  # Each file that is read in order raises the number of files opened ahead by this much.
 
 
@@ -55,7 +55,7 @@ class _Piece(msgspec.Struct, eq=False):
     start: int
     end: int
     step: int = 0  # See `RemoteFile.expect`. Reading a piece discards the pieces of earlier steps.
-    is_streamed: bool = False  # The piece's step exceeds the window, so the piece is discarded once it has been read.
+    is_streamed: bool = False  # Its step is larger than the window, so it is discarded as soon as it is read.
 
     @property
     def bytes(self) -> int:
@@ -76,41 +76,41 @@ class RemoteFile(io.RawIOBase):
         self._fetch = fetch
         self._position = 0
         self._current = (0, b"")  # The start and content of the piece that was read last.
-        self._kept = (0, b"")
+        self._cached = (0, b"")
         self._queued = deque[_Piece]()
         self._requested: dict[_Piece, BackgroundCall[bytes]] = {}
         self._window = 0
-        self._is_guessing = True
+        self._assumes_sequential = True
 
     def keep(self, start: int, data: bytes) -> None:
         """Cache the bytes at offset `start`, such as a footer, until the file is closed."""
-        self._kept = (start, data)
+        self._cached = (start, data)
 
     def keep_tail(self, count: int) -> None:
         """Fetch and cache the last `count` bytes, unless the file is small enough to be fetched whole."""
-        if self.size > SMALL_BYTES and not self._kept[1]:
+        if self.size > SMALL_BYTES and not self._cached[1]:
             self.keep(self.size - count, self._fetch(self.size - count, self.size))
 
     def expect(self, steps: Iterable[Sequence[Span]]) -> None:
         """Prefetch groups of spans, called steps. The caller reads the steps in order, and their spans in any order."""
-        if self.size <= SMALL_BYTES or len(self._kept[1]) == self.size:
+        if self.size <= SMALL_BYTES or len(self._cached[1]) == self.size:
             return
         requested = {(piece.start, piece.end): piece for piece in self._requested}
         self._queued.clear()
         for step, spans in enumerate(steps):
             for piece in _pieces_of(spans, step):
-                if same := requested.pop((piece.start, piece.end), None):
-                    same.step = step
+                if existing := requested.pop((piece.start, piece.end), None):
+                    existing.step = step
                 else:
                     self._queued.append(piece)
         self._discard(requested.values())
-        self._is_guessing = False
+        self._assumes_sequential = False
         self._window = WINDOW_BYTES
         self._request_ahead()
 
     def expect_start(self) -> None:
         """Prefetch the start of the file, for a sequential read."""
-        self._guess(0, first_bytes=PIECE_BYTES)
+        self._queue_sequential(0, first_bytes=PIECE_BYTES)
         self._request_ahead()
 
     def reopen(self) -> BinaryIO:
@@ -118,7 +118,7 @@ class RemoteFile(io.RawIOBase):
         if self._position == 0 and not self.closed:
             self.seek(-len(self.read(1)), io.SEEK_CUR)
         other = RemoteFile(self._fetch, self.size, uses_threads=False)
-        other.keep(*self._kept)
+        other.keep(*self._cached)
         other._current = self._current
         return cast(BinaryIO, other)
 
@@ -149,13 +149,13 @@ class RemoteFile(io.RawIOBase):
     def close(self) -> None:
         self._queued.clear()
         self._discard(self._requested)
-        self._current = self._kept = (0, b"")
+        self._current = self._cached = (0, b"")
         super().close()
 
     def _read_view(self, size: int) -> memoryview:
         if size == 0 or self._position >= self.size:
             return memoryview(b"")
-        for start, data in (self._current, self._kept):
+        for start, data in (self._current, self._cached):
             if start <= self._position < start + len(data):
                 break
         else:
@@ -169,19 +169,18 @@ class RemoteFile(io.RawIOBase):
     def _load(self, size: int) -> tuple[int, bytes]:
         """Return the start and content of a piece that has the current position, for a read of `size` bytes."""
         position = self._position
-        last_start, last = self._current
-        piece = next(
-            (piece for piece in chain(self._requested, self._queued) if piece.start <= position < piece.end), None
-        )
+        last_start, last_data = self._current
+        pieces = chain(self._requested, self._queued)
+        piece = next((piece for piece in pieces if piece.start <= position < piece.end), None)
         if piece is None:
             if self.size <= SMALL_BYTES:
                 return 0, self._fetch(0, self.size)
-            if not self._is_guessing:
+            if not self._assumes_sequential:
                 return position, self._fetch(position, min(self.size, position + size))
-            self._guess(position, first_bytes=max(size, SMALL_BYTES))
+            self._queue_sequential(position, first_bytes=max(size, SMALL_BYTES))
             piece = self._queued[0]
-        elif position == last_start + len(last):
-            self._window = max(size, self._window + 2 * len(last))
+        elif position == last_start + len(last_data):
+            self._window = max(size, self._window + 2 * len(last_data))
         self._discard(earlier for earlier in self._requested if earlier.step < piece.step)
         while self._queued and self._queued[0].step < piece.step:
             self._queued.popleft()
@@ -191,14 +190,14 @@ class RemoteFile(io.RawIOBase):
         self._request_ahead()
         return piece.start, self._requested[piece].result()
 
-    def _guess(self, start: int, *, first_bytes: int) -> None:
+    def _queue_sequential(self, start: int, *, first_bytes: int) -> None:
         """Queue pieces for a sequential read. They start small and double, so that reading a header stays cheap."""
         self._discard(self._requested)
         self._queued.clear()
         self._window = first_bytes
         end = self.range_end if start < self.range_end else self.size
         piece_bytes = min(first_bytes, PIECE_BYTES)
-        while start < end and len(self._queued) < _GUESSED_PIECES_MAX:
+        while start < end and len(self._queued) < _SEQUENTIAL_PIECES_MAX:
             self._queued.append(_Piece(start, min(start + piece_bytes, end), step=len(self._queued)))
             start += piece_bytes
             piece_bytes = min(2 * piece_bytes, PIECE_BYTES)
@@ -225,7 +224,7 @@ class RemoteFile(io.RawIOBase):
 def _pieces_of(spans: Sequence[Span], step: int) -> Iterator[_Piece]:
     """Cut the spans of a step into requests, in the order in which they will probably be needed."""
     if sum(end - start for start, end in spans) <= WINDOW_BYTES:
-        for start, end in _joined(spans):
+        for start, end in _merge_close_spans(spans):
             for offset in range(start, end, PIECE_BYTES):
                 yield _Piece(offset, min(offset + PIECE_BYTES, end), step)
         return
@@ -238,7 +237,7 @@ def _pieces_of(spans: Sequence[Span], step: int) -> Iterator[_Piece]:
         yield _Piece(offset, min(offset + piece_bytes, end), step, is_streamed=True)
 
 
-def _joined(spans: Sequence[Span]) -> list[Span]:
+def _merge_close_spans(spans: Sequence[Span]) -> list[Span]:
     joined: list[Span] = []
     for start, end in sorted(spans):
         if joined and start - joined[-1][1] < _GAP_BYTES:

@@ -1,8 +1,9 @@
 """The directories of a remote input, each listed at most once.
 
 An object store returns a thousand keys per request, across directories. So a listing starts at the longest literal
-prefix, is recursive ("flat") if the input takes every directory below it, and is filtered here. Other stores are walked
-level by level. A directory that cannot be listed is an error, whereas fsspec's globs would treat it as empty.
+prefix, and this module filters it. The listing is recursive ("flat") if the input includes every directory below that
+prefix. Other stores are walked level by level. A directory that cannot be listed is an error, whereas fsspec's globs
+would treat it as empty.
 """
 
 import glob
@@ -79,10 +80,10 @@ class RemoteTree:
         parts = pattern.rstrip("/").split("/")
         literal_parts = list(takewhile(lambda part: not glob.has_magic(part), parts))
         root = "/".join(literal_parts)
-        whole = re.compile(glob_translate("/".join(parts)))
-        parents = [re.compile(glob_translate("/".join(parts[:end]))) for end in range(1, len(parts))]
+        full_pattern = re.compile(glob_translate("/".join(parts)))
+        parent_patterns = [re.compile(glob_translate("/".join(parts[:end]))) for end in range(1, len(parts))]
         if parts[-1] == "**":
-            parents.append(whole)
+            parent_patterns.append(full_pattern)
 
         def entries(directory: str) -> list[Info]:
             try:
@@ -105,9 +106,9 @@ class RemoteTree:
                 if not is_wanted(path):
                     continue
                 is_directory = info["type"] == "directory"
-                if whole.match(path) or (is_directory and parts[-1] == "**" and whole.match(f"{path}/")):
+                if full_pattern.match(path) or (is_directory and parts[-1] == "**" and full_pattern.match(f"{path}/")):
                     matches.append(info)
-                if is_directory and any(parent.match(path) for parent in parents):
+                if is_directory and any(parent.match(path) for parent in parent_patterns):
                     level.append(path)
             if remaining[0] != "**":
                 remaining = remaining[1:]
@@ -122,7 +123,7 @@ class RemoteTree:
             roots = [root for root in roots if root["type"] != "file"]
         level = sorted(root["name"] for root in roots)
         while level and len(files) < self._enough:
-            below = level[self._enough :]
+            next_level = level[self._enough :]
             level = level[: self._enough]
             for directory, entries in zip(level, self._map(self._contents, level), strict=True):
                 for info in entries:
@@ -134,8 +135,8 @@ class RemoteTree:
                     if info["type"] != "directory":
                         files[info["name"]] = info
                     elif not is_itself:
-                        below.append(info["name"])
-            level = [directory for directory in below if directory not in directories]
+                        next_level.append(info["name"])
+            level = [directory for directory in next_level if directory not in directories]
         return files, directories
 
     def _map(self, list_one: Callable[[str], list[Info]], directories: Sequence[str]) -> Iterator[list[Info]]:

@@ -58,7 +58,7 @@ class TrafficMeter:
 
     @contextmanager
     def planning(self) -> Iterator[None]:
-        """Attribute the traffic from now on to the job that is being planned, unless an outer context does."""
+        """Start counting the traffic of the job that is being planned, unless an outer context has already started."""
         token = _planning_start.set(_planning_start.get(self.counts()))
         try:
             yield

@@ -12,13 +12,13 @@ from jobrunner.support.errors import SpecError
 
 # Alternative schemes for the same store. An output's path lock needs a single canonical URL.
 _ALIASES = {"s3a": "s3", "s3n": "s3", "gcs": "gs", "abfss": "abfs", "wasb": "abfs", "wasbs": "abfs", "az": "abfs"}
-_LOCAL = ("file://", "local://")
+_LOCAL_PREFIXES = ("file://", "local://")
 _HADOOP_PREFIXES = ("hdfs:/", "viewfs:/")  # Hadoop also accepts a single slash after the scheme.
 _SCHEME = re.compile(r"(?P<name>[a-z][a-z0-9+.-]+):(?P<slashes>/*)(?P<rest>.*)", re.IGNORECASE | re.DOTALL)
 _ESCAPE = re.compile(r"%[0-9a-f]{2}", re.IGNORECASE)
 _HADOOP_SCHEMES = ("hdfs", "viewfs")  # hdfs:/dir refers to the default cluster in Hadoop's configuration.
 _STORES = frozenset({*_ALIASES, *_ALIASES.values(), "webhdfs", "http", "https", "ftp", "sftp", "ssh", "adl", "oss"})
-_COMPRESSED = {
+_CODECS_BY_EXTENSION = {
     ".gz": "gzip",
     ".bgz": "gzip",
     ".bz2": "bz2",
@@ -30,8 +30,8 @@ _COMPRESSED = {
 }
 # The leader applies these patterns to arbitrary error messages, so they must match in linear time.
 _PASSWORD = re.compile(r"(?P<before>://[^/@:]*+):(?:[^/\s]*|[^/@]*)@")
-_NAME = re.compile(r"(?<![\w.-])[\w.-]++=")
-_PARAMETER = re.compile(rf"{_NAME.pattern}[^&#\s]*")
+_PARAMETER_NAME = re.compile(r"(?<![\w.-])[\w.-]++=")
+_PARAMETER = re.compile(rf"{_PARAMETER_NAME.pattern}[^&#\s]*")
 _SECRET = re.compile("sig|token|secret|passw|pwd|credential|key|code|auth", re.IGNORECASE)
 
 
@@ -74,7 +74,7 @@ def _path_of_file_url(text: str, slashes: str, rest: str, subject: str) -> str:
 
 
 def is_local(url: str) -> bool:
-    return ("://" not in url or url.startswith(_LOCAL)) and not url.startswith(_HADOOP_PREFIXES)
+    return ("://" not in url or url.startswith(_LOCAL_PREFIXES)) and not url.startswith(_HADOOP_PREFIXES)
 
 
 def is_object_store(url: str) -> bool:
@@ -87,7 +87,7 @@ def is_http(url: str) -> bool:
 
 def compression_of(url: str) -> str:
     """Return the compression indicated by a file's extension, or ""."""
-    return _COMPRESSED.get(url[url.rfind(".") :].lower(), "")
+    return _CODECS_BY_EXTENSION.get(url[url.rfind(".") :].lower(), "")
 
 
 def is_text(path: str) -> bool:
@@ -145,7 +145,7 @@ def shown_url(text: str) -> str:
 
 def _mask_parameter(match: re.Match[str]) -> str:
     """Mask a secret parameter. The value of another parameter may be a URL, so look for secrets there too."""
-    for inner in _NAME.finditer(match[0]):
+    for inner in _PARAMETER_NAME.finditer(match[0]):
         if _SECRET.search(inner[0]):
             return f"{match[0][: inner.end()]}***"
     return match[0]
